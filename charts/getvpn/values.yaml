@@ -12,6 +12,10 @@ global:
 # For a parent chart with `condition: getvpn.enabled`. Not used by this chart.
 enabled: true
 
+# Adapts the chart to `gke`, `k3s` or `openshift`. It replaces the default CNI directories, and lets OpenShift assign
+# user IDs. `kubectl getvpn preflight` prints the value for a cluster.
+platform: ""
+
 # Custom resource definitions.
 crds:
   # Install the CRDs with this chart. Disable this if the `getvpn-crds` chart or another tool installs them.
@@ -163,6 +167,12 @@ nodeAgent:
   networkConfigurations: /etc/cni/net.d
   # CNI plugin binary directory on the nodes.
   networkPlugins: /opt/cni/bin
+  # Directory in which the container runtime mounts network namespaces, if it is not `/run/netns`.
+  networkNamespaces: ""
+  # Priority class of the agents, instead of `system-node-critical`.
+  priorityClassName: ""
+  # SELinux options of the agents. Nodes that enforce SELinux need `{type: spc_t}`, or `{type: super_t}` on Bottlerocket.
+  seLinuxOptions: {}
   # Resource requests and limits. All members on a node run in the agent's container, and each idle member needs about
   # 2.5 MiB.
   resources:

@@ -9,7 +9,7 @@
 //! polling the [`CHANGES`] path.
 
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -69,6 +69,31 @@ pub const CHANGES: &str = "/v1/node";
 
 /// Long-poll timeout of the [`CHANGES`] endpoint, in seconds.
 pub const CHANGES_WAIT_SECONDS: u64 = 30;
+
+/// URL path of a member's [status report](crate::member_report::Report).
+///
+/// The member serves this path, [`LOG_PATH`] and [`PROBE_PATH`] on its metrics port, only to
+/// clients on the pod's loopback address. A user who may forward ports to the pod therefore needs
+/// no access to the node agent.
+pub const STATUS_PATH: &str = "/v1/status";
+
+/// URL path of a member's recent log lines.
+pub const LOG_PATH: &str = "/v1/log";
+
+/// URL path that accepts a [`ProbeRequest`] and responds like `gm-sidecar reach --watch`.
+pub const PROBE_PATH: &str = "/v1/probe";
+
+/// A request to test the encrypted path to another host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ProbeRequest {
+    /// Address and port of the host. ICMP ignores the port.
+    pub target: SocketAddr,
+    /// IP protocol number. Anything other than TCP and UDP sends an ICMP echo request.
+    pub protocol: u8,
+    /// Local port, or 0 for any.
+    pub source_port: u16,
+}
 
 /// The pods that a node agent currently manages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -81,6 +81,13 @@ pub const MEMBER_NAME: &str = "pod";
 /// Unprivileged local UDP port that the member uses for registration and rekeys.
 pub const IKE_PORT: u16 = 10_848;
 
+/// UDP port on which members announce themselves to each other and probe the encrypted path.
+pub const HELLO_PORT: u16 = 10_849;
+
+/// Preferred source and destination port of connectivity probes. Servers rarely use it, and it is
+/// outside the kernel's default ephemeral range.
+pub const PROBE_PORT: u16 = 61_009;
+
 /// Standard UDP port for registration (RFC 6407 §2.2). Some third-party key servers might send
 /// rekeys only to this port.
 pub const STANDARD_IKE_PORT: u16 = 848;
@@ -105,6 +112,9 @@ pub const POD_ADDRESSES: &str = "GETVPN_POD_ADDRESSES";
 /// Environment variable that overrides [`STATE_DIRECTORY`]. Set when the node agent runs the
 /// member.
 pub const STATE: &str = "GETVPN_STATE";
+
+/// Environment variable with the number of seconds that the startup probe waits for the member.
+pub const STARTUP_WAIT_SECONDS: &str = "GETVPN_STARTUP_WAIT_SECONDS";
 
 /// Environment variable with the protected interfaces, separated by commas.
 pub const INTERFACES: &str = "GETVPN_INTERFACES";

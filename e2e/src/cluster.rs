@@ -18,8 +18,8 @@ use serde_json::Value;
 
 use api::{ApiClient, kind_of};
 pub use fixtures::{
-    CLUSTER_CONFIG, NODES, Namespace, delete_default_group, delete_test_namespaces, group_manifest, member_pod,
-    pod_network,
+    CLUSTER_CONFIG, NODES, Namespace, delete_default_group, delete_test_namespaces, group_manifest,
+    member_pod, pod_network,
 };
 pub use pods::{PodNetns, find_pod_pid, parse_pod_ip};
 pub use watch::{ClusterCapture, PacketCounts};

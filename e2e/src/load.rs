@@ -13,6 +13,7 @@ pub mod feed;
 pub mod fleet;
 pub mod growth;
 pub mod member;
+pub mod pods;
 mod ports;
 pub mod process;
 pub mod registrations;

@@ -12,6 +12,7 @@ mod fragments;
 mod icmp_errors;
 mod match_expressions;
 mod nat_forwarding;
+mod operator_connections;
 mod plaintext_sources;
 pub(crate) mod raw_sockets;
 mod rule_order;
@@ -32,11 +33,13 @@ pub use events::{RulesetChange, RulesetWatcher};
 pub use plaintext_sources::{PlaintextSource, PlaintextSourceTracker};
 pub use snat_exemption::{has_legacy_nat, sync_snat_exemption};
 
+pub(crate) use counters::read_packet_counts;
 pub(crate) use fragments::{fast_path_mark, fragment_mark, needs_fragment_marking};
 pub(crate) use match_expressions::{
     MEMBER_TRAFFIC_MARK, family_keywords, format_selector_match, format_transport_match,
 };
 pub(crate) use nat_forwarding::snat_traffic_mark;
+pub(crate) use operator_connections::OPERATOR_SOURCE_PORTS;
 pub(crate) use ruleset::ND_AND_MLD_TYPES;
 
 /// Name prefix of the counters for packets that the access list allows in plaintext.
@@ -126,7 +129,7 @@ impl Firewall {
     /// Returns each counter's packet count since the rules were last replaced, or an empty map if
     /// the table does not exist. This is a cheap netlink query.
     pub fn counters(&self) -> std::io::Result<BTreeMap<String, u64>> {
-        counters::read_packet_counts(&table_name(&self.member))
+        read_packet_counts(&table_name(&self.member))
     }
 
     /// Returns whether this member's table exists and has a drop rule, regardless of which process

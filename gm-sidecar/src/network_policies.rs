@@ -4,17 +4,26 @@
 //! The rules apply only to the first packet of a connection, so policy changes do not affect
 //! established connections.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
+use crds::pod::{HELLO_PORT, PROBE_PORT};
 use crds::services::ServiceProtocol;
-use gm_core::feed::HELLO_PORT;
 use ipnet::IpNet;
 
 use crate::firewall::{
-    FirewallError, MEMBER_TRAFFIC_MARK, TableFamily, apply_nft_script, format_delete_table_script,
-    has_table, remove_table,
+    FirewallError, MEMBER_TRAFFIC_MARK, TableFamily, apply_nft_script, has_table,
+    read_packet_counts, remove_table,
 };
+
+/// Drop reasons in the status and metrics. They also name the nftables chains and counters.
+pub(crate) const DROP_REASONS: [&str; 2] = ["network_policy_ingress", "network_policy_egress"];
+
+/// Returns the number of dropped packets for each of [`DROP_REASONS`].
+pub(crate) fn read_drop_counts(member: &str) -> std::io::Result<BTreeMap<String, u64>> {
+    read_packet_counts(&table_name(member))
+}
 
 /// Replaces the installed NetworkPolicy rules with `policies`. `None` allows all traffic. Errors:
 /// On a [`FirewallError`], the previous rules stay active.
@@ -45,17 +54,23 @@ fn table_name(member: &str) -> String {
 
 fn render_ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String {
     let name = table_name(member);
-    let mut text = format!(
-        "{}table inet {name} {{\n",
-        format_delete_table_script("inet", &name)
-    );
+    // Flush the table instead of deleting it, so that the counters keep their values.
+    let mut text = format!("table inet {name}\nflush table inet {name}\ntable inet {name} {{\n");
+    let [ingress, egress] = DROP_REASONS;
     for (chain, hook, interface, address, allowed) in [
-        ("ingress", "input", "iifname", "saddr", &policies.ingress),
+        // Filter before DNAT, because a service mesh redirects all ports to its proxy.
+        (
+            ingress,
+            "prerouting priority -105",
+            "iifname",
+            "saddr",
+            &policies.ingress,
+        ),
         // Use postrouting, because in the output hook a packet to a Service still has its pre-DNAT
         // output interface.
         (
-            "egress",
-            "postrouting",
+            egress,
+            "postrouting priority filter",
             "oifname",
             "daddr",
             &policies.egress,
@@ -63,7 +78,7 @@ fn render_ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) ->
     ] {
         let _ = write!(
             text,
-            "\tchain {chain} {{\n\t\ttype filter hook {hook} priority filter; policy accept;\n\
+            "\tcounter {chain} {{ }}\n\tchain {chain} {{\n\t\ttype filter hook {hook}; policy accept;\n\
              \t\t{interface} != \"{tun_device}\" accept\n\t\tct state established,related accept\n"
         );
         if let Some(allowed) = allowed {
@@ -72,6 +87,11 @@ fn render_ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) ->
             let _ = writeln!(
                 text,
                 "\t\tudp dport {HELLO_PORT} meta mark {MEMBER_TRAFFIC_MARK:#x} accept"
+            );
+            // Accept connectivity probes. The firewall allows no connection between these ports.
+            let _ = writeln!(
+                text,
+                "\t\ttcp sport {PROBE_PORT} tcp dport {PROBE_PORT} ct state untracked accept"
             );
             for allowed in allowed {
                 for peers in render_peer_expressions(allowed, address) {
@@ -84,7 +104,7 @@ fn render_ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) ->
                     }
                 }
             }
-            text.push_str("\t\tcounter drop\n");
+            let _ = writeln!(text, "\t\tcounter name {chain} drop");
         }
         text.push_str("\t}\n");
     }
@@ -159,7 +179,7 @@ mod tests {
             "\t\tip saddr { 10.0.0.7/32, 10.0.1.0/24 } tcp dport 80-80 accept\n",
             "\t\tip6 saddr { fd00::7/128 } meta l4proto sctp accept\n",
             "\t\tip saddr { 10.2.0.0/16 } ip saddr != { 10.2.3.0/24, 10.2.5.0/24 } accept\n",
-            "\t\tudp dport 5000-5010 accept\n\t\tcounter drop\n",
+            "\t\tudp dport 5000-5010 accept\n\t\tcounter name network_policy_ingress drop\n",
         ] {
             assert!(text.contains(line), "{line}\n{text}");
         }

@@ -6,9 +6,11 @@
 //! configuration changes and renews its certificates before they expire. While the operator is
 //! unavailable, the member keeps its current configuration.
 
+mod diagnostics;
 mod enrolment;
 pub(crate) mod feed;
 mod handover;
+pub(crate) mod log_file;
 pub mod operator;
 pub mod probe;
 mod state;
@@ -261,7 +263,10 @@ pub async fn run(
         }
     };
     let mut options = match pod_env.on_node {
-        Some(_) => handover::set_up_handover(&pod_env, &first.config, trigger.clone())?,
+        Some(_) => RunOptions {
+            extra_routes: diagnostics::router(latest.clone(), pod_env.state_dir.clone()),
+            ..handover::set_up_handover(&pod_env, &first.config, trigger.clone())?
+        },
         None => RunOptions::default(),
     };
     options.open_until = match is_joining && tables.is_inbound_only_in_all_groups() {

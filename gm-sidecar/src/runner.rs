@@ -13,6 +13,7 @@ mod reconfiguration;
 mod reporting;
 mod start;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
@@ -61,6 +62,8 @@ pub struct RunOptions {
     pub remove_firewall: bool,
     /// See [`GroupMember::open_until`].
     pub open_until: Option<Instant>,
+    /// Additional routes of the metrics endpoint.
+    pub extra_routes: axum::Router,
     /// State received from the previous process, which is still handling packets.
     pub inherited: Option<HandoverState>,
     /// Receiver for the handover connection. It resolves when a replacement member process
@@ -100,6 +103,8 @@ struct Runner {
     tables: NftablesTables,
     /// Whether the installed NetworkPolicy rules differ from the configuration.
     policies_outdated: bool,
+    /// Packets that NetworkPolicies dropped, by reason, as of the last poll.
+    policy_drops: BTreeMap<String, u64>,
     kernel_events: KernelEvents,
     operator: Option<watch::Receiver<Option<SocketAddr>>>,
     data_path: Handle,

@@ -19,6 +19,7 @@ pub mod key_servers;
 pub mod member;
 pub mod object_reference;
 pub mod port_forward;
+pub mod preflight;
 pub mod protect_preflight;
 pub mod protected_flows;
 pub mod resources;

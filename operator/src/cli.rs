@@ -59,6 +59,9 @@ pub struct Arguments {
         value_name = "NAME"
     )]
     pub image_pull_secrets: Vec<String>,
+    /// Do not set user and group IDs in key server pods; OpenShift assigns them
+    #[arg(long, env = "GETVPN_PLATFORM_ASSIGNS_IDS")]
+    pub platform_assigns_ids: bool,
     /// Image of the sidecar that is injected into pods
     #[arg(long, env = "GETVPN_SIDECAR_IMAGE", default_value_t = default_image("gm-sidecar"), value_name = "IMAGE")]
     pub sidecar_image: String,

@@ -11,12 +11,13 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
 use axum::routing::post;
 use axum::{Json, Router};
-use crds::v1alpha1::{GroupMember, Resources};
+use crds::v1alpha1::GroupMember;
 use k8s_openapi::ByteString;
 use kube::ResourceExt as _;
 use operator_core::injection::{
     InjectionDecision, InjectionFailure, InjectionTemplate, OperatorIdentity, PROTECT_WEBHOOK_PATH,
     ResourceIndex, WEBHOOK_PATH, decide_injection, decide_injection_in_protected_namespace,
+    default_sidecar_resources,
 };
 use runtime::message::Message;
 use serde_json::{Value, json};
@@ -88,21 +89,6 @@ pub(crate) fn build_injection_template(
         // Inject the operator's TLS identity only if the enrolment endpoint is enabled. Members
         // need the identity only to verify that endpoint.
         operator: (arguments.enrolment == FeatureToggle::Enabled).then_some(identity),
-    }
-}
-
-/// Returns the default resource requests of the sidecar. A GroupMember can override them.
-///
-/// Without requests, a busy node can starve the sidecar for seconds. Receivers then drop the
-/// delayed packets as too old. CPU-based autoscaling also fails if any container has no CPU
-/// request.
-fn default_sidecar_resources() -> Resources {
-    let requests = [("cpu", "50m"), ("memory", "32Mi")];
-    Resources {
-        requests: requests
-            .map(|(name, quantity)| (name.to_owned(), quantity.to_owned()))
-            .into(),
-        ..Resources::default()
     }
 }
 

@@ -84,7 +84,15 @@ impl Suite {
             ],
             // `cluster::check_prerequisites` checks for the tools that the cluster itself needs.
             Self::Cluster => &[
-                "busybox", "curl", "etcdctl", "iperf3", "lua5.4", "ping", "promtool", "python3",
+                "busybox",
+                "conntrack",
+                "curl",
+                "etcdctl",
+                "iperf3",
+                "lua5.4",
+                "ping",
+                "promtool",
+                "python3",
             ],
         }
     }

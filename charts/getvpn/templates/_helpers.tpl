@@ -35,6 +35,34 @@ app.kubernetes.io/component: node-agent
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{/* Renders a node selector that also requires Linux. Takes the user's selector. */}}
+{{- define "getvpn.nodeSelector" -}}
+nodeSelector:
+  {{- merge (dict) (. | default dict) (dict "kubernetes.io/os" "linux") | toYaml | nindent 2 }}
+{{- end }}
+
+{{/* Security context of the operator's pods. OpenShift assigns the IDs itself. */}}
+{{- define "getvpn.podSecurityContext" -}}
+securityContext:
+  runAsNonRoot: true
+  {{- if ne (.Values.platform | default "") "openshift" }}
+  runAsUser: 65532
+  runAsGroup: 65532
+  {{- end }}
+  seccompProfile:
+    type: RuntimeDefault
+{{- end }}
+
+{{/* Returns the platform's CNI directory, unless the user changed it from the default. Takes (list root valueName). */}}
+{{- define "getvpn.cniDirectory" -}}
+{{- $values := (first .).Values }}
+{{- $directory := get $values.nodeAgent (last .) }}
+{{- $gke := dict "/opt/cni/bin" "/home/kubernetes/bin" }}
+{{- $k3s := dict "/opt/cni/bin" "/var/lib/rancher/k3s/data/cni" "/etc/cni/net.d" "/var/lib/rancher/k3s/agent/etc/cni/net.d" }}
+{{- $openshift := dict "/opt/cni/bin" "/var/lib/cni/bin" "/etc/cni/net.d" "/etc/kubernetes/cni/net.d" }}
+{{- dict "gke" $gke "k3s" $k3s "openshift" $openshift | dig ($values.platform | default "") $directory $directory }}
+{{- end }}
+
 {{/* Name of the operator's service account. */}}
 {{- define "getvpn.serviceAccountName" -}}
 {{- if .Values.serviceAccount.create }}

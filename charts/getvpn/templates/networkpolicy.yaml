@@ -12,6 +12,9 @@ spec:
       {{- include "getvpn.operatorSelector" . | nindent 6 }}
   policyTypes:
     - Ingress
+    - Egress
+  egress:
+    - {}
   ingress:
     # Allow any source for the webhook, because no selector matches the API server's address.
     - ports:

@@ -2680,6 +2680,47 @@ spec:
                   Selects the member pods by label. If absent, pods opt in by listing this GroupMember in
                   their `getvpn.dev/group-members` annotation.
                 properties:
+                  matchExpressions:
+                    description: Set-based requirements that a pod's labels must also meet.
+                    items:
+                      description: A requirement on one label.
+                      properties:
+                        key:
+                          description: The label key.
+                          maxLength: 317
+                          minLength: 1
+                          type: string
+                        operator:
+                          description: |-
+                            Operator of the requirement. `In`: the label's value is in `values`. `NotIn`: the label is
+                            absent or its value is not in `values`. `Exists`: the label is present. `DoesNotExist`: the
+                            label is absent.
+                          enum:
+                          - In
+                          - NotIn
+                          - Exists
+                          - DoesNotExist
+                          type: string
+                        values:
+                          description: Label values for the `In` and `NotIn` operators.
+                          items:
+                            maxLength: 63
+                            type: string
+                          maxItems: 16
+                          minItems: 1
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - key
+                      - operator
+                      type: object
+                      x-kubernetes-validations:
+                      - fieldPath: .values
+                        message: "`values` must be set when `operator` is 'In' or 'NotIn', and only then"
+                        rule: (self.operator in ['In', 'NotIn']) == has(self.values)
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-type: atomic
                   matchLabels:
                     additionalProperties:
                       maxLength: 1024

@@ -254,6 +254,15 @@ rules:
     verbs:
       - create
       - patch
+  # Reports quotas that reject the sidecar.
+  - apiGroups:
+      - ""
+    resources:
+      - resourcequotas
+      - limitranges
+    verbs:
+      - list
+      - watch
   # Sends members the endpoints of Services, which they translate themselves.
   - apiGroups:
       - discovery.k8s.io
@@ -600,6 +609,8 @@ spec:
             capabilities:
               drop:
                 - ALL
+      nodeSelector:
+        kubernetes.io/os: linux
       affinity:
         # Spread across zones with anti-affinity. With a zone spread constraint, the scheduler would ignore all spread
         # constraints on nodes that have no zone label.
@@ -639,6 +650,8 @@ metadata:
     app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
+  annotations:
+    admissions.enforcer/disabled: "true"
 webhooks:
   - name: injection.getvpn.dev
     admissionReviewVersions:
@@ -708,6 +721,8 @@ metadata:
     app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
+  annotations:
+    admissions.enforcer/disabled: "true"
 webhooks:
   - name: protection.getvpn.dev
     admissionReviewVersions:
@@ -855,7 +870,11 @@ spec:
   - expression: >-
       !has(object.spec.initContainers) || object.spec.initContainers.all(container, container.name != 'getvpn')
       || object.spec.initContainers[0].name == 'getvpn'
-    message: "the sidecar `getvpn` must be the first entry in `initContainers`; otherwise earlier containers would run unprotected"
+    messageExpression: >-
+      'the sidecar `getvpn` must be the first entry in `initContainers`; otherwise earlier containers would run unprotected. '
+      + (object.spec.initContainers[0].name.startsWith('istio-') ? 'Istio'
+      : object.spec.initContainers[0].name.startsWith('linkerd-') ? 'Linkerd' : 'Another webhook')
+      + ' put a container before it; set `reinvocationPolicy: Never` in that webhook, or use `placement: Node`'
     reason: Forbidden
   - expression: >-
       !has(object.spec.initContainers) || object.spec.initContainers.all(container, container.name != 'getvpn'

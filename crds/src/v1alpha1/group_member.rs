@@ -198,6 +198,30 @@ pub struct PodSelector {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "string_map_schema::<16>")]
     pub match_labels: StringMap,
+    /// Set-based requirements that a pod's labels must also meet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub match_expressions: Vec<super::LabelExpression>,
+}
+
+impl PodSelector {
+    /// Returns whether the selector has no requirements, and therefore matches every pod.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.match_labels.is_empty() && self.match_expressions.is_empty()
+    }
+
+    /// Returns whether a pod with these labels meets all requirements.
+    #[must_use]
+    pub fn matches(&self, labels: &StringMap) -> bool {
+        let mut required = self.match_labels.iter();
+        required.all(|(key, value)| labels.get(key) == Some(value))
+            && self
+                .match_expressions
+                .iter()
+                .all(|expression| expression.matches(labels))
+    }
 }
 
 /// A flow that stays unencrypted. Omitted fields match anything. Return traffic also matches.

@@ -119,7 +119,10 @@ fn reports_line_of_malformed_yaml() {
 #[test]
 fn a_file_may_have_ten_thousand_documents() {
     let documents = |count: usize| load_errors(&"--- 1\n".repeat(count)).pop();
-    assert!(documents(10_000).is_some_and(|it| it.contains("document 10000: must be an object")));
+    assert!(
+        documents(10_000)
+            .is_some_and(|it| it.contains("document 10000: a manifest must be an object"))
+    );
     let error = documents(10_001).expect("an error");
     assert!(
         error.ends_with(": file has more than 10000 documents; split the file"),

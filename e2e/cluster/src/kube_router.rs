@@ -47,7 +47,12 @@ pub fn build(paths: &ClusterPaths) -> Result<()> {
     configure_go(&mut command)
         .current_dir(module_dir())
         .env("GOGC", "400")
-        .args(["build", "-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w", "-o"])
+        .args([
+            "build",
+            "-gcflags=all=-N -l -dwarf=false",
+            "-ldflags=-s -w",
+            "-o",
+        ])
         .arg(&partial);
     processes::run(&mut command).with_context(|| format!("cannot build {NAME}"))?;
     Ok(std::fs::rename(partial, binary)?)

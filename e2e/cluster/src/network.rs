@@ -178,7 +178,10 @@ pub(crate) fn connect_node(
         create_overlay(machine, node, others)?;
     } else {
         for other in others {
-            ip(machine, &format!("route add {} via {}", other.pod_cidr, other.address))?;
+            ip(
+                machine,
+                &format!("route add {} via {}", other.pod_cidr, other.address),
+            )?;
         }
     }
     // These sysctls are per network namespace.
@@ -193,16 +196,41 @@ pub(crate) fn connect_node(
 
 /// Routes the other nodes' pod subnets through a VXLAN device. As with Flannel, the device has the
 /// network address of the node's pod subnet.
-fn create_overlay<'a>(machine: &Machine, node: &Node, others: impl Iterator<Item = &'a Node>) -> Result<()> {
+fn create_overlay<'a>(
+    machine: &Machine,
+    node: &Node,
+    others: impl Iterator<Item = &'a Node>,
+) -> Result<()> {
     let mac = |node: &Node| format!("02:00:00:00:00:{:02x}", node.address.octets()[3]);
     let address = |node: &Node| node.gateway & Ipv4Addr::new(255, 255, 255, 0);
-    ip(machine, &format!("link add overlay address {} mtu {OVERLAY_MTU} up type vxlan id 1 dstport 8472 dev eth0 nolearning", mac(node)))?;
-    ip(machine, &format!("address add {}/32 dev overlay", address(node)))?;
+    ip(
+        machine,
+        &format!(
+            "link add overlay address {} mtu {OVERLAY_MTU} up type vxlan id 1 dstport 8472 dev eth0 nolearning",
+            mac(node)
+        ),
+    )?;
+    ip(
+        machine,
+        &format!("address add {}/32 dev overlay", address(node)),
+    )?;
     for other in others {
         let (mac, next_hop) = (mac(other), address(other));
-        ip(machine, &format!("neighbour add {next_hop} lladdr {mac} dev overlay"))?;
-        ip(machine, &format!("route add {} via {next_hop} dev overlay onlink", other.pod_cidr))?;
-        run(machine.enter().args(["bridge", "fdb", "add", &mac, "dev", "overlay", "dst"]).arg(other.address.to_string()))?;
+        ip(
+            machine,
+            &format!("neighbour add {next_hop} lladdr {mac} dev overlay"),
+        )?;
+        ip(
+            machine,
+            &format!(
+                "route add {} via {next_hop} dev overlay onlink",
+                other.pod_cidr
+            ),
+        )?;
+        run(machine
+            .enter()
+            .args(["bridge", "fdb", "add", &mac, "dev", "overlay", "dst"])
+            .arg(other.address.to_string()))?;
     }
     Ok(())
 }

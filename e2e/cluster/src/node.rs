@@ -163,7 +163,12 @@ fn kubelet_config(paths: &ClusterPaths, node: &Node) -> Value {
     })
 }
 
-fn kube_proxy_config(paths: &ClusterPaths, node: &Node, pods: PodNetwork, flavor: ClusterFlavor) -> Value {
+fn kube_proxy_config(
+    paths: &ClusterPaths,
+    node: &Node,
+    pods: PodNetwork,
+    flavor: ClusterFlavor,
+) -> Value {
     json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",

@@ -34,10 +34,19 @@ pub fn serve(paths: &ClusterPaths) -> Result<()> {
     let (sender, events) = mpsc::channel();
     for resource in ["api/v1/services", "apis/discovery.k8s.io/v1/endpointslices"] {
         let url = format!("/{resource}?watch=true&timeoutSeconds=31536000");
-        let mut watch = kubectl(paths)?.args(["get", "--raw", &url]).stdout(Stdio::piped()).spawn()?;
+        let mut watch = kubectl(paths)?
+            .args(["get", "--raw", &url])
+            .stdout(Stdio::piped())
+            .spawn()?;
         let lines = BufReader::new(watch.stdout.take().context("kubectl has no stdout")?).lines();
         let sender = sender.clone();
-        std::thread::spawn(move || lines.map_while(Result::ok).map(Some).chain([None]).try_for_each(|line| sender.send(line)));
+        std::thread::spawn(move || {
+            lines
+                .map_while(Result::ok)
+                .map(Some)
+                .chain([None])
+                .try_for_each(|line| sender.send(line))
+        });
     }
     let (cgroup, mut objects) = (cgroup_v2_dir(paths)?, BTreeMap::new());
     while let Some(line) = events.recv()? {
@@ -60,7 +69,9 @@ fn items(array: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn socket_address(address: &Value, port: &Value) -> Option<SocketAddrV4> {
-    format!("{}:{}", address.as_str()?, port["port"]).parse().ok()
+    format!("{}:{}", address.as_str()?, port["port"])
+        .parse()
+        .ok()
 }
 
 /// Builds a translation for each Service port. `objects` has Services and EndpointSlices.
@@ -81,14 +92,27 @@ fn build_translations(objects: &BTreeMap<String, Value>) -> Vec<Translation> {
                 Some("UDP") => IPPROTO_UDP,
                 _ => continue,
             };
-            let endpoints = objects.values().filter(is_own).flat_map(|slice| ready_endpoints(slice, port)).collect();
-            translations.extend(socket_address(&spec["clusterIP"], port).map(|service| Translation { protocol, service, endpoints }));
+            let endpoints = objects
+                .values()
+                .filter(is_own)
+                .flat_map(|slice| ready_endpoints(slice, port))
+                .collect();
+            translations.extend(socket_address(&spec["clusterIP"], port).map(|service| {
+                Translation {
+                    protocol,
+                    service,
+                    endpoints,
+                }
+            }));
         }
     }
     translations
 }
 
-fn ready_endpoints<'a>(slice: &'a Value, service_port: &Value) -> impl Iterator<Item = SocketAddrV4> + use<'a> {
+fn ready_endpoints<'a>(
+    slice: &'a Value,
+    service_port: &Value,
+) -> impl Iterator<Item = SocketAddrV4> + use<'a> {
     let name = service_port["name"].as_str().unwrap_or_default();
     let port = items(&slice["ports"]).find(|port| port["name"] == name);
     items(&slice["endpoints"])

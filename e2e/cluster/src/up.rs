@@ -18,7 +18,8 @@ use crate::paths::ClusterPaths;
 use crate::record::{Process, ProcessTable};
 use crate::topology::ClusterTopology;
 use crate::{
-    certificates, control_plane, down, forward, host, kube_router, load, netns, node, socket_lb, standard_images, volumes,
+    certificates, control_plane, down, forward, host, kube_router, load, netns, node, socket_lb,
+    standard_images, volumes,
 };
 use processes::{run, run_with_input, tail_file};
 

@@ -18,7 +18,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use e2e::load::credentials::{self, MemberAuthMethod};
 use e2e::load::registrations::ExternalServers;
 use e2e::load::servers::GroupOptions;
-use e2e::load::{feed, growth, registrations, rekey};
+use e2e::load::{feed, growth, pods, registrations, rekey};
 use e2e::program;
 use gikev2::exchange::proposal::KeyExchangeChoice;
 use runtime::shutdown::Shutdown;
@@ -81,6 +81,13 @@ enum Command {
         after_help = "Run `cargo xtask cluster install --profile release` first, and `cargo xtask cluster down` afterwards."
     )]
     Feed(feed::FeedPlan),
+    /// Compare the start time and idle CPU usage of pods without a member, with a sidecar and with
+    /// a node agent. Requires root, a cluster and an otherwise idle machine
+    Pods {
+        /// Number of pods that start at once
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=200))]
+        count: u32,
+    },
 }
 
 #[derive(Args)]
@@ -207,6 +214,13 @@ async fn run_until_interrupted(command: &Command) -> Result<bool> {
 
 async fn run(command: &Command) -> Result<bool> {
     match command {
+        &Command::Pods { count } => {
+            print!(
+                "{}",
+                tokio::task::spawn_blocking(move || pods::run(count)).await??
+            );
+            Ok(true)
+        }
         &Command::Feed(plan) => {
             print!(
                 "{}",

@@ -35,6 +35,7 @@ struct PacketClassifier {
     members: BTreeSet<IpAddr>,
     /// A destination port whose traffic must always be encrypted.
     protected_port: Option<u16>,
+    ignored_sources: BTreeSet<IpAddr>,
     counts: PacketCounts,
 }
 
@@ -79,6 +80,11 @@ impl ClusterCapture {
         lock(&self.classifier).protected_port = Some(port);
     }
 
+    /// Stops counting packets from these addresses.
+    pub fn ignore_sources(&self, addresses: impl IntoIterator<Item = IpAddr>) {
+        lock(&self.classifier).ignored_sources.extend(addresses);
+    }
+
     /// Returns the packet counts so far.
     pub fn counts(&self) -> PacketCounts {
         lock(&self.classifier).counts.clone()
@@ -100,7 +106,9 @@ impl ClusterCapture {
 impl PacketClassifier {
     fn count(&mut self, canary: bool, packet: Option<Packet<'_>>) {
         self.counts.canary += u64::from(canary);
-        let Some(packet) = packet else { return };
+        let Some(packet) = packet.filter(|it| !self.ignored_sources.contains(&it.source)) else {
+            return;
+        };
         let (source, destination, ports) = (packet.source, packet.destination, packet.ports());
         let udp_ports = ports.filter(|_| packet.protocol == protocol::UDP);
         let has_udp_port = |port| udp_ports.is_some_and(|(from, to)| from == port || to == port);

@@ -272,3 +272,44 @@ fn user_labels_annotations_and_extra_objects_are_added() {
         assert_eq!(object["metadata"]["annotations"]["owner"], "wan", "{name}");
     }
 }
+
+#[test]
+#[ignore = "needs helm"]
+fn platform_selects_directories_and_user_ids() {
+    let helm = Helm::find();
+    for (values, binaries, assigns_ids) in [
+        ("platform=", "/opt/cni/bin", false),
+        ("platform=gke", "/home/kubernetes/bin", false),
+        ("platform=k3s", "/var/lib/rancher/k3s/data/cni", false),
+        ("platform=k3s,nodeAgent.networkPlugins=/own", "/own", false),
+        ("platform=openshift", "/var/lib/cni/bin", true),
+    ] {
+        let objects = helm.objects("getvpn", &["nodeAgent.enabled=true", values]);
+        let agent =
+            &find_object(&objects, "DaemonSet", "getvpn-node-agent")["spec"]["template"]["spec"];
+        assert_eq!(agent["volumes"][4]["hostPath"]["path"], binaries);
+        let operator = &pod_template(&objects)["spec"];
+        assert_eq!(
+            operator["securityContext"]["runAsUser"].is_null(),
+            assigns_ids
+        );
+        assert_eq!(
+            parse_operator_args(&objects).platform_assigns_ids,
+            assigns_ids
+        );
+        for pod in [agent, operator] {
+            assert_eq!(pod["nodeSelector"]["kubernetes.io/os"], "linux");
+        }
+        let quota = &find_object(&objects, "ResourceQuota", "getvpn-node-agent")["spec"];
+        assert_eq!(
+            quota["scopeSelector"]["matchExpressions"][0]["values"][0],
+            agent["priorityClassName"]
+        );
+        for webhook in filter_by_kind(&objects, "MutatingWebhookConfiguration") {
+            assert_eq!(
+                webhook["metadata"]["annotations"]["admissions.enforcer/disabled"],
+                "true"
+            );
+        }
+    }
+}

@@ -90,7 +90,7 @@ impl<'a> Plugin<'a> {
     ///
     /// An attempt that fails because of an election or a late response may still have taken effect.
     /// If the retry then finds no such member, that counts as success.
-    fn change_membership(&self, arguments: &[&str]) {
+    pub(crate) fn change_membership(&self, arguments: &[&str]) {
         let mut maybe_applied = false;
         let description = format!("{arguments:?} to succeed");
         Cluster::wait_for(&description, TIMEOUT, || {

@@ -145,6 +145,40 @@ fn services_probes_metrics_and_plugin_work_for_unprivileged_pods() {
     );
     let log = plugin.run_until_ok(&["logs", "left"]);
     assert!(log.contains("enrolled"), "{log}");
+    // The namespace's editor has no access to the node agents.
+    namespace
+        .kubectl(&[
+            "create",
+            "rolebinding",
+            "editor",
+            "--clusterrole=edit",
+            "--user=editor",
+        ])
+        .expect("created");
+    assert!(
+        plugin
+            .run_until_ok(&["logs", "left", "--as=editor"])
+            .contains("enrolled")
+    );
+    assert_eq!(
+        plugin.json(&["encrypt-status", "left", "--as=editor"])["ready"],
+        true
+    );
+    assert_eq!(
+        plugin.json(&["connectivity-test", "--as=editor"])["probes"][1]["answered"],
+        true
+    );
+    let (_, _, notes) = plugin.run(&["diagnose", "--as=editor"], None);
+    assert!(!notes.contains("members were not queried"), "{notes}");
+    assert_eq!(plugin.run(&["logs", "left", "--as=stranger"], None).0, 1);
+    let mut remote = cluster.command_on_machine(NODES[1], "curl");
+    remote.args([
+        "-s",
+        "-w",
+        "%{http_code}",
+        &format!("http://{}:9446/v1/log", addresses[0]),
+    ]);
+    assert_eq!(processes::run(&mut remote).expect("a response"), "403");
     // Scrape from the node. Like many Prometheus servers, the node is not a member and is not
     // covered by the group's rules.
     let mut scrape = cluster.command_on_machine(NODES[1], "curl");

@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(400);
 const CLUSTER_SCOPED_KINDS: &str = "customresourcedefinitions,mutatingwebhookconfigurations,validatingwebhookconfigurations,\
 validatingadmissionpolicies,validatingadmissionpolicybindings,clusterroles,clusterrolebindings";
 
-fn chart_path(path: &str) -> String {
+pub(crate) fn chart_path(path: &str) -> String {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("../charts")
         .join(path)
@@ -33,7 +33,7 @@ fn chart_path(path: &str) -> String {
         .to_string()
 }
 
-fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
+pub(crate) fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     let output = Command::new(e2e_cluster::kubectl::helm_path(&cluster.paths)?)
         .arg("--kubeconfig")
         .arg(cluster.paths.kubeconfig())
@@ -84,7 +84,7 @@ fn cluster_leftovers(cluster: &Cluster) -> Vec<String> {
     found
 }
 
-/// Lists getvpn's files and labels on the nodes.
+/// Lists getvpn's files and labels on the nodes, except the CNI binary, which has to stay.
 fn node_leftovers(cluster: &Cluster) -> Vec<String> {
     let mut found = Vec::new();
     for node in *NODES {
@@ -92,7 +92,7 @@ fn node_leftovers(cluster: &Cluster) -> Vec<String> {
             "/proc/{}/root",
             find_process(cluster, "init", node).pid
         ));
-        for directory in ["var/lib/cni/net.d", "var/lib/cni/bin", "run/getvpn/node"] {
+        for directory in ["var/lib/cni/net.d", "run/getvpn/node"] {
             let entries = std::fs::read_dir(root.join(directory)).expect("a directory");
             let paths = entries.flatten().map(|it| it.path().display().to_string());
             found.extend(paths.filter(|path| path.contains("getvpn")));

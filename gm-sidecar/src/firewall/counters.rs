@@ -21,7 +21,7 @@ const NFT_OBJECT_COUNTER: u32 = 1;
 const NFTA_COUNTER_PACKETS: u16 = 2;
 
 /// Returns the packet counts by counter name, or an empty map if `table` does not exist.
-pub(super) fn read_packet_counts(table: &str) -> io::Result<BTreeMap<String, u64>> {
+pub(crate) fn read_packet_counts(table: &str) -> io::Result<BTreeMap<String, u64>> {
     let socket = connect()?;
     let request = NfTablesMessage::GetObject(vec![
         DefaultNla::new(NFTA_OBJ_TABLE, [table.as_bytes(), &[0]].concat()),

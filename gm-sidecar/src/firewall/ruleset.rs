@@ -21,8 +21,8 @@ use super::match_expressions::{
 use super::rule_order::{Direction, ordered_entries};
 use super::{
     BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, UNMATCHED_SOURCE_NAME_PREFIX,
-    format_delete_table_script, fragments, icmp_errors, nat_forwarding, plaintext_sources,
-    table_name,
+    format_delete_table_script, fragments, icmp_errors, nat_forwarding, operator_connections,
+    plaintext_sources, table_name,
 };
 
 /// Netfilter priority for a chain that runs after source NAT and all other filters. Only
@@ -91,6 +91,13 @@ impl Firewall {
         );
         for (chain_name, rules) in plaintext_sources::build_drop_chains(plan) {
             add_chain(&chain_name, &rules);
+        }
+        if let Some(operator) = self.operator {
+            for (chain_name, rules) in
+                operator_connections::build_notrack_chains(operator, self.mark)
+            {
+                add_chain(chain_name, &rules);
+            }
         }
         let mut stage = PolicyCheckStage::Only;
         if has_nat {
@@ -235,10 +242,10 @@ impl Firewall {
         let ports = [4500].iter().chain(key_server_ports);
         let mut own: Vec<String> = ports.map(|port| format!("udp dport {port} ")).collect();
         own.push("meta l4proto esp ".to_owned());
-        own.extend(self.operator.map(|operator| {
-            let address = format_address_match("daddr", operator.ip());
-            format!("{address} tcp dport {} ", operator.port())
-        }));
+        if let Some(operator) = self.operator {
+            let matches = operator_connections::build_matches(operator, Direction::Outbound);
+            own.extend(matches.map(|conditions| conditions + " "));
+        }
         own
     }
 
@@ -263,11 +270,10 @@ impl Firewall {
         if let Some(operator) = self.operator {
             // Accept TCP replies from the Kubernetes operator, but no new connections. Only the
             // member's own sockets, identified by `SO_MARK`, can connect to the operator.
-            rules.push(format!(
-                "{} tcp sport {} tcp flags & (syn | ack) != syn accept",
-                format_address_match("saddr", operator.ip()),
-                operator.port()
-            ));
+            let matches = operator_connections::build_matches(operator, Direction::Inbound);
+            rules.extend(
+                matches.map(|conditions| conditions + " tcp flags & (syn | ack) != syn accept"),
+            );
         }
         for group in &self.rekey_groups {
             let address = format_address_match("daddr", group.ip());

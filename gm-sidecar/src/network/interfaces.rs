@@ -2,18 +2,36 @@
 
 use std::net::IpAddr;
 
+use super::routing_plan::{NextHop, RouteKind};
 use super::{
     NetworkError, RoutingManager, StackedInterface, interface_address, stacked_interfaces,
 };
 
+/// Smallest route MTU that sizes the TUN device. Below it, the device would have less than the 1280
+/// bytes that IPv6 needs, so path MTU discovery handles such routes.
+const MIN_ROUTE_MTU: u32 = 1360;
+
 impl RoutingManager {
-    /// Returns the smallest MTU of the protected interfaces. Errors: Returns a [`NetworkError`] if
-    /// an interface no longer exists.
+    /// Returns the smallest MTU of the protected interfaces and their default routes. Cilium, for
+    /// example, sets the overlay's MTU only on the route. Fails if an interface no longer exists.
     pub async fn link_mtu(&self) -> Result<u16, NetworkError> {
         let mut smallest = u16::MAX;
         for interface in &self.params.interfaces {
             let mtu = self.kernel.interface_mtu(interface).await?;
             smallest = smallest.min(u16::try_from(mtu).unwrap_or(u16::MAX));
+        }
+        let indices = self.interface_indices().await?;
+        for route in self.kernel.main_routes().await? {
+            if let RouteKind::Via(NextHop {
+                device,
+                mtu: Some(mtu @ MIN_ROUTE_MTU..),
+                ..
+            }) = route.kind
+                && route.destination.prefix_len() == 0
+                && indices.contains(&device)
+            {
+                smallest = smallest.min(u16::try_from(mtu).unwrap_or(u16::MAX));
+            }
         }
         Ok(smallest)
     }

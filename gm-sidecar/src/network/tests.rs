@@ -189,7 +189,8 @@ fn gateway_routes_to_tun_by_source_and_destination() {
             .await
             .expect("none");
         assert_eq!(egress_device("10.9.0.5 from 10.7.0.5 iif site"), "eth0");
-        assert!(!ip_output("rule").contains("goto"), "{}", ip_output("rule"));
+        let rules = ip_output("rule");
+        assert!(!rules.replace("goto 11000", "").contains("goto"), "{rules}");
     };
     with_network(work, set_up_gateway);
 }
@@ -363,4 +364,16 @@ fn new_plan_fully_replaces_previous_routing() {
             }
         });
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn only_a_default_route_lowers_the_link_mtu() {
+    let check = async |network: RoutingManager, _| {
+        ip("route add 10.9.0.0/16 via 192.0.2.2 mtu 1400");
+        assert_eq!(network.link_mtu().await.expect("an MTU"), 1500);
+        ip("route replace default via 192.0.2.2 mtu 1450");
+        assert_eq!(network.link_mtu().await.expect("an MTU"), 1450);
+    };
+    with_network(check, set_up_gateway);
 }

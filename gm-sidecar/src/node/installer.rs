@@ -13,12 +13,15 @@ use serde_json::{Value, json};
 
 use super::cni::{PLUGIN_NAME, POD_ANNOTATIONS_CAPABILITY};
 use super::error::{CniConfigError, NodeError};
-use super::state::remove_file;
+use super::state::{list_directory, remove_file};
 
 /// File extensions of CNI configurations. Container runtimes load the first matching file in
 /// alphabetical order.
 const CONFIG_EXTENSIONS: [&str; 3] = ["conflist", "conf", "json"];
 const CONFIG_FILE: &str = "00-getvpn.conflist";
+const ONLY_INLINED_KEY: &str = "loadOnlyInlinedPlugins";
+/// CNI version for a configuration that specifies none. Versions before 0.3 cannot chain plugins.
+const DEFAULT_CNI_VERSION: &str = "0.3.1";
 
 /// Installer of getvpn's CNI plugin on a node.
 #[derive(Debug)]
@@ -33,22 +36,30 @@ impl CniInstaller {
     pub(super) fn install(&self) -> Result<(), NodeError> {
         let primary = self.find_primary_config()?;
         let json = fs::read(&primary).map_err(NodeError::with_path(&primary))?;
+        let (mut list, mut plugins) =
+            split_config(&json).map_err(|error| error.with_path(&primary))?;
+        self.inline_plugin_files(&mut list, &mut plugins)?;
+        // The primary file lists getvpn if another plugin copied it from ours, as Cilium does.
+        plugins.retain(|plugin| plugin["type"] != PLUGIN_NAME);
         let entry = json!({
             "type": PLUGIN_NAME,
             "capabilities": { POD_ANNOTATIONS_CAPABILITY: true },
-            "copyOf": runtime::tls::fingerprint(&json),
+            "copyOf": runtime::tls::fingerprint(json!([list, plugins]).to_string().as_bytes()),
         });
+        // Earlier releases hashed the file's bytes.
+        let mut legacy_entry = entry.clone();
+        legacy_entry["copyOf"] = runtime::tls::fingerprint(&json).into();
         let copy = self.config_directory.join(CONFIG_FILE);
         // Rewrite our CNI configuration only if it is missing, invalid or outdated. Other software,
         // such as a service mesh, may have added plugins to it.
         let installed = fs::read(&copy)
             .ok()
             .and_then(|json| split_config(&json).ok());
-        if installed.is_some_and(|(_, plugins)| plugins.contains(&entry)) {
+        if installed
+            .is_some_and(|(_, plugins)| plugins.contains(&entry) || plugins.contains(&legacy_entry))
+        {
             return self.install_binary();
         }
-        let (mut list, mut plugins) =
-            split_config(&json).map_err(|error| error.with_path(&primary))?;
         self.validate_plugin_chain(&plugins)
             .map_err(|error| error.with_path(&primary))?;
         self.install_binary()?;
@@ -57,9 +68,40 @@ impl CniInstaller {
         write_atomically(&copy, format!("{list:#}\n").as_bytes(), 0o600)
     }
 
+    /// Appends the plugins in the directory that is named after the network (CNI 1.1). The runtime
+    /// would otherwise run them after getvpn.
+    fn inline_plugin_files(
+        &self,
+        list: &mut Value,
+        plugins: &mut Vec<Value>,
+    ) -> Result<(), NodeError> {
+        let (Some(name), false) = (list["name"].as_str(), list[ONLY_INLINED_KEY] == true) else {
+            return Ok(());
+        };
+        let mut paths = list_directory(&self.config_directory.join(name));
+        paths.retain(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "conf")
+        });
+        paths.sort();
+        for path in paths {
+            let json = fs::read(&path).map_err(NodeError::with_path(&path))?;
+            plugins.extend(
+                split_config(&json)
+                    .map_err(|error| error.with_path(&path))?
+                    .1,
+            );
+            list[ONLY_INLINED_KEY] = true.into();
+        }
+        Ok(())
+    }
+
     /// Checks that this plugin can be chained after `plugins`.
     fn validate_plugin_chain(&self, plugins: &[Value]) -> Result<(), CniConfigError> {
         let types = || plugins.iter().filter_map(|plugin| plugin["type"].as_str());
+        if plugins.is_empty() {
+            return Err(CniConfigError::NoPlugins);
+        }
         if types().any(|name| name.starts_with("multus")) {
             return Err(CniConfigError::Multus);
         }
@@ -87,10 +129,12 @@ impl CniInstaller {
         self.config_directory.join(CONFIG_FILE).exists()
     }
 
-    /// Removes the CNI plugin's configuration file and binary.
+    /// Removes the CNI plugin's configuration file.
+    ///
+    /// The binary stays. CRI-O deletes each pod with the plugin list that created it, and other
+    /// plugins may have copied our list.
     pub(super) fn remove(&self) -> Result<(), NodeError> {
-        remove_file(&self.config_directory.join(CONFIG_FILE))?;
-        remove_file(&self.binary_directory.join(PLUGIN_NAME))
+        remove_file(&self.config_directory.join(CONFIG_FILE))
     }
 
     /// Finds the node's primary CNI configuration file, which the container runtime would use
@@ -120,11 +164,13 @@ impl CniInstaller {
 fn split_config(json: &[u8]) -> Result<(Value, Vec<Value>), CniConfigError> {
     let mut config: Value = serde_json::from_slice(json)?;
     if config["type"].is_string() {
-        let list = json!({ "cniVersion": config["cniVersion"], "name": config["name"] });
+        let version = config["cniVersion"].as_str().unwrap_or(DEFAULT_CNI_VERSION);
+        let list = json!({ "cniVersion": version, "name": config["name"] });
         return Ok((list, vec![config]));
     }
     match config.get_mut("plugins").map(Value::take) {
         Some(Value::Array(plugins)) => Ok((config, plugins)),
+        None if config.is_object() => Ok((config, Vec::new())),
         _ => Err(CniConfigError::NoPlugins),
     }
 }
@@ -224,7 +270,7 @@ mod tests {
         node.installer.remove().expect("removed");
         assert_eq!(node.read("10-pods.conflist"), list);
         let count = |directory| fs::read_dir(directory).expect("exists").count();
-        assert_eq!(count(&node.installer.binary_directory), 3);
+        assert_eq!(count(&node.installer.binary_directory), 4);
         assert_eq!(count(&node.installer.config_directory), 4);
     }
 
@@ -258,5 +304,32 @@ mod tests {
             assert!(error.contains(name) && error.contains(cause), "{error}");
             assert_eq!(node.types(), "bridge getvpn");
         }
+    }
+
+    #[test]
+    fn a_copy_of_our_copy_does_not_add_the_plugin_again() {
+        let node = Node::new();
+        node.write("10-pods.conf", &json!({ "name": "pods", "type": "ptp" }));
+        for _ in 0..3 {
+            node.installer.install().expect("installed");
+            assert_eq!(node.types(), "ptp getvpn");
+            assert_eq!(node.read(CONFIG_FILE)["cniVersion"], "0.3.1");
+            node.write("05-chained.conflist", &node.read(CONFIG_FILE));
+        }
+    }
+
+    #[test]
+    fn plugins_in_the_network_directory_run_before_getvpn() {
+        let node = Node::new();
+        fs::create_dir(node.installer.config_directory.join("pods")).expect("created");
+        node.write(
+            "10-pods.conflist",
+            &json!({ "cniVersion": "1.1.0", "name": "pods" }),
+        );
+        node.write("pods/20.conf", &json!({ "type": "portmap" }));
+        node.write("pods/10.conf", &json!({ "type": "bridge" }));
+        node.installer.install().expect("installed");
+        assert_eq!(node.types(), "bridge portmap getvpn");
+        assert_eq!(node.read(CONFIG_FILE)[ONLY_INLINED_KEY], true);
     }
 }

@@ -20,8 +20,8 @@ use super::netns;
 use super::state::{control_socket, member_directory, save_sandbox};
 use crate::agent_api::Sandbox;
 use crate::control::client;
-use crate::pod::WAS_RUNNING_ENV;
 use crate::pod::probe::{self, Probe};
+use crate::pod::{WAS_RUNNING_ENV, log_file};
 use crate::{messages, privileges};
 
 /// Interval for polling whether a member has keys or has exited.
@@ -192,7 +192,7 @@ impl Member {
         }
     }
 
-    /// Copies the member's log to stderr, labelled with its pod, until the process exits.
+    /// Copies the member's log to its log file and to stderr until the process exits.
     fn forward_log(&self, log: PipeReader) {
         let pod = &self.sandbox.pod;
         for line in BufReader::new(log).split(b'\n') {
@@ -202,6 +202,9 @@ impl Member {
             };
             if let Ok(LogLine { problem }) = serde_json::from_str(&line) {
                 lock(&self.state).last_problem = Some(problem);
+            }
+            if let Err(error) = log_file::append(&member_directory(&self.sandbox.id), &line) {
+                tracing::debug!(%pod, %error, "cannot save a member's log");
             }
             let line = match line.strip_prefix('{') {
                 Some(rest) => format!("{{\"member\":\"{pod}\",{rest}"),

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::fmt::Display;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -30,6 +30,7 @@ use zeroize::Zeroizing;
 
 use super::NodeModePod;
 use super::trust::OperatorTrust;
+use crate::firewall::OPERATOR_SOURCE_PORTS;
 use crate::network;
 
 /// Timeout for the TCP connection and the TLS handshake.
@@ -269,6 +270,7 @@ fn open_socket_with_fwmark(remote: SocketAddr, mark: u32) -> io::Result<TcpSocke
     // Skip mark 0: it is the default, and setting it explicitly would require privileges.
     if mark != 0 {
         socket.set_mark(mark)?;
+        bind_source_port(&socket, remote)?;
     }
     socket.set_nonblocking(true)?;
     socket.set_tcp_nodelay(true)?;
@@ -278,6 +280,27 @@ fn open_socket_with_fwmark(remote: SocketAddr, mark: u32) -> io::Result<TcpSocke
             .with_interval(CONNECT_TIMEOUT),
     )?;
     Ok(TcpSocket::from_std_stream(socket.into()))
+}
+
+/// Binds `socket` to a random free port from [`OPERATOR_SOURCE_PORTS`].
+fn bind_source_port(socket: &Socket, remote: SocketAddr) -> io::Result<()> {
+    let any = match remote {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let mut random = [0; 2];
+    runtime::entropy::fill(&mut random);
+    let ports = OPERATOR_SOURCE_PORTS
+        .cycle()
+        .skip(u16::from_ne_bytes(random).into());
+    for port in ports.take(OPERATOR_SOURCE_PORTS.len()) {
+        match socket.bind(&SocketAddr::new(any, port).into()) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            result => return result,
+        }
+    }
+    // All ports are taken. An ephemeral port still works unless the socket's address is translated.
+    Ok(())
 }
 
 /// Builds a TLS client configuration from a PEM CA bundle. If `trust` pins CA fingerprints, only

@@ -7,14 +7,14 @@ use crate::control::client;
 
 /// How long the startup probe waits for the member to become ready. Failing immediately would cause
 /// more probe runs and Kubernetes warning events.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(4);
+const DEFAULT_STARTUP_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Kind of kubelet probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Probe {
-    /// Wait up to four seconds for the member's keys, firewall rules and receive path; the pod's
-    /// other containers start afterwards
+    /// Wait for the member's keys, firewall rules and receive path, for four seconds or
+    /// GETVPN_STARTUP_WAIT_SECONDS; the pod's other containers start afterwards
     Startup,
     /// Like `startup`, but without waiting
     Ready,
@@ -24,7 +24,12 @@ pub enum Probe {
 
 /// Runs `probe` against the member at `socket`. Errors: Returns a one-line reason for the failure.
 pub fn run(probe: Probe, socket: &Path) -> Result<(), String> {
-    let deadline = Instant::now() + STARTUP_TIMEOUT;
+    let seconds = std::env::var(crds::pod::STARTUP_WAIT_SECONDS).ok();
+    let seconds = seconds.and_then(|text| text.parse::<u16>().ok());
+    let timeout = seconds.map_or(DEFAULT_STARTUP_TIMEOUT, |seconds| {
+        Duration::from_secs(seconds.into())
+    });
+    let deadline = Instant::now() + timeout;
     loop {
         let result = run_once(probe, socket);
         if result.is_ok() || probe != Probe::Startup || Instant::now() > deadline {

@@ -93,6 +93,11 @@ impl Runner {
         } = &*self.config;
         self.policies_outdated |=
             network_policies.is_some() && !network_policies::has_installed_rules(name);
+        if network_policies.is_some()
+            && let Ok(counts) = network_policies::read_drop_counts(name)
+        {
+            self.policy_drops = counts;
+        }
         if self.policies_outdated {
             match network_policies::install_rules(name, tun_device, network_policies.as_ref()) {
                 Ok(()) => {

@@ -40,8 +40,9 @@ impl Runner {
             drops: counters
                 .drops
                 .iter()
-                .filter(|(_, count)| *count > 0)
                 .map(|(reason, count)| (reason.label().to_owned(), *count))
+                .chain(self.policy_drops.clone())
+                .filter(|(_, count)| *count > 0)
                 .collect(),
             replay_windows: build_replay_window_report(self.data_path.replay_window_usage()),
             access_list: build_access_list_report(&self.member.build_traffic_plan()),

@@ -1,5 +1,6 @@
 //! Member startup. Each startup error includes a remedy.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,7 +8,6 @@ use std::sync::Arc;
 
 use crds::pod::NO_TUN_DEVICE;
 use gm_core::member::{GroupMember, TrafficPlan};
-use prometheus_client::registry::Registry;
 use runtime::clock;
 use runtime::health::Health;
 use runtime::shutdown::{Shutdown, ShutdownTrigger};
@@ -232,7 +232,13 @@ pub async fn run(
         }
     });
     if let Some(metrics) = &config.metrics {
-        serve_metrics(metrics.listen, &health, &registry, &shutdown).await?;
+        let router = runtime::observability::router(health.clone(), registry);
+        serve_metrics(
+            metrics.listen,
+            router.merge(options.extra_routes),
+            &shutdown,
+        )
+        .await?;
     }
 
     let now = clock::now();
@@ -259,6 +265,7 @@ pub async fn run(
         enforcement,
         tables: inputs.tables,
         policies_outdated: false,
+        policy_drops: BTreeMap::new(),
         kernel_events,
         operator: inputs.operator,
         data_path,
@@ -305,8 +312,7 @@ async fn warn_about_other_tunnels(own: &str) {
 
 async fn serve_metrics(
     listen: SocketAddr,
-    health: &Health,
-    registry: &Arc<Registry>,
+    router: axum::Router,
     shutdown: &Shutdown,
 ) -> Result<(), RunError> {
     let listener = tokio::net::TcpListener::bind(listen).await;
@@ -314,10 +320,9 @@ async fn serve_metrics(
         let text = format!("metrics.listen: {listen}: {error}");
         RunError::Endpoint(io::Error::new(error.kind(), text))
     })?;
-    tokio::spawn(runtime::observability::serve(
+    tokio::spawn(runtime::observability::serve_router(
         listener,
-        health.clone(),
-        Arc::clone(registry),
+        router,
         shutdown.clone(),
     ));
     Ok(())

@@ -231,11 +231,11 @@ impl ServiceRuleParams {
         }
         let mut unknown = String::new();
         // Add the NAT chain only if needed, because it enables conntrack, which slows down every
-        // packet.
+        // packet. It runs after a service mesh has redirected connections at priority -100.
         if !lookups.is_empty() {
             let _ = writeln!(
                 text,
-                "chain translate {{ type nat hook output priority -100; policy accept;\n{lookups}}}"
+                "chain translate {{ type nat hook output priority -99; policy accept;\n{lookups}}}"
             );
             unknown.push_str("ct state established accept\n");
         }

@@ -61,6 +61,14 @@ pub struct ProtectArgs {
 /// Subcommands that operate on a Kubernetes cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
+    /// Check whether getvpn can run in this cluster, and print the Helm values to use. Works before
+    /// and after the installation, and changes nothing. Exit code 3 if there are errors
+    #[command(after_help = "Example:\n  kubectl getvpn preflight front shop data")]
+    Preflight {
+        /// Namespaces that you want to encrypt; all except system namespaces by default
+        #[arg(value_name = "NAMESPACE")]
+        namespaces: Vec<String>,
+    },
     /// Encrypt all traffic between the pods of the given namespaces. Adding sidecars restarts the
     /// workloads
     #[command(after_help = "Example:\n  kubectl getvpn protect namespace front shop data")]
@@ -214,7 +222,7 @@ pub enum ClusterCommand {
     /// packets
     #[command(
         visible_alias = "netpol",
-        after_help = "Each generated policy selects the member pods of the original policy, and allows UDP port 4500, registration and enrolment.\n\nExample:\n  kubectl getvpn network-policies -n shop | kubectl apply -f -"
+        after_help = "Each generated policy selects the member pods of the original policy, and allows encrypted packets, registration, rekeys and enrolment.\n\nExample:\n  kubectl getvpn network-policies -n shop | kubectl apply -f -"
     )]
     NetworkPolicies,
     /// Write a support bundle that contains no secrets

@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crds::node_member::{PROBE_PATH, ProbeRequest};
 use crds::pod::{PROGRAM, TUN_NAME};
 use crds::v1alpha1::{Flow as Exception, MemberDirection};
 use operator_core::explain::Flow;
 use operator_core::services::PodLocation;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::connection::Connection;
 use super::error::ClusterError;
@@ -174,6 +175,11 @@ pub async fn send_probe(
 async fn exec_probe_in_pod(connection: &Connection, pod: &str, flow: Flow) -> ProbeOutcome {
     let address = flow.destination.to_string();
     let (from, to) = flow.ports.unwrap_or_default();
+    let request = ProbeRequest {
+        target: (flow.destination, to).into(),
+        protocol: flow.protocol,
+        source_port: from,
+    };
     let (from, to) = (from.to_string(), to.to_string());
     let command = [
         PROGRAM,
@@ -190,6 +196,9 @@ async fn exec_probe_in_pod(connection: &Connection, pod: &str, flow: Flow) -> Pr
         "--watch",
     ];
     let output = member::exec(connection, pod, &command).await;
+    let output =
+        member::retry_by_port_forward(output, connection, pod, PROBE_PATH, Some(json!(request)))
+            .await;
     let outcome = output
         .map_err(|error| explain_outdated_sidecar(error).to_string())
         .and_then(|output| {

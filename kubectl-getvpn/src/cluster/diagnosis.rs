@@ -19,6 +19,7 @@ mod workloads;
 use operator_core::key_server::status::REASON_KEY_SERVER_MISMATCH;
 use serde_json::Value;
 
+pub(crate) use finding::FindingRecorder;
 pub use finding::{Finding, Severity};
 pub use operator::OperatorObjects;
 pub use resource::Resource;

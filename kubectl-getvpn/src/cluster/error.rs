@@ -72,7 +72,13 @@ pub(crate) fn describe_api_error(error: &kube::Error) -> String {
 
 /// Returns whether the API server responded with 403 Forbidden.
 pub(crate) fn is_forbidden(error: &kube::Error) -> bool {
-    matches!(error, kube::Error::Api(status) if status.code == 403)
+    match error {
+        kube::Error::Api(status) => status.code == 403,
+        kube::Error::UpgradeConnection(kube::client::UpgradeConnectionError::ProtocolSwitch(
+            status,
+        )) => *status == 403,
+        _ => false,
+    }
 }
 
 impl ClusterError {

@@ -1,5 +1,7 @@
 //! Queries member pods by executing `gm-sidecar` commands. A command runs either in the pod's
-//! sidecar or in the node agent.
+//! sidecar or in the node agent. Users without access to node agents use a port forward instead.
+
+use std::time::Duration;
 
 use crds::node_member;
 use crds::pod::{self, PROGRAM};
@@ -16,6 +18,8 @@ use super::error::ClusterError;
 
 /// Container name in node agent pods.
 pub const NODE_AGENT_CONTAINER_NAME: &str = "agent";
+/// Timeout for a request through a port forward.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes read from a command's stdout or stderr.
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
 
@@ -76,7 +80,9 @@ pub async fn fetch_status_report(
 ) -> Result<Value, ClusterError> {
     let socket = control_socket_path();
     let command = [PROGRAM, "status", "--socket", &socket, "--output", "json"];
-    let text = exec(connection, name, &command).await?;
+    let text = exec(connection, name, &command).await;
+    let text =
+        retry_by_port_forward(text, connection, name, node_member::STATUS_PATH, None).await?;
     serde_json::from_str(&text)
         .map_err(|error| build_member_error(connection, name, error.to_string()))
 }
@@ -90,13 +96,8 @@ pub async fn exec(
     name: &str,
     command: &[&str],
 ) -> Result<String, ClusterError> {
-    let (namespace, name) = name
-        .split_once('/')
-        .unwrap_or((&connection.namespace, name));
-    let connection = &connection.with_namespace(namespace);
-    let object = connection.namespaced_api::<Pod>().get_opt(name).await;
-    let object = object.map_err(ClusterError::wrap_api_error(format!("read pod {name}")))?;
-    let Some(object) = object.filter(uses_node_agent) else {
+    let (connection, name) = &split_name(connection, name);
+    let Some(object) = get_node_member_pod(connection, name).await? else {
         return exec_in_container(connection, name, pod::CONTAINER, command).await;
     };
     let (namespace, agent) = find_node_agent(connection, &object).await?;
@@ -111,6 +112,63 @@ pub async fn exec(
         &args,
     )
     .await
+}
+
+/// Reverses [`namespace_relative_name`].
+fn split_name<'a>(connection: &Connection, name: &'a str) -> (Connection, &'a str) {
+    match name.split_once('/') {
+        Some((namespace, name)) => (connection.with_namespace(namespace), name),
+        None => (connection.with_current_namespace(), name),
+    }
+}
+
+/// Returns the pod if a node agent runs its member.
+async fn get_node_member_pod(
+    connection: &Connection,
+    name: &str,
+) -> Result<Option<Pod>, ClusterError> {
+    let object = connection.namespaced_api::<Pod>().get_opt(name).await;
+    let object = object.map_err(ClusterError::wrap_api_error(format!("read pod {name}")))?;
+    Ok(object.filter(uses_node_agent))
+}
+
+/// Returns `result`, unless it failed because the user may not access the pod's node agent. In that
+/// case, requests `path` from the member itself. The request is a POST if it has a `body`.
+pub async fn retry_by_port_forward(
+    result: Result<String, ClusterError>,
+    connection: &Connection,
+    name: &str,
+    path: &str,
+    body: Option<Value>,
+) -> Result<String, ClusterError> {
+    let (connection, name) = &split_name(connection, name);
+    if !result.as_ref().is_err_and(ClusterError::is_forbidden)
+        || get_node_member_pod(connection, name).await?.is_none()
+    {
+        return result;
+    }
+    let pods = connection.namespaced_api::<Pod>();
+    let mut forwarder = pods.portforward(name, &[pod::METRICS_PORT]).await.map_err(
+        ClusterError::wrap_api_error(format!("forward a port to pod {name}")),
+    )?;
+    let exchange = async {
+        let stream = forwarder
+            .take_stream(pod::METRICS_PORT)
+            .ok_or(std::io::ErrorKind::NotConnected)?;
+        let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
+        tokio::time::timeout(
+            REQUEST_TIMEOUT,
+            runtime::http_client::send_request(stream, method, path, body),
+        )
+        .await?
+    };
+    let message = match exchange.await {
+        Ok(response) if response.status().is_success() => return Ok(response.into_body()),
+        Ok(response) if response.status() == 404 => "the node agent is older than this plugin; ask the cluster's administrator to upgrade getvpn".to_owned(),
+        Ok(response) => format!("{}: {}", response.status(), response.body().escape_debug()),
+        Err(error) => format!("the member does not respond ({error}); `kubectl describe pod {name}` shows why it has not started"),
+    };
+    Err(build_member_error(connection, name, message))
 }
 
 /// Finds the node agent that runs on the same node as the given pod. Returns the agent's namespace

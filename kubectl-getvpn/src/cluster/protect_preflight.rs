@@ -2,10 +2,11 @@
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{LimitRange, Namespace, ResourceQuota};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
+use operator_core::injection::find_quota_conflict;
 use operator_core::namespace_protection::{
     DEFAULT_GROUP_NAME, GroupName, NamespaceProtection, check_default_storage_class,
     default_placement, has_dns_label_chars,
@@ -112,6 +113,13 @@ pub async fn resolve_protect_settings(
             .list(None, "list GroupMembers")
             .await?;
         problems.extend(plan.check_prerequisites(&object.metadata, &members));
+        if plan.placement == MemberPlacement::Sidecar {
+            let conflict = match check_quotas(&connection.with_namespace(name), &members).await {
+                Err(error) if error.is_forbidden() => None,
+                result => result?,
+            };
+            problems.extend(conflict.map(|conflict| format!("namespace `{name}`: {conflict}")));
+        }
     }
     if !problems.is_empty() {
         return Err(ClusterError::Usage(format!(
@@ -120,4 +128,22 @@ pub async fn resolve_protect_settings(
         )));
     }
     Ok(plan)
+}
+
+/// Returns a message if a quota would reject the restarted pods.
+async fn check_quotas(
+    connection: &Connection,
+    members: &[GroupMember],
+) -> Result<Option<String>, ClusterError> {
+    let quotas: Vec<ResourceQuota> = connection.list(None, "list ResourceQuotas").await?;
+    let ranges: Vec<LimitRange> = connection.list(None, "list LimitRanges").await?;
+    let member = members
+        .iter()
+        .find(|member| member.spec.pod_selector.is_some());
+    let resources = member.map(|member| member.spec.sidecar.resources.clone());
+    Ok(find_quota_conflict(
+        &resources.unwrap_or_default(),
+        &quotas,
+        &ranges,
+    ))
 }

@@ -1,6 +1,7 @@
 //! Chooses the protocol and ports of a connectivity probe, so that the group's policy encrypts the
 //! probe.
 
+use crds::pod::PROBE_PORT;
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
 use operator_core::explain::{Flow, PolicyMatch, find_matching_rule};
@@ -14,9 +15,6 @@ use super::error::ClusterError;
 
 const ICMP: u8 = 1;
 const ICMP_V6: u8 = 58;
-
-/// Preferred probe port: rarely used by servers and outside the kernel's ephemeral range.
-pub const PROBE_PORT: u16 = 61_009;
 
 /// Builds the group policy that the operator sends to the key servers. Fails on API errors, or with
 /// a usage error if the group is invalid.

@@ -9,6 +9,7 @@ mod list;
 mod logs;
 mod migration;
 mod network_policies;
+mod preflight;
 mod protect;
 mod reregister;
 mod signing_key;
@@ -94,6 +95,7 @@ impl ClusterSession {
     async fn run(&self, command: ClusterCommand) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
         match command {
+            ClusterCommand::Preflight { namespaces } => self.preflight(&namespaces).await,
             ClusterCommand::Protect(arguments) => self.protect(arguments).await,
             ClusterCommand::Unprotect(targets) => self.unprotect(targets).await,
             ClusterCommand::Migration { group, retry } => self.show_migration(group, retry).await,

@@ -15,7 +15,7 @@ pub use crate::labels::Labels;
 
 /// Maximum number of CIDRs that one `bypassPods` entry can resolve to. Each CIDR needs a kernel
 /// rule in the member pod.
-pub(crate) const MAX_NETWORKS_PER_FLOW: usize = 256;
+pub const MAX_NETWORKS_PER_FLOW: usize = 256;
 
 /// An API server query for pods in one namespace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

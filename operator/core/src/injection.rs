@@ -2,12 +2,14 @@
 //!
 //! [`decide_injection`] takes the raw pod JSON and the namespace's getvpn resources. It produces
 //! only JSON Patch `add` operations, which preserves unknown fields. The patch is deterministic. A
-//! pod that already has a sidecar is not modified.
+//! sidecar that the pod already has is only moved to the front.
 
 mod conflict;
 mod memberships;
 mod node_placement;
 mod patch;
+mod probes;
+mod resources;
 mod sidecar;
 mod status_condition;
 
@@ -27,6 +29,7 @@ pub use conflict::{MembershipConflict, find_conflict};
 pub use memberships::{PodMemberships, resolve_memberships};
 pub use node_placement::{build_group_join_patch, build_group_leave_patch};
 pub use patch::AddOperation;
+pub use resources::{default_sidecar_resources, find_quota_conflict};
 pub use sidecar::{
     InjectionTemplate, OperatorIdentity, SidecarDefect, TunDeviceSource, find_sidecar_defect,
 };
@@ -185,6 +188,10 @@ pub enum InjectionFailureReason {
     ConflictingMembers,
     /// A container, volume or token audience of the pod uses a name reserved for the sidecar.
     NameTaken,
+    /// A container declares a port on which the member listens.
+    PortConflict,
+    /// The pod was copied from a member pod without its labels or annotations.
+    IncompleteCopy,
     /// The GroupMember has `placement: Node`, but node agents are not installed.
     NoNodeAgent,
     /// The pod's existing sidecar differs from the sidecar that the webhook injects.
@@ -206,6 +213,8 @@ impl InjectionFailureReason {
             Self::NotProtected => "NotProtected",
             Self::ConflictingMembers => "ConflictingMembers",
             Self::NameTaken => "NameTaken",
+            Self::PortConflict => "PortConflict",
+            Self::IncompleteCopy => "IncompleteCopy",
             Self::NoNodeAgent => "NoNodeAgent",
             Self::SidecarAltered => "SidecarAltered",
             Self::Malformed => "Malformed",
@@ -268,6 +277,14 @@ pub fn decide_injection(
         return InjectionDecision::NotSelected;
     }
     let members = match catalog.members.members_for_pod(pod_labels) {
+        Ok(members)
+            if sidecar::has_injected_sidecar(pod)
+                && (members.is_empty()
+                    || !annotations.contains_key(labels::INJECTED_ANNOTATION)) =>
+        {
+            let message = "the pod has the sidecar `getvpn` without the labels or annotations of a member, so it would never start; to copy a member pod with `kubectl debug --copy-to`, add `--keep-labels --keep-annotations`";
+            return reject_pod(InjectionFailureReason::IncompleteCopy, message, &members);
+        }
         Ok(members) if members.is_empty() => return InjectionDecision::NotSelected,
         Ok(members) => members,
         Err(unknown) => {
@@ -286,6 +303,13 @@ pub fn decide_injection(
             _ => InjectionFailureReason::ConflictingMembers,
         };
         return reject_pod(reason, conflict, &members);
+    }
+    if let Some((container, protocol, port)) = sidecar::find_port_conflict(pod) {
+        let message = format!(
+            "container `{}` declares {protocol} port {port}, on which getvpn listens in every member pod; use another port, or label the pod `getvpn.dev/inject: disabled`",
+            pod_selection::sanitize_name(container)
+        );
+        return reject_pod(InjectionFailureReason::PortConflict, message, &members);
     }
     if node_placement::has_node_placement(&members) {
         if !template.node_agents {
@@ -324,7 +348,10 @@ pub fn decide_injection(
     if annotations.contains_key(labels::INJECTED_ANNOTATION) && sidecar::has_sidecar_container(pod)
     {
         return match find_sidecar_defect(pod) {
-            None => InjectionDecision::AlreadyInjected,
+            None | Some(SidecarDefect::NotFirst) => decision_from_patch(
+                patch::move_init_container_to_front(pod, crds::pod::CONTAINER),
+                &members,
+            ),
             Some(defect) => reject_pod(InjectionFailureReason::SidecarAltered, defect, &members),
         };
     }

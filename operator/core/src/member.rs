@@ -13,7 +13,7 @@ use crate::list_utils::sorted_unique;
 
 /// UDP port for registration with NAT traversal.
 const NAT_TRAVERSAL_PORT: u16 = 4500;
-const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 
 /// The addresses and ports needed to expand presets. A preset is a named exemption from encryption,
 /// such as `KubeletProbes`. Gateways set only `key_servers`, and test labs set no fields.
@@ -28,6 +28,9 @@ pub struct MemberEnvironment {
     pub node_port_flows: Vec<Flow>,
     /// Addresses of the cluster's DNS servers.
     pub dns_servers: Vec<IpAddr>,
+    /// Addresses and ports of the pods behind `dns_servers`. Queries go directly to these if the
+    /// CNI plugin translates Service addresses in the socket.
+    pub dns_endpoints: Vec<(IpAddr, u16)>,
     /// Addresses and port of the Kubernetes API server.
     pub api_servers: Vec<(IpAddr, u16)>,
     /// The key servers that other members reach through this gateway. They can be on either side of
@@ -112,15 +115,17 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
                 .collect()
         }
         Preset::ClusterDns => {
-            let udp_and_tcp =
-                |server: &IpAddr| [(Protocol::Udp, *server), (Protocol::Tcp, *server)];
             let servers = environment
                 .dns_servers
                 .iter()
-                .flat_map(udp_and_tcp)
-                .enumerate();
+                .map(|server| (*server, DNS_PORT));
             servers
-                .map(|(index, (protocol, server))| flow(index, protocol, Some(server), &[DNS_PORT]))
+                .chain(environment.dns_endpoints.iter().copied())
+                .flat_map(|server| [(Protocol::Udp, server), (Protocol::Tcp, server)])
+                .enumerate()
+                .map(|(index, (protocol, (server, port)))| {
+                    flow(index, protocol, Some(server), &[port])
+                })
                 .collect()
         }
         Preset::KubernetesApi => {

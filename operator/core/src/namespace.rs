@@ -319,9 +319,8 @@ fn check_selector_excludes_key_servers(
     };
     let match_labels = &selector.match_labels;
     let mut key_servers = key_servers.iter();
-    let matched = key_servers.find(|(_, pod_labels)| {
-        !match_labels.is_empty() && labels::contains_all(pod_labels, match_labels)
-    });
+    let matched = key_servers
+        .find(|(_, pod_labels)| !match_labels.is_empty() && selector.matches(pod_labels));
     match matched {
         Some((group, _)) if in_same_namespace(&member.metadata, &group.metadata) => {
             let message = format!(

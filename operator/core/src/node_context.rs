@@ -1,4 +1,4 @@
-//! Derives a member's network environment from the cluster's Nodes, Pods and Services.
+//! Finds the addresses and ports of a pod's kubelet probes, DNS servers and API servers.
 
 use std::net::IpAddr;
 
@@ -10,6 +10,7 @@ use serde_json::Value;
 use crate::group_member::pods::all_containers;
 use crate::labels;
 use crate::list_utils::sorted_unique;
+use crate::member::DNS_PORT;
 use crate::services::{PodLocation, SERVICE_NAME_LABEL, port_number, resolve_port};
 
 /// CNI-specific Node annotations that hold the node's IP address on the pod network. Kubelet probes
@@ -222,6 +223,30 @@ pub fn service_destinations(service: &Service, slices: &[&EndpointSlice]) -> Vec
         }
     }
     sorted_unique(destinations)
+}
+
+/// Returns the endpoints behind port 53 of `service`.
+pub fn dns_endpoints(service: &Service, slices: &[&EndpointSlice]) -> Vec<(IpAddr, u16)> {
+    let is_dns = |name: &str| {
+        let mut ports = service.spec.iter().flat_map(|spec| &spec.ports).flatten();
+        ports.any(|port| {
+            port.port == i32::from(DNS_PORT) && port.name.as_deref().unwrap_or_default() == name
+        })
+    };
+    let own = slices.iter().filter(|slice| {
+        labels::get(&slice.metadata, SERVICE_NAME_LABEL) == service.metadata.name.as_deref()
+    });
+    sorted_unique(own.flat_map(|slice| {
+        let ports = slice
+            .ports
+            .iter()
+            .flatten()
+            .filter(|port| is_dns(port.name.as_deref().unwrap_or_default()));
+        address_port_pairs(
+            slice.endpoints.iter().flat_map(|it| &it.addresses),
+            ports.filter_map(|port| port.port),
+        )
+    }))
 }
 
 /// Returns every combination of `addresses` and `ports`.

@@ -66,9 +66,9 @@ pub fn is_injectable(pod: PodLabels<'_>) -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct SelectorIndex<'a> {
     by_name: BTreeMap<&'a str, &'a GroupMember>,
-    /// GroupMembers with a non-empty selector, indexed by one of the selector's labels.
+    /// GroupMembers with `matchLabels`, indexed by one of these labels.
     by_label: HashMap<(&'a str, &'a str), Vec<&'a GroupMember>>,
-    /// GroupMembers with an empty selector, which matches all pods.
+    /// GroupMembers whose selector has no `matchLabels`. They are candidates for all pods.
     match_all: Vec<&'a GroupMember>,
 }
 
@@ -154,7 +154,8 @@ impl<'a> SelectorIndex<'a> {
 }
 
 /// Collects the pod selectors of a group's GroupMembers for `status.podSelectors`. The number of
-/// selectors is capped. A ValidatingAdmissionPolicy matches pods against them.
+/// selectors is capped. A ValidatingAdmissionPolicy matches pods against them. It knows only
+/// `matchLabels`, so selectors with `matchExpressions` are omitted.
 pub fn build_status_pod_selectors<'a>(
     members: impl IntoIterator<Item = &'a GroupMember>,
     group: &str,
@@ -162,7 +163,14 @@ pub fn build_status_pod_selectors<'a>(
     const MAX_SELECTORS: usize = 5_000;
     let group_members = members
         .into_iter()
-        .filter(|member| group_sharing::references_local_group(member, group));
+        .filter(|member| group_sharing::references_local_group(member, group))
+        .filter(|member| {
+            member
+                .spec
+                .pod_selector
+                .iter()
+                .all(|selector| selector.match_expressions.is_empty())
+        });
     let selectors = SelectorIndex::new(group_members.take(MAX_SELECTORS));
     let selector = |member: &&GroupMember| {
         let selector = member.spec.pod_selector.clone();
@@ -183,7 +191,7 @@ pub fn build_status_pod_selectors<'a>(
 /// Returns whether the GroupMember's selector matches the pod.
 fn is_selected_by(pod: PodLabels<'_>, member: &GroupMember) -> bool {
     let selector = member.spec.pod_selector.as_ref();
-    selector.is_some_and(|selector| labels::contains_all(pod.labels, &selector.match_labels))
+    selector.is_some_and(|selector| selector.matches(pod.labels))
 }
 
 /// Returns `name` if it is a valid name, and `?` otherwise. This keeps arbitrary user input out of

@@ -178,6 +178,14 @@ pub const RULES: &[Rule] = &[
     // Permissions for configuring group members and issuing their certificates.
     Rule {
         scope: Scope::Watched,
+        group: "",
+        resources: &["resourcequotas", "limitranges"],
+        names: &[],
+        verbs: &["list", "watch"],
+        reason: "reports quotas that reject the sidecar",
+    },
+    Rule {
+        scope: Scope::Watched,
         group: "discovery.k8s.io",
         resources: &["endpointslices"],
         names: &[],

@@ -1,10 +1,12 @@
 //! The watch stores of all resource kinds that the operator caches.
 
 use crds::signer;
-use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, Resources, SecurityAssociation};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Pod, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, LimitRange, Namespace, Node, Pod, ResourceQuota, Service, ServiceAccount,
+};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -35,6 +37,10 @@ pub struct ClusterCache {
     pub endpoint_slices: WatchStore<EndpointSlice>,
     /// All NetworkPolicies, which members enforce on the traffic inside ESP.
     pub network_policies: WatchStore<NetworkPolicy>,
+    /// ResourceQuotas and LimitRanges only explain rejected pods, so operator readiness does not
+    /// wait for them.
+    pub quotas: WatchStore<ResourceQuota>,
+    pub limit_ranges: WatchStore<LimitRange>,
     /// All Nodes. They provide the source addresses of kubelet probes.
     pub nodes: WatchStore<Node>,
     /// CertificateSigningRequests from gateways and VMs. Only the CSR signer uses this watch, so
@@ -84,6 +90,8 @@ impl ClusterCache {
             services: watch_store::watch(client, &scopes, &all, tasks),
             endpoint_slices: watch_store::watch(client, &scopes, &all, tasks),
             network_policies: watch_store::watch(client, &scopes, &all, tasks),
+            quotas: watch_store::watch(client, &scopes, &all, tasks),
+            limit_ranges: watch_store::watch(client, &scopes, &all, tasks),
             nodes: watch_store::watch_cluster_scoped(client, &all, tasks),
             certificate_requests: watch_store::watch_cluster_scoped(client, &for_signer, tasks),
             namespaces: arguments
@@ -109,6 +117,16 @@ impl ClusterCache {
             && self.owned.service_accounts.is_namespace_synced(namespace)
             && self.owned.disruption_budgets.is_namespace_synced(namespace)
             && self.owned.network_policies.is_namespace_synced(namespace)
+    }
+
+    /// Returns a message if a quota in `namespace` rejects a sidecar with these resources.
+    pub fn find_quota_conflict(&self, namespace: &str, resources: &Resources) -> Option<String> {
+        let (quotas, ranges) = (
+            self.quotas.in_namespace(namespace),
+            self.limit_ranges.in_namespace(namespace),
+        );
+        operator_core::injection::find_quota_conflict(resources, &quotas, &ranges)
+            .filter(|_| self.limit_ranges.is_namespace_synced(namespace))
     }
 
     /// Waits until all watch caches have synced. Skips namespaces in which the operator lacks the

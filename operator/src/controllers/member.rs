@@ -245,8 +245,7 @@ fn pick_pods_for_selector_diagnosis(
         .iter()
         .chain(&other_pods.terminated)
         .chain(watched_pods);
-    let matches_selector =
-        |pod: &&ObjectMeta| labels::contains_all(labels::get_all(pod), &selector.match_labels);
+    let matches_selector = |pod: &&ObjectMeta| selector.matches(labels::get_all(pod));
     match all.clone().find(matches_selector) {
         Some(pod) => vec![pod.clone()],
         None => all.take(MAX_SAMPLED_PODS).cloned().collect(),
@@ -268,7 +267,11 @@ fn compute_injection_allowed_condition(
     let namespaces = context.cache.namespaces.as_ref();
     let namespace =
         namespaces.and_then(|namespaces| namespaces.get_cluster_scoped(&member_namespace));
+    let quota_conflict = context
+        .cache
+        .find_quota_conflict(&member_namespace, &member.spec.sidecar.resources);
     build_injection_allowed_condition(&InjectionInputs {
+        quota_conflict: quota_conflict.as_deref(),
         on_node: has_node_placement(member),
         node_agents: context.arguments.node_agents == FeatureToggle::Enabled,
         applies_to_pods: member.spec.pod_selector.is_some() || !pods.is_empty() || host_network > 0,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crds::v1alpha1::GroupMember;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, ResourceQuota};
 use kube::ResourceExt;
 use operator_core::group_member::pods::group_members_for_pod;
 use operator_core::group_sharing::GroupKey;
@@ -76,6 +76,15 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
             queues.groups.push_all(shared);
         });
     }
+    // Ignore a quota's status, which changes with every pod.
+    let mut changed =
+        watch_store::build_change_filter(|quota: &ResourceQuota| format!("{:?}", quota.spec));
+    listeners.spawn_listener(cache.quotas.subscribe(), move |queues, cache, event| {
+        if changed(&event) {
+            enqueue_members_in_namespace(queues, cache, event);
+        }
+    });
+    listeners.spawn_listener(cache.limit_ranges.subscribe(), enqueue_members_in_namespace);
     listeners.watch_owned_objects(&cache.stateful_sets);
     listeners.watch_owned_objects(&cache.owned.services);
     listeners.watch_owned_objects(&cache.owned.config_maps);
@@ -96,6 +105,17 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
             .run_member_recount_loop(|| pods.count())
             .await
     });
+}
+
+fn enqueue_members_in_namespace<K: StaticResource>(
+    queues: &WorkQueues,
+    cache: &ClusterCache,
+    event: WatchEvent<K>,
+) {
+    let namespace = event.object().namespace().unwrap_or_default();
+    queues
+        .members
+        .push_all(cache.members.in_namespace(&namespace));
 }
 
 /// Enqueues the SecurityAssociations and GroupMembers that reference a matching group. A group

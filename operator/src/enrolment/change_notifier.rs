@@ -41,6 +41,8 @@ pub(super) enum ChangeScope {
     Pod(String),
     /// Any pod that has or acquires this IP address.
     Address(IpAddr),
+    /// The member pods on a node.
+    Node(String),
 }
 
 /// A notifier that wakes long-poll requests when a subscribed object changes. Clones share the same
@@ -339,9 +341,11 @@ fn scopes_affected_by_pod(pod: &Pod) -> Vec<ChangeScope> {
     if labels::role(&pod.metadata) == Some(labels::ROLE_KEY_SERVER) {
         return settings_scope_for_object(pod);
     }
+    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
     let addresses = pod_ip_addresses(pod).into_iter().map(ChangeScope::Address);
     addresses
         .chain(pod.metadata.uid.clone().map(ChangeScope::Pod))
+        .chain(node.map(ChangeScope::Node))
         .collect()
 }
 

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
-use operator_core::bypass_pods::resolve_to_addresses;
+use operator_core::bypass_pods::{MAX_NETWORKS_PER_FLOW, resolve_to_addresses};
 use operator_core::group_member::pods::{
     MemberPod as MemberState, pod_ip_addresses, uses_node_agent,
 };
@@ -34,7 +34,10 @@ use operator_core::{fingerprint, labels, names};
 
 use super::caller::AuthenticatedPod;
 use super::change_notifier::{ChangeScope, ChangeSubscription};
-use super::pod_environment::{is_pod_address, resolve_pod_environment, source_addresses_of_node};
+use super::pod_environment::{
+    DNS_NAMESPACES, find_dns_endpoints, is_pod_address, resolve_pod_environment,
+    source_addresses_of_node,
+};
 use super::{EnrolmentError, EnrolmentState, network_policies};
 use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::sharing;
@@ -138,6 +141,22 @@ pub(super) fn build_config_and_subscribe(
             build_membership(enrolment, member, group, host, &node_addresses)
         })
         .collect::<Result<Vec<_>, _>>()?;
+    let networks = networks_matched_by_rules(&validated);
+    // Only rules with networks can cover the DNS pods, which are not members.
+    if !networks.is_empty() {
+        for name in DNS_NAMESPACES {
+            shared
+                .borrow_mut()
+                .subscribe(ChangeScope::Namespace(name.to_owned()));
+        }
+        let endpoints = find_dns_endpoints(cache, &environment.dns_servers).into_iter();
+        environment.dns_endpoints = endpoints
+            .filter(|(address, _)| {
+                networks.iter().any(|it| it.contains(address)) && !is_pod_ip(*address)
+            })
+            .take(MAX_NETWORKS_PER_FLOW)
+            .collect();
+    }
     environment.node_port_flows = build_node_port_bypass_flows(
         pod,
         cache
@@ -145,7 +164,7 @@ pub(super) fn build_config_and_subscribe(
             .in_namespace(namespace)
             .iter()
             .map(AsRef::as_ref),
-        &networks_matched_by_rules(&validated),
+        &networks,
         || {
             let others = cache.nodes.all().into_iter().map(|it| it.name_any());
             let nodes = std::iter::once(location.node.clone()).chain(others);

@@ -17,10 +17,10 @@ use operator_core::group_member::pods::{
     is_finished_or_terminating, pod_ip_addresses, uses_node_agent,
 };
 
-use super::change_notifier::DEBOUNCE_INTERVAL;
+use super::change_notifier::ChangeScope;
 use super::{EnrolmentError, EnrolmentState, caller, log_and_count_request};
 use crate::context::Context;
-use crate::k8s::watch_store::{IndexKey, wait_for_change};
+use crate::k8s::watch_store::IndexKey;
 
 /// Request body limit, large enough for 500 pods with names of maximum length.
 pub(super) const MAX_REQUEST_BYTES: usize = 256 << 10;
@@ -35,16 +35,15 @@ pub(super) async fn long_poll_membership_changes(
         log_and_count_request(&enrolment, "watch", None, Some(rejection))
     })?;
     let context = &enrolment.context;
-    let mut pod_events = context.cache.pods.subscribe();
+    let mut subscription = enrolment.changes.new_subscription();
+    subscription.subscribe(ChangeScope::Node(node.clone()));
     let next_changes = async {
         loop {
             let changes = compute_membership_changes(context, &node, &mut running.pods).await;
             if changes != Changes::default() {
                 return changes;
             }
-            wait_for_change(&mut pod_events, |event| is_on_node(event.object(), &node)).await;
-            tokio::time::sleep(DEBOUNCE_INTERVAL).await;
-            pod_events = pod_events.resubscribe();
+            subscription.changed().await;
         }
     };
     match tokio::time::timeout(Duration::from_secs(CHANGES_WAIT_SECONDS), next_changes).await {

@@ -6,16 +6,37 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::list_utils::sorted_unique;
 use operator_core::member::MemberEnvironment;
 use operator_core::node_context::{
-    first_pod_cidr_addresses, kubelet_probe_source_addresses, name_servers, node_source_addresses,
-    pod_location_for_node, probe_ports, service_destinations,
+    dns_endpoints, first_pod_cidr_addresses, kubelet_probe_source_addresses, name_servers,
+    node_source_addresses, pod_location_for_node, probe_ports, service_destinations,
 };
-use operator_core::services::PodLocation;
+use operator_core::services::{PodLocation, cluster_ips_of_service};
 
 use super::caller::AuthenticatedPod;
 use super::change_notifier::API_SERVER_SERVICE;
 use crate::cache::cluster_cache::ClusterCache;
 use crate::context::Context;
 use crate::k8s::watch_store::IndexKey;
+
+/// Namespaces in which distributions run the cluster's DNS Service.
+pub(super) const DNS_NAMESPACES: [&str; 2] = ["kube-system", "openshift-dns"];
+
+/// Returns the endpoints of the Services whose cluster IP is one of `servers`.
+pub(super) fn find_dns_endpoints(cache: &ClusterCache, servers: &[IpAddr]) -> Vec<(IpAddr, u16)> {
+    let mut endpoints = Vec::new();
+    for namespace in DNS_NAMESPACES {
+        let slices = cache.endpoint_slices.in_namespace(namespace);
+        let slices: Vec<&EndpointSlice> = slices.iter().map(AsRef::as_ref).collect();
+        for service in cache.services.in_namespace(namespace) {
+            if cluster_ips_of_service(&service)
+                .iter()
+                .any(|address| servers.contains(address))
+            {
+                endpoints.extend(dns_endpoints(&service, &slices));
+            }
+        }
+    }
+    sorted_unique(endpoints)
+}
 
 /// Returns whether `address` belongs to a watched pod that does not use the host network.
 pub(super) fn is_pod_address(cache: &ClusterCache, address: IpAddr) -> bool {
@@ -70,6 +91,7 @@ pub(super) fn resolve_pod_environment(
         node_addresses: sorted_unique(node_addresses),
         probe_ports: probe_ports(pod),
         dns_servers: name_servers(pod, &context.cluster_addresses.name_servers),
+        dns_endpoints: Vec::new(),
         api_servers: sorted_unique(api_servers),
         // List no key servers for a pod. Only a gateway needs this list, to forward registrations
         // from other members.

@@ -15,6 +15,7 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
 use super::http;
+pub use super::http::HttpClientInfo;
 use crate::health::Health;
 use crate::metrics_format::MetricsFormat;
 use crate::shutdown::Shutdown;
@@ -54,15 +55,17 @@ pub async fn serve(
     registry: Arc<Registry>,
     shutdown: Shutdown,
 ) {
-    let router = router(health, registry);
+    serve_router(listener, router(health, registry), shutdown).await;
+}
+
+/// Like [`serve`], for a router with additional routes.
+pub async fn serve_router(listener: TcpListener, router: Router, shutdown: Shutdown) {
     http::serve(
         METRICS_CONNECTION_LIMITS,
         listener,
         router,
         shutdown,
-        |stream, peer| {
-            std::future::ready(Some((stream, http::HttpClientInfo::unauthenticated(peer))))
-        },
+        |stream, peer| std::future::ready(Some((stream, HttpClientInfo::unauthenticated(peer)))),
     )
     .await;
 }

@@ -10,7 +10,11 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
   name: getvpn-{{ first $names }}
-  {{- include "getvpn.metadata" $ | nindent 2 }}
+  labels:
+    {{- include "getvpn.labels" $ | nindent 4 }}
+  annotations:
+    {{- /* AKS would otherwise edit `namespaceSelector`, which makes server-side apply fail on the next upgrade. */}}
+    {{- merge (dict "admissions.enforcer/disabled" "true") ($.Values.commonAnnotations | default dict) | toYaml | nindent 4 }}
 webhooks:
   - name: {{ first $names }}.getvpn.dev
     admissionReviewVersions:

@@ -3,6 +3,26 @@
 {{- if .Values.watchNamespaces }}
 {{- fail "nodeAgent.enabled: agents serve the pods of all namespaces; leave watchNamespaces empty" }}
 {{- end }}
+{{- $priorityClass := .Values.nodeAgent.priorityClassName | default "system-node-critical" }}
+{{- if hasPrefix "system-" $priorityClass }}
+# GKE admits pods of a system priority class only in namespaces that have a quota for it.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: getvpn-node-agent
+  namespace: {{ .Release.Namespace }}
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  hard:
+    pods: 100k
+  scopeSelector:
+    matchExpressions:
+      - scopeName: PriorityClass
+        operator: In
+        values:
+          - {{ $priorityClass }}
+---
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -44,7 +64,7 @@ spec:
       # The agent edits the node's conntrack table to keep the connections of running pods open. It listens on no port.
       hostNetwork: true
       enableServiceLinks: false
-      priorityClassName: system-node-critical
+      priorityClassName: {{ $priorityClass }}
       terminationGracePeriodSeconds: 30
       {{- with .Values.global.imagePullSecrets }}
       imagePullSecrets:
@@ -80,13 +100,19 @@ spec:
             capabilities:
               drop:
                 - ALL
-              # The agent needs SYS_ADMIN to enter pod network namespaces. Members run without that capability.
+              # The agent needs SYS_ADMIN to enter pod network namespaces, and DAC_OVERRIDE if another user owns the
+              # CNI directories. Members run without both.
               add:
+                - DAC_OVERRIDE
                 - NET_ADMIN
                 - NET_RAW
                 - SYS_ADMIN
             seccompProfile:
               type: RuntimeDefault
+            {{- with .Values.nodeAgent.seLinuxOptions }}
+            seLinuxOptions:
+              {{- toYaml . | nindent 14 }}
+            {{- end }}
           volumeMounts:
             - name: enrolment
               mountPath: /run/getvpn/enrolment
@@ -108,6 +134,13 @@ spec:
               mountPath: /var/run/netns
               mountPropagation: HostToContainer
               readOnly: true
+            {{- $netns := .Values.nodeAgent.networkNamespaces | default "/run/netns" | clean }}
+            {{- if not (has $netns (list "/run/netns" "/var/run/netns")) }}
+            - name: networks
+              mountPath: {{ $netns }}
+              mountPropagation: HostToContainer
+              readOnly: true
+            {{- end }}
       volumes:
         - name: enrolment
           projected:
@@ -129,20 +162,17 @@ spec:
             type: CharDevice
         - name: network-configurations
           hostPath:
-            path: {{ .Values.nodeAgent.networkConfigurations }}
+            path: {{ include "getvpn.cniDirectory" (list . "networkConfigurations") }}
             type: DirectoryOrCreate
         - name: network-plugins
           hostPath:
-            path: {{ .Values.nodeAgent.networkPlugins }}
+            path: {{ include "getvpn.cniDirectory" (list . "networkPlugins") }}
             type: DirectoryOrCreate
         - name: networks
           hostPath:
-            path: /run/netns
+            path: {{ $netns }}
             type: DirectoryOrCreate
-      {{- with .Values.nodeAgent.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "getvpn.nodeSelector" .Values.nodeAgent.nodeSelector | nindent 6 }}
       {{- with .Values.nodeAgent.tolerations }}
       tolerations:
         {{- toYaml . | nindent 8 }}

@@ -44,12 +44,7 @@ spec:
       {{- with .Values.operator.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        seccompProfile:
-          type: RuntimeDefault
+      {{- include "getvpn.podSecurityContext" . | nindent 6 }}
       terminationGracePeriodSeconds: 30
       containers:
         - name: operator
@@ -68,6 +63,9 @@ spec:
             {{- end }}
             {{- if .Values.global.imagesOnNodes }}
             - --image-pull-policy=Never
+            {{- end }}
+            {{- if eq (.Values.platform | default "") "openshift" }}
+            - --platform-assigns-ids
             {{- end }}
             - --tun-device={{ .Values.injection.tunDevice }}
             {{- if .Values.nodeAgent.enabled }}
@@ -182,10 +180,7 @@ spec:
             optional: true
         {{- end }}
       {{- end }}
-      {{- with .Values.operator.nodeSelector }}
-      nodeSelector:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- include "getvpn.nodeSelector" .Values.operator.nodeSelector | nindent 6 }}
       {{- with .Values.operator.tolerations }}
       tolerations:
         {{- toYaml . | nindent 8 }}

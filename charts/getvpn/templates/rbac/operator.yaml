@@ -216,6 +216,15 @@ rules:
     verbs:
       - create
       - patch
+  # Reports quotas that reject the sidecar.
+  - apiGroups:
+      - ""
+    resources:
+      - resourcequotas
+      - limitranges
+    verbs:
+      - list
+      - watch
   # Sends members the endpoints of Services, which they translate themselves.
   - apiGroups:
       - discovery.k8s.io
@@ -417,6 +426,15 @@ rules:
     verbs:
       - create
       - patch
+  # Reports quotas that reject the sidecar.
+  - apiGroups:
+      - ""
+    resources:
+      - resourcequotas
+      - limitranges
+    verbs:
+      - list
+      - watch
   # Sends members the endpoints of Services, which they translate themselves.
   - apiGroups:
       - discovery.k8s.io

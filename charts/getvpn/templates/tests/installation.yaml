@@ -23,12 +23,7 @@ spec:
   imagePullSecrets:
     {{- toYaml . | nindent 4 }}
   {{- end }}
-  securityContext:
-    runAsNonRoot: true
-    runAsUser: 65532
-    runAsGroup: 65532
-    seccompProfile:
-      type: RuntimeDefault
+  {{- include "getvpn.podSecurityContext" . | nindent 2 }}
   containers:
     - name: check
       image: {{ include "getvpn.image" (list . .Values.operator.image) }}
@@ -47,10 +42,7 @@ spec:
         capabilities:
           drop:
             - ALL
-  {{- with .Values.operator.nodeSelector }}
-  nodeSelector:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "getvpn.nodeSelector" .Values.operator.nodeSelector | nindent 2 }}
   {{- with .Values.operator.tolerations }}
   tolerations:
     {{- toYaml . | nindent 4 }}

@@ -56,17 +56,33 @@ fn if_equal(value: i32, body: Vec<u64>) -> Result<Vec<u64>> {
 }
 
 fn assemble(translations: &[Translation]) -> Result<Vec<u64>> {
-    let fields = |address: &SocketAddrV4| [(USER_IP4, i32::from_ne_bytes(address.ip().octets())), (USER_PORT, address.port().to_be().into())];
-    let allow = [instruction(MOV32_IMM, 0, 0, 0, 1), instruction(EXIT, 0, 0, 0, 0)];
+    let fields = |address: &SocketAddrV4| {
+        [
+            (USER_IP4, i32::from_ne_bytes(address.ip().octets())),
+            (USER_PORT, address.port().to_be().into()),
+        ]
+    };
+    let allow = [
+        instruction(MOV32_IMM, 0, 0, 0, 1),
+        instruction(EXIT, 0, 0, 0, 0),
+    ];
     let mut program = vec![instruction(MOV64_REG, CONTEXT, 1, 0, 0)];
-    for Translation { protocol, service, endpoints } in translations {
+    for Translation {
+        protocol,
+        service,
+        endpoints,
+    } in translations
+    {
         let mut block = vec![
             instruction(CALL, 0, 0, 0, BPF_FUNC_GET_PRANDOM_U32),
             instruction(MOD32_IMM, 0, 0, 0, endpoints.len().max(1).try_into()?),
         ];
         for (index, endpoint) in (0..).zip(endpoints) {
             let stores = fields(endpoint).into_iter().flat_map(|(offset, value)| {
-                [instruction(MOV32_IMM, 0, 0, 0, value), instruction(STORE32, CONTEXT, 0, offset, 0)]
+                [
+                    instruction(MOV32_IMM, 0, 0, 0, value),
+                    instruction(STORE32, CONTEXT, 0, offset, 0),
+                ]
             });
             block.extend(if_equal(index, stores.chain(allow).collect())?);
         }
@@ -108,7 +124,11 @@ pub(super) fn load(translations: &[Translation]) -> Result<OwnedFd> {
 /// Atomically replaces the program of `cgroup`.
 pub(super) fn attach(program: &OwnedFd, cgroup: &Path) -> Result<()> {
     let cgroup = File::open(cgroup)?;
-    let attributes = [cgroup.as_raw_fd(), program.as_raw_fd(), BPF_CGROUP_INET4_CONNECT.cast_signed()];
+    let attributes = [
+        cgroup.as_raw_fd(),
+        program.as_raw_fd(),
+        BPF_CGROUP_INET4_CONNECT.cast_signed(),
+    ];
     bpf(BPF_PROG_ATTACH, &attributes).context("cannot attach the BPF program")?;
     Ok(())
 }
@@ -116,7 +136,14 @@ pub(super) fn attach(program: &OwnedFd, cgroup: &Path) -> Result<()> {
 fn bpf<T>(command: u32, attributes: &T) -> Result<i32> {
     // SAFETY: The pointer and size describe `attributes`. With attributes this short, both commands
     // only read memory.
-    match unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_ref(attributes), size_of::<T>()) } {
+    match unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            std::ptr::from_ref(attributes),
+            size_of::<T>(),
+        )
+    } {
         ..0 => Err(io::Error::last_os_error().into()),
         result => Ok(result.try_into()?),
     }

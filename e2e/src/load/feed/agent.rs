@@ -14,7 +14,7 @@ use crds::feed::{
 use crds::node_member::{CHANGES, Changes, RunningPods};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
 use gm_sidecar::pod::NodeModePod;
-use gm_sidecar::pod::operator::OperatorClient;
+use gm_sidecar::pod::operator::{OperatorClient, OperatorError};
 use runtime::json_lines::{self, SendQueueReceiver, Sender};
 use tempfile::TempDir;
 use testbed::namespace::run_in;
@@ -28,7 +28,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout of a member's long poll for a new configuration.
 const POLL_TIMEOUT: Duration = Duration::from_secs(MAX_WAIT_SECONDS as u64);
 
-/// The running simulated agents, indexed by node. All agents stop if any request fails.
+/// The running simulated agents, indexed by node. All agents stop if a feed closes.
 pub(super) struct Agents(Vec<(Sender, TempDir)>);
 
 impl Agents {
@@ -163,7 +163,12 @@ async fn report_flows(sender: Sender, pod: String, delay: Duration) -> Result<()
 
 async fn poll_node(operator: OperatorClient, running: RunningPods) -> Result<()> {
     loop {
-        let _: Option<Changes> = operator.post(CHANGES, &running, REPORT_INTERVAL).await?;
+        if let Err(error) = operator
+            .post::<Changes>(CHANGES, &running, REPORT_INTERVAL)
+            .await
+        {
+            back_off(&error).await;
+        }
     }
 }
 
@@ -194,12 +199,15 @@ async fn poll_configuration(
     };
     tokio::time::sleep(delay).await;
     loop {
-        if let Some(WatchResponse { revision, .. }) =
-            operator.post(WATCH, &request, POLL_TIMEOUT).await?
-        {
-            request.revision = revision;
-        } else {
-            request.wait_seconds = MAX_WAIT_SECONDS;
+        match operator.post(WATCH, &request, POLL_TIMEOUT).await {
+            Ok(Some(WatchResponse { revision, .. })) => request.revision = revision,
+            Ok(None) => request.wait_seconds = MAX_WAIT_SECONDS,
+            Err(error) => back_off(&error).await,
         }
     }
+}
+
+async fn back_off(error: &OperatorError) {
+    eprintln!("{error}; retrying");
+    tokio::time::sleep(Duration::from_secs(2)).await;
 }

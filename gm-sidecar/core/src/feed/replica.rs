@@ -22,7 +22,7 @@ use crds::v1alpha1::MigrationStep;
 /// The UDP port for connectivity probes and hello datagrams. A new pod sends these empty hello
 /// datagrams to announce itself to other members. Receivers record the source address and discard
 /// the datagram.
-pub const HELLO_PORT: u16 = 10_849;
+pub const HELLO_PORT: u16 = crds::pod::HELLO_PORT;
 
 /// Lifetime of a learned member entry. An unknown address is learned as a group member when an
 /// authenticated packet arrives from it.

@@ -9,6 +9,8 @@ pub enum Severity {
     Error,
     /// A problem that is less severe than an error.
     Warning,
+    /// An observation that may be intended. It does not affect the exit code.
+    Note,
 }
 
 /// A problem and its remedy.
@@ -23,21 +25,27 @@ pub struct Finding {
     pub remedy: String,
 }
 
+impl Finding {
+    pub fn is_problem(&self) -> bool {
+        self.severity != Severity::Note
+    }
+}
+
 /// A helper that records the problems found in one Kubernetes object.
-pub(super) struct FindingRecorder<'a> {
+pub(crate) struct FindingRecorder<'a> {
     object: String,
     findings: &'a mut Vec<Finding>,
 }
 
 impl<'a> FindingRecorder<'a> {
-    pub(super) fn new(kind: &str, name: &str, findings: &'a mut Vec<Finding>) -> Self {
+    pub(crate) fn new(kind: &str, name: &str, findings: &'a mut Vec<Finding>) -> Self {
         Self {
             object: format!("{kind}/{name}"),
             findings,
         }
     }
 
-    pub(super) fn add(&mut self, severity: Severity, reason: &str, message: &str, remedy: &str) {
+    pub(crate) fn add(&mut self, severity: Severity, reason: &str, message: &str, remedy: &str) {
         self.findings.push(Finding {
             severity,
             object: self.object.clone(),
@@ -47,16 +55,16 @@ impl<'a> FindingRecorder<'a> {
         });
     }
 
-    pub(super) fn add_error(&mut self, reason: &str, message: &str, remedy: &str) {
+    pub(crate) fn add_error(&mut self, reason: &str, message: &str, remedy: &str) {
         self.add(Severity::Error, reason, message, remedy);
     }
 
-    pub(super) fn add_warning(&mut self, reason: &str, message: &str, remedy: &str) {
+    pub(crate) fn add_warning(&mut self, reason: &str, message: &str, remedy: &str) {
         self.add(Severity::Warning, reason, message, remedy);
     }
 
     /// Records that checks were skipped because `input` could not be parsed.
-    pub(super) fn add_parse_failure(&mut self, input: &str, error: &serde_json::Error) {
+    pub(crate) fn add_parse_failure(&mut self, input: &str, error: &serde_json::Error) {
         let message =
             format!("cannot parse {input}, so the checks that need it were skipped: {error}");
         let remedy = "use the same release of this plugin as of the operator and the members; see `kubectl getvpn version`";

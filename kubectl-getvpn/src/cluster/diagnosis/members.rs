@@ -3,7 +3,7 @@
 use crds::member_report::Report;
 use serde::Deserialize;
 
-use super::finding::{Finding, FindingRecorder};
+use super::finding::{Finding, FindingRecorder, Severity};
 use super::snapshot::NamespaceSnapshot;
 use crate::cluster::table::array_items;
 
@@ -35,8 +35,23 @@ const REMEDIES_BY_DROP_REASON: &[(&str, &str)] = &[
     ),
 ];
 
-/// Time window for reporting sources of unencrypted packets. A source that was last seen earlier
-/// has stopped sending or now encrypts.
+/// Like [`REMEDIES_BY_DROP_REASON`], for drops that may be intended.
+const NOTES_BY_DROP_REASON: &[(&str, &str)] = &[
+    (
+        "network_policy_ingress",
+        "no NetworkPolicy allows this traffic into the pod; if it is needed, add an ingress rule: see docs/how-to/network-policies.md",
+    ),
+    (
+        "network_policy_egress",
+        "no NetworkPolicy allows this traffic out of the pod; if it is needed, add an egress rule: see docs/how-to/network-policies.md",
+    ),
+    (
+        "unknown_spi",
+        "the sender belongs to another group, was evicted, or missed a rekey; pods that call each other need the same group: check with `kubectl getvpn explain`",
+    ),
+];
+
+/// Time since its last unencrypted packet after which a source is no longer reported.
 const RECENT_PLAINTEXT_WINDOW_SECONDS: u64 = 600;
 
 /// Checks all members and returns the reports that could be parsed, each with its pod's name.
@@ -93,11 +108,16 @@ fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
         let remedy = "see docs/how-to/runbooks/members-unregistered.md";
         recorder.add_error("NotRegistered", &message, remedy);
     }
-    for (reason, remedy) in REMEDIES_BY_DROP_REASON {
-        if let Some(count @ 1..) = report.drops.get(*reason) {
-            let message =
-                format!("{count} packets were dropped as `{reason}` since the member started");
-            recorder.add_warning(reason, &message, remedy);
+    for (severity, remedies) in [
+        (Severity::Warning, REMEDIES_BY_DROP_REASON),
+        (Severity::Note, NOTES_BY_DROP_REASON),
+    ] {
+        for (reason, remedy) in remedies {
+            if let Some(count @ 1..) = report.drops.get(*reason) {
+                let message =
+                    format!("{count} packets were dropped as `{reason}` since the member started");
+                recorder.add(severity, reason, &message, remedy);
+            }
         }
     }
     if let Some(count @ 1..) = firewall.unmatched.get("unmatched_outbound") {

@@ -38,13 +38,11 @@ fn selects_any_pod_template(snapshot: &NamespaceSnapshot, member: &GroupMember) 
     let Some(selector) = &member.spec.pod_selector else {
         return false;
     };
-    let required = &selector.match_labels;
-    !required.is_empty()
-        && snapshot.template_labels.iter().any(|labels| {
-            required
-                .iter()
-                .all(|(key, value)| labels.get(key) == Some(value))
-        })
+    !selector.is_empty()
+        && snapshot
+            .template_labels
+            .iter()
+            .any(|labels| selector.matches(labels))
 }
 
 #[cfg(test)]

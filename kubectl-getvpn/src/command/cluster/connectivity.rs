@@ -9,6 +9,7 @@ use crds::services::{Endpoint, ServiceProtocol};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 use operator_core::explain::Flow;
+use operator_core::group_member::pods::all_containers;
 use operator_core::labels;
 use operator_core::services::build_pod_dnat_table;
 use serde_json::json;
@@ -26,6 +27,14 @@ use crate::command::{CommandError, exit_code_for_checks};
 
 /// Maximum number of Service ports probed from each namespace.
 const MAX_PROBED_SERVICE_PORTS: usize = 32;
+
+/// Container names of service mesh sidecars.
+const MESH_PROXIES: [&str; 4] = [
+    "istio-proxy",
+    "linkerd-proxy",
+    "kuma-sidecar",
+    "consul-dataplane",
+];
 
 const PROBE_COLUMNS: &[Column] = &[
     Column::new("FROM", "/from"),
@@ -52,8 +61,12 @@ impl ClusterSession {
         let connection = &self.connection;
         let object = resources::get_group(connection, group).await?;
         let policy = protected_flows::load_policy(connection, group).await?;
-        let all: Vec<MemberUnderTest> = resources::list_member_pods(connection, &object)
-            .await?
+        let pods = resources::list_member_pods(connection, &object).await?;
+        let has_mesh = pods
+            .iter()
+            .flat_map(|(pod, _)| all_containers(pod))
+            .any(|it| MESH_PROXIES.contains(&it.name.as_str()));
+        let all: Vec<MemberUnderTest> = pods
             .into_iter()
             // Skip pods whose member process is not running. Checking for a pod IP is not enough,
             // because completed Job pods keep their IP.
@@ -106,7 +119,13 @@ impl ClusterSession {
         for (from, peer, flow) in pairs {
             probes.push(send_probe(connection, &from.pod, &peer.pod, flow).await);
         }
-        let services = match self.probe_services(&policy, &members, &all).await {
+        if has_mesh {
+            runtime::print_error!(
+                "note: Services are not tested, because a service mesh would answer the probes"
+            );
+        }
+        let clients = if has_mesh { &[] } else { &members[..] };
+        let services = match self.probe_services(&policy, clients, &all).await {
             Err(error) if error.is_forbidden() => {
                 runtime::print_error!("note: Services are not tested: {error}");
                 Vec::new()
@@ -212,7 +231,7 @@ impl ClusterSession {
                     source: from.address,
                     destination,
                     protocol: ServiceProtocol::Tcp.number(),
-                    ports: Some((protected_flows::PROBE_PORT, port)),
+                    ports: Some((crds::pod::PROBE_PORT, port)),
                 };
                 probes.push(
                     send_probe(

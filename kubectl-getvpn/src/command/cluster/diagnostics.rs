@@ -80,7 +80,9 @@ impl ClusterSession {
                 )
             );
         }
-        Ok(exit_code_for_checks(findings.is_empty()))
+        Ok(exit_code_for_checks(
+            !findings.iter().any(|(_, finding)| finding.is_problem()),
+        ))
     }
 
     /// Collects a diagnostic snapshot of each selected namespace. Also follows cross-namespace
@@ -156,7 +158,7 @@ impl ClusterSession {
         }
         if skipped_members > 0 {
             runtime::print_error!(
-                "note: {skipped_members} members were not queried: this requires permission to `create` pods/exec"
+                "note: {skipped_members} members were not queried: this requires permission to `create` pods/exec and pods/portforward"
             );
         }
         if let Some(note) =

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use crds::node_member::LOG_PATH;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::LogParams;
@@ -100,9 +101,20 @@ impl ClusterSession {
         Ok(code)
     }
 
-    /// Prints the node agent's recent log lines that mention `pod`. `tail` limits the number of
-    /// lines.
+    /// Prints the last `tail` log lines of a member that a node agent runs.
     async fn print_agent_log(&self, pod: &Pod, tail: i64) -> Result<ExitCode, CommandError> {
+        let (name, log) = (pod.name_any(), self.fetch_agent_log(pod).await);
+        let log =
+            member::retry_by_port_forward(log, &self.connection, &name, LOG_PATH, None).await?;
+        let tail = usize::try_from(tail).unwrap_or(usize::MAX);
+        for line in log.lines().skip(log.lines().count().saturating_sub(tail)) {
+            try_println!("[{name}] {line}");
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns the node agent's recent log lines that mention `pod`.
+    async fn fetch_agent_log(&self, pod: &Pod) -> Result<String, ClusterError> {
         let (namespace, agent) = member::find_node_agent(&self.connection, pod).await?;
         let parameters =
             build_log_tail_params(member::NODE_AGENT_CONTAINER_NAME, AGENT_LOG_SEARCH_LINES);
@@ -115,13 +127,9 @@ impl ClusterSession {
             "read the log of {agent}"
         )))?;
         let uid = pod.uid().unwrap_or_default();
-        let lines: Vec<&str> = text.lines().filter(|line| line.contains(&uid)).collect();
-        let skip_count = lines
-            .len()
-            .saturating_sub(usize::try_from(tail).unwrap_or(usize::MAX));
-        for line in lines.iter().skip(skip_count) {
-            try_println!("[{}] {line}", pod.name_any());
-        }
-        Ok(ExitCode::SUCCESS)
+        Ok(text
+            .split_inclusive('\n')
+            .filter(|line| line.contains(&uid))
+            .collect())
     }
 }

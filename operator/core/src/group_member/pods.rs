@@ -168,7 +168,7 @@ pub fn pod_ip_addresses(pod: &Pod) -> Vec<IpAddr> {
 }
 
 /// Returns the pod's init containers, followed by its regular containers.
-pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+pub fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     let spec = pod.spec.iter();
     spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers))
 }

@@ -30,9 +30,10 @@ pub fn build_no_matching_pods_condition(
     member: &GroupMember,
     pods: &[ObjectMeta],
 ) -> Option<ConditionUpdate> {
-    let match_labels = &member.spec.pod_selector.as_ref()?.match_labels;
+    let selector = member.spec.pod_selector.as_ref()?;
+    let match_labels = &selector.match_labels;
     let pod_labels = || pods.iter().map(labels::get_all);
-    if match_labels.is_empty() || pod_labels().any(|pod| labels::contains_all(pod, match_labels)) {
+    if selector.is_empty() || pod_labels().any(|pod| selector.matches(pod)) {
         return None;
     }
     let format_label = |(label, value): (&String, &String)| format!("`{label}={value}`");
@@ -55,9 +56,19 @@ pub fn build_no_matching_pods_condition(
         Some(suggestions) => format!("pods in this namespace have {suggestions}"),
         None => "the namespace has no other pods".to_owned(),
     };
+    let (required, field) = if selector.match_expressions.is_empty() {
+        (
+            join(match_labels.iter().map(format_label), " and "),
+            "spec.podSelector.matchLabels",
+        )
+    } else {
+        (
+            format!("`{}`", labels::format_pod_selector(selector)),
+            "spec.podSelector",
+        )
+    };
     let message = format!(
-        "there is no pod with {} yet; {hint}; unless such pods will be created later, correct `spec.podSelector.matchLabels`",
-        join(match_labels.iter().map(format_label), " and ")
+        "there is no pod with {required} yet; {hint}; unless such pods will be created later, correct `{field}`"
     );
     let update = ConditionUpdate::new(
         CONDITION_NO_MATCHING_PODS,

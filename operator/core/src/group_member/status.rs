@@ -19,7 +19,7 @@ use crate::conditions::{
     build_conditions, find_condition, truncate_to_seconds,
 };
 use crate::labels;
-use crate::list_utils::{join, join_truncated};
+use crate::list_utils::join_truncated;
 use crate::rejection::{Rejection, RejectionReason};
 use crate::versions::{self, ReportedVersion};
 
@@ -141,9 +141,8 @@ pub fn compute_status_with_conditions(
 
 /// Formats the pod selector in kubectl's `key=value,...` syntax.
 fn format_selector(member: &GroupMember) -> Option<String> {
-    let labels = &member.spec.pod_selector.as_ref()?.match_labels;
-    let all = labels.iter().map(|(key, value)| format!("{key}={value}"));
-    Some(join(all, ",").chars().take(MAX_SELECTOR_LEN).collect())
+    let text = crate::labels::format_pod_selector(member.spec.pod_selector.as_ref()?);
+    Some(text.chars().take(MAX_SELECTOR_LEN).collect())
 }
 
 /// Returns the addresses of the first `MAX_ADDRESSES_IN_STATUS` pods. Sorts by pod name, because

@@ -39,7 +39,11 @@ spec:
   - expression: >-
       !has(object.spec.initContainers) || object.spec.initContainers.all(container, container.name != 'getvpn')
       || object.spec.initContainers[0].name == 'getvpn'
-    message: "the sidecar `getvpn` must be the first entry in `initContainers`; otherwise earlier containers would run unprotected"
+    messageExpression: >-
+      'the sidecar `getvpn` must be the first entry in `initContainers`; otherwise earlier containers would run unprotected. '
+      + (object.spec.initContainers[0].name.startsWith('istio-') ? 'Istio'
+      : object.spec.initContainers[0].name.startsWith('linkerd-') ? 'Linkerd' : 'Another webhook')
+      + ' put a container before it; set `reinvocationPolicy: Never` in that webhook, or use `placement: Node`'
     reason: Forbidden
   - expression: >-
       !has(object.spec.initContainers) || object.spec.initContainers.all(container, container.name != 'getvpn'

@@ -119,7 +119,7 @@ pub(super) fn build_patch(
 ) -> Vec<AddOperation> {
     let [labels, annotations] = build_labels_and_annotations(members, &template.version);
     let node_selector = [(NODE_LABEL.to_owned(), READY.to_owned())];
-    let mut patch = Vec::new();
+    let mut patch = patch::move_init_container_to_front(pod, WAIT_CONTAINER);
     for (pointer, entries) in [
         ("/metadata/labels", labels),
         ("/metadata/annotations", annotations),

@@ -97,6 +97,15 @@ pub(super) fn build_patch(
     Ok(patch)
 }
 
+/// Returns the patch that makes the init container `name` the first one. Istio and Linkerd insert
+/// their containers at the front, after which the API server calls the webhook again.
+pub(super) fn move_init_container_to_front(pod: &Value, name: &str) -> Vec<AddOperation> {
+    let before = sidecar::array_at(pod, "/spec/initContainers");
+    let mut after = before.to_vec();
+    after.sort_by_key(|container| sidecar::name_field(container) != name);
+    Vec::from_iter((after != before).then(|| AddOperation::new("/spec/initContainers", after)))
+}
+
 /// Returns the labels for a member pod, given the names of the pod's GroupMembers.
 pub(super) fn build_member_pod_labels(names: &[String]) -> Vec<(String, String)> {
     let memberships = names

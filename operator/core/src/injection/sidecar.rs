@@ -8,10 +8,9 @@ use crds::v1alpha1::{
 };
 use serde_json::{Map, Value, json};
 
-use super::ResourceIndex;
+use super::{ResourceIndex, probes};
 use crate::group_sharing::GroupKey;
 use crate::list_utils::sorted_unique;
-use crate::member::allows_kubelet_probes;
 use crate::trace_export::TraceCollector;
 
 /// Name of the volume for certificate enrolment. It holds a service account token and the
@@ -130,9 +129,6 @@ pub fn find_sidecar_defect(pod: &Value) -> Option<SidecarDefect> {
     let Some(index) = containers.iter().position(is_sidecar) else {
         return Some(SidecarDefect::Missing);
     };
-    if index != 0 {
-        return Some(SidecarDefect::NotFirst);
-    }
     let container = containers.get(index)?;
     if container.get("restartPolicy").and_then(Value::as_str) != Some("Always") {
         return Some(SidecarDefect::RestartPolicy);
@@ -145,7 +141,7 @@ pub fn find_sidecar_defect(pod: &Value) -> Option<SidecarDefect> {
     if probe.is_none_or(Value::is_null) {
         return Some(SidecarDefect::StartupProbe);
     }
-    None
+    (index != 0).then_some(SidecarDefect::NotFirst)
 }
 
 /// Returns whether any container of the pod has the sidecar's name.
@@ -159,15 +155,45 @@ fn is_sidecar(container: &Value) -> bool {
     name_field(container) == pod::CONTAINER
 }
 
+fn app_containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    let lists = ["/spec/initContainers", "/spec/containers"].into_iter();
+    lists
+        .flat_map(|pointer| array_at(pod, pointer))
+        .filter(|container| !is_sidecar(container))
+}
+
+/// Returns whether the pod has a real sidecar, rather than an unrelated container of that name.
+pub(super) fn has_injected_sidecar(pod: &Value) -> bool {
+    let mut volumes = array_at(pod, "/spec/volumes").iter();
+    has_sidecar_container(pod) && volumes.any(|volume| name_field(volume) == ENROLMENT_VOLUME)
+}
+
+/// Finds a port of the member that an application container declares too. Returns `(container
+/// name, protocol, port)`. A container may declare the metrics port by its name, for a PodMonitor.
+pub(super) fn find_port_conflict(pod: &Value) -> Option<(&str, &str, u16)> {
+    const RESERVED: [(&str, u16); 4] = [
+        ("TCP", pod::METRICS_PORT),
+        ("UDP", 4500),
+        ("UDP", pod::IKE_PORT),
+        ("UDP", pod::HELLO_PORT),
+    ];
+    app_containers(pod).find_map(|container| {
+        let (protocol, number) = RESERVED.into_iter().find(|(protocol, number)| {
+            array_at(container, "/ports").iter().any(|port| {
+                port["containerPort"] == *number
+                    && port["protocol"].as_str().unwrap_or("TCP") == *protocol
+                    && name_field(port) != pod::METRICS_PORT_NAME
+            })
+        })?;
+        Some((name_field(container), protocol, number))
+    })
+}
+
 /// Finds an application container that mounts one of the sidecar's credential volumes. Returns
 /// `(container name, volume name)`. Such a mount would expose a private key, service account token
 /// or pre-shared key.
 pub(super) fn find_app_mount_of_sidecar_volume(pod: &Value) -> Option<(&str, &str)> {
-    let containers = ["/spec/initContainers", "/spec/containers"]
-        .into_iter()
-        .flat_map(|pointer| array_at(pod, pointer))
-        .filter(|container| !is_sidecar(container));
-    containers
+    app_containers(pod)
         .flat_map(|container| {
             let mounts = array_at(container, "/volumeMounts").iter();
             mounts.map(move |mount| (name_field(container), name_field(mount)))
@@ -258,12 +284,9 @@ pub(super) fn build_container(
             "capabilities": { "drop": ["ALL"], "add": required_capabilities(members, catalog) },
             "seccompProfile": { "type": "RuntimeDefault" },
         },
-        // The other containers start when this probe succeeds. The probe allows an hour (900
-        // attempts of four seconds), because a pod may have to wait for the operator or the key
-        // servers.
-        "startupProbe": build_probe(build_exec_probe_handler("startup"), 1, 900),
-        "readinessProbe": build_probe(build_readiness_probe_handler(members), 5, 2),
-        "livenessProbe": build_probe(build_exec_probe_handler("live"), 30, 3),
+        "startupProbe": probes::startup(),
+        "readinessProbe": probes::readiness(members),
+        "livenessProbe": probes::liveness(members),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
     });
@@ -417,6 +440,10 @@ fn build_env_vars(members: &[&GroupMember], template: &InjectionTemplate) -> Val
         literal(pod::FAILURE_MODE, bootstrap.failure_mode.as_str()),
         literal("GETVPN_LOG", &bootstrap.log),
         literal("GETVPN_LOG_FORMAT", "json"),
+        literal(
+            pod::STARTUP_WAIT_SECONDS,
+            &probes::STARTUP_WAIT_SECONDS.to_string(),
+        ),
     ];
     if let Some(operator) = &template.operator {
         let ca_fingerprints = operator.ca_fingerprints.join(",");
@@ -457,25 +484,4 @@ fn build_resource_requirements(members: &[&GroupMember], template: &InjectionTem
         }
     }
     Value::Object(value)
-}
-
-/// Builds the readiness probe handler. Uses `httpGet` if kubelet probes are exempt from encryption,
-/// and `exec` otherwise. Each `exec` probe costs the container runtime about 50 ms of CPU time.
-fn build_readiness_probe_handler(members: &[&GroupMember]) -> Value {
-    if members.iter().any(|member| allows_kubelet_probes(member)) {
-        json!({ "httpGet": { "path": "/readyz", "port": pod::METRICS_PORT, "scheme": "HTTP" } })
-    } else {
-        build_exec_probe_handler("ready")
-    }
-}
-
-fn build_exec_probe_handler(check: &str) -> Value {
-    json!({ "exec": { "command": [pod::PROGRAM, pod::PROBE, check] } })
-}
-
-fn build_probe(mut handler: Value, period_seconds: u32, failure_threshold: u32) -> Value {
-    handler["periodSeconds"] = json!(period_seconds);
-    handler["timeoutSeconds"] = json!(10);
-    handler["failureThreshold"] = json!(failure_threshold);
-    handler
 }

@@ -22,6 +22,8 @@ pub struct InjectionInputs<'a> {
     /// Whether the injection webhook is enabled. Without the webhook, users add the sidecar to
     /// their manifests.
     pub webhook: bool,
+    /// The result of [`super::find_quota_conflict`].
+    pub quota_conflict: Option<&'a str>,
     /// Number of selected pods that use the host network.
     pub host_network: usize,
     /// Number of pods whose sidecar found no TUN device.
@@ -66,6 +68,12 @@ pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> Condit
     }
     if inputs.on_node && !inputs.node_agents {
         return deny("NoNodeAgent", super::NO_NODE_AGENT_MESSAGE.to_owned());
+    }
+    if let Some(message) = inputs
+        .quota_conflict
+        .filter(|_| !inputs.on_node && inputs.webhook)
+    {
+        return deny("QuotaForbids", message.to_owned());
     }
     if inputs.no_tun_device > 0 {
         let message = format!(
@@ -136,6 +144,7 @@ mod tests {
                 applies_to_pods: true,
                 on_node: false,
                 node_agents: false,
+                quota_conflict: None,
                 namespace,
                 webhook,
                 host_network,

@@ -25,6 +25,8 @@ pub struct KeyServerDefaults {
     pub image_pull_policy: String,
     /// Names of the image pull Secrets, each in the group's namespace.
     pub image_pull_secrets: Vec<String>,
+    /// Whether the platform assigns the pods' user and group IDs, as OpenShift does.
+    pub platform_assigns_ids: bool,
     /// The operator's namespace. Pods in this namespace are allowed to reach the key servers' admin
     /// API.
     pub operator_namespace: String,
@@ -51,6 +53,8 @@ pub struct KeyServerInputs {
     pub image_pull_policy: String,
     /// Names of the image pull Secrets.
     pub image_pull_secrets: Vec<String>,
+    /// Whether the platform assigns the pods' user and group IDs, as OpenShift does.
+    pub platform_assigns_ids: bool,
     /// UDP port for registration.
     pub port: u16,
     /// UDP port for registration with NAT traversal.
@@ -146,6 +150,7 @@ impl KeyServerInputs {
                 None => defaults.image_pull_policy.clone(),
             },
             image_pull_secrets: defaults.image_pull_secrets.clone(),
+            platform_assigns_ids: defaults.platform_assigns_ids,
             port: registration_port,
             nat_traversal_port,
             certificate: ike_certificate_source(&all).map_err(|message| {

@@ -102,6 +102,7 @@ fn default_priorities_descend_from_100_in_steps_of_5() {
         image: "keyserver".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         image_pull_secrets: Vec::new(),
+        platform_assigns_ids: false,
         operator_namespace: "getvpn-system".to_owned(),
         traces: None,
     };

@@ -1,6 +1,7 @@
 //! Sidecar injection tests and their shared fixtures.
 
 mod admission_policy;
+mod coexistence;
 mod decision;
 mod golden;
 mod joining;

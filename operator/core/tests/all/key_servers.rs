@@ -29,6 +29,7 @@ fn inputs(
     let defaults = KeyServerDefaults {
         image: "keyserver".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
+        platform_assigns_ids: false,
         image_pull_secrets: names.map(|name| (*name).to_owned()).collect(),
         operator_namespace: "getvpn-system".to_owned(),
         traces: collector.map(|endpoint| TraceCollector {

@@ -25,6 +25,7 @@ fn cluster_environment() -> MemberEnvironment {
         ],
         probe_ports: vec![8080],
         dns_servers: vec!["10.96.0.10".parse().expect("an address")],
+        dns_endpoints: Vec::new(),
         api_servers: vec![("10.96.0.1".parse().expect("an address"), 443)],
         key_servers: vec!["198.51.100.7:848".parse().expect("an address")],
         node_port_flows: Vec::new(),

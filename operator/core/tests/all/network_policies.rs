@@ -8,8 +8,8 @@ use crds::services::ServiceProtocol;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use operator_core::network_policies::{
-    Labels, NetworkPolicyPodInfo, build_vpn_traffic_policy, compute_allowed_traffic,
-    depends_on_namespace,
+    CompanionOptions, Labels, NetworkPolicyPodInfo, build_vpn_traffic_policy,
+    compute_allowed_traffic, depends_on_namespace,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -157,7 +157,8 @@ fn resolved_policies_match_expected_connectivity() {
 #[test]
 fn companion_policy_allows_esp_without_isolating_more_pods() {
     let spec = json!({ "podSelector": { "matchLabels": { "app": "db" } }, "egress": [{}] });
-    let companion = build_vpn_traffic_policy(&policy("db", &spec)).expect("a companion policy");
+    let companion = build_vpn_traffic_policy(&policy("db", &spec), &CompanionOptions::default())
+        .expect("a companion policy");
     let companion = serde_json::to_value(companion).expect("JSON");
     assert_eq!(companion["metadata"]["name"], "getvpn-db");
     let spec = &companion["spec"];
@@ -165,11 +166,12 @@ fn companion_policy_allows_esp_without_isolating_more_pods() {
     assert_eq!(spec["podSelector"], pods);
     assert_eq!(spec["policyTypes"], json!(["Ingress", "Egress"]));
     let esp = json!([{ "protocol": "UDP", "port": 4500 }]);
-    assert_eq!(spec["ingress"], json!([{ "ports": esp }]));
+    let rekeys = json!({ "protocol": "UDP", "port": 10848 });
+    assert_eq!(spec["ingress"], json!([{ "ports": [esp[0], rekeys] }]));
     assert_eq!(spec["egress"][0], json!({ "ports": esp }));
     let companion = serde_json::from_value(companion).expect("a policy");
     assert_eq!(
-        build_vpn_traffic_policy(&companion),
+        build_vpn_traffic_policy(&companion, &CompanionOptions::default()),
         None,
         "a companion policy gets no companion"
     );
@@ -206,5 +208,22 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
     assert_eq!(
         admitted(json!({ "namespaceSelector": {}, "podSelector": web })),
         [true, true]
+    );
+}
+
+#[test]
+fn companion_policy_excludes_members_and_admits_external_key_servers() {
+    let options = CompanionOptions {
+        excluded_members: vec!["db".to_owned()],
+        external_key_servers: vec![([192, 0, 2, 1], 848).into()],
+    };
+    let deny = policy("deny", &json!({ "policyTypes": ["Ingress", "Egress"] }));
+    let spec = &json!(build_vpn_traffic_policy(&deny, &options))["spec"];
+    let excluded = json!([{ "key": "member.getvpn.dev/db", "operator": "DoesNotExist" }]);
+    assert_eq!(spec["podSelector"]["matchExpressions"], excluded);
+    assert_eq!(spec["ingress"][0]["ports"][2]["port"], 848);
+    assert_eq!(
+        spec["egress"][3]["to"][0]["ipBlock"]["cidr"],
+        "192.0.2.1/32"
     );
 }

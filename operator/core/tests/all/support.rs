@@ -55,6 +55,7 @@ pub(crate) fn permit(name: &str, prefix: &str) -> String {
 /// Returns an `InjectionAllowed` condition that is true.
 pub(crate) fn injection_allowed() -> ConditionUpdate {
     build_injection_allowed_condition(&InjectionInputs {
+        quota_conflict: None,
         applies_to_pods: true,
         on_node: false,
         node_agents: false,

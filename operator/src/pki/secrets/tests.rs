@@ -14,6 +14,7 @@ fn defaults() -> KeyServerDefaults {
         image: "keyserver".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         image_pull_secrets: Vec::new(),
+        platform_assigns_ids: false,
         operator_namespace: "getvpn-system".to_owned(),
         traces: None,
     }

@@ -1,8 +1,8 @@
-//! The NetworkPolicy that restricts ingress to the key servers.
+//! The NetworkPolicy that restricts the key servers' traffic.
 
 use k8s_openapi::api::networking::v1::{
-    NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort,
-    NetworkPolicySpec,
+    NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
+    NetworkPolicyPort, NetworkPolicySpec,
 };
 
 use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta};
@@ -13,8 +13,8 @@ use crate::{labels, names};
 /// Builds the key servers' NetworkPolicy.
 ///
 /// The registration and metrics ports are open to all sources. The Raft port is open only to the
-/// group's key servers, and the admin API only to the operator's namespace. Egress is unrestricted,
-/// because rekeys go to every member.
+/// group's key servers, and the admin API only to the operator's namespace. The egress rules keep
+/// key servers working in a namespace that denies all egress.
 pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
     let rule = |ports: Vec<NetworkPolicyPort>, from: Option<Vec<NetworkPolicyPeer>>| {
         NetworkPolicyIngressRule {
@@ -36,11 +36,18 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
         build_policy_port("UDP", inputs.nat_traversal_port),
         build_policy_port("TCP", METRICS_PORT),
     ];
+    // Rekeys go to any UDP port, because members may be behind NAT. OpenShift's DNS pods listen on
+    // 5353. A trace collector's Service may have any target port.
+    let mut outbound = vec![build_policy_port("UDP", None)];
+    match inputs.traces {
+        Some(_) => outbound.push(build_policy_port("TCP", None)),
+        None => outbound.extend([53, 5353, RAFT_PORT].map(|port| build_policy_port("TCP", port))),
+    }
     NetworkPolicy {
         metadata: meta::build_object_meta(inputs, names::key_server_set_name(&inputs.group)),
         spec: Some(NetworkPolicySpec {
             pod_selector: Some(meta::key_server_pod_selector(inputs)),
-            policy_types: Some(vec!["Ingress".to_owned()]),
+            policy_types: Some(vec!["Ingress".to_owned(), "Egress".to_owned()]),
             ingress: Some(vec![
                 rule(open, None),
                 rule(
@@ -52,7 +59,10 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
                     Some(vec![operator]),
                 ),
             ]),
-            egress: None,
+            egress: Some(vec![NetworkPolicyEgressRule {
+                ports: Some(outbound),
+                to: None,
+            }]),
         }),
     }
 }

@@ -6,9 +6,10 @@ use k8s_openapi::api::apps::v1::{
     StatefulSetUpdateStrategy,
 };
 use k8s_openapi::api::core::v1::{
-    LocalObjectReference, PersistentVolumeClaim, PersistentVolumeClaimSpec, PodSecurityContext,
-    PodSpec, PodTemplateSpec, SeccompProfile, Sysctl, Toleration, TopologySpreadConstraint,
-    VolumeResourceRequirements,
+    Affinity, LocalObjectReference, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+    PodAffinityTerm, PodAntiAffinity, PodSecurityContext, PodSpec, PodTemplateSpec, SeccompProfile,
+    Sysctl, Toleration, TopologySpreadConstraint, VolumeResourceRequirements,
+    WeightedPodAffinityTerm,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
@@ -140,6 +141,9 @@ fn build_pod_template(inputs: &KeyServerInputs) -> PodTemplateSpec {
         labels::TEMPLATE_HASH_ANNOTATION.to_owned(),
         template_hash(inputs),
     );
+    let mut node_selector = from_pairs(&[("kubernetes.io/os", "linux")]);
+    node_selector.extend(key_servers.placement.node_selector.clone());
+    let id = (!inputs.platform_assigns_ids).then_some(NONROOT_UID);
     PodTemplateSpec {
         metadata: Some(ObjectMeta {
             labels: Some(pod_labels),
@@ -153,15 +157,19 @@ fn build_pod_template(inputs: &KeyServerInputs) -> PodTemplateSpec {
             image_pull_secrets: image_pull_secrets(inputs),
             termination_grace_period_seconds: Some(TERMINATION_GRACE_SECONDS),
             priority_class_name: key_servers.priority_class_name.clone(),
-            node_selector: (!key_servers.placement.node_selector.is_empty())
-                .then(|| key_servers.placement.node_selector.clone()),
+            node_selector: Some(node_selector),
+            affinity: key_servers
+                .placement
+                .topology_spread
+                .is_empty()
+                .then(|| build_zone_anti_affinity(inputs)),
             tolerations: build_tolerations(inputs),
             topology_spread_constraints: Some(build_topology_spread_constraints(inputs)),
             security_context: Some(PodSecurityContext {
                 run_as_non_root: Some(true),
-                run_as_user: Some(NONROOT_UID),
-                run_as_group: Some(NONROOT_UID),
-                fs_group: Some(NONROOT_UID),
+                run_as_user: id,
+                run_as_group: id,
+                fs_group: id,
                 fs_group_change_policy: Some("OnRootMismatch".to_owned()),
                 seccomp_profile: Some(SeccompProfile {
                     type_: "RuntimeDefault".to_owned(),
@@ -197,6 +205,26 @@ fn build_tolerations(inputs: &KeyServerInputs) -> Option<Vec<Toleration>> {
         toleration_seconds: None,
     };
     (!tolerations.is_empty()).then(|| tolerations.iter().map(convert).collect())
+}
+
+/// Prefers a different zone for each key server. With a spread constraint for zones, the scheduler
+/// would ignore all constraints on nodes that have no zone label.
+fn build_zone_anti_affinity(inputs: &KeyServerInputs) -> Affinity {
+    let term = WeightedPodAffinityTerm {
+        weight: 100,
+        pod_affinity_term: PodAffinityTerm {
+            topology_key: "topology.kubernetes.io/zone".to_owned(),
+            label_selector: Some(meta::key_server_pod_selector(inputs)),
+            ..PodAffinityTerm::default()
+        },
+    };
+    Affinity {
+        pod_anti_affinity: Some(PodAntiAffinity {
+            preferred_during_scheduling_ignored_during_execution: Some(vec![term]),
+            ..PodAntiAffinity::default()
+        }),
+        ..Affinity::default()
+    }
 }
 
 /// Returns the group's topology spread constraints. The default is a best-effort spread across

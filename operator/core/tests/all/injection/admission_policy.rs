@@ -131,9 +131,9 @@ fn rejects_each_sidecar_defect_like_the_webhook() {
             json!([{ "name": "migrate" }]),
         ),
         (
-            "must be the first",
+            "Istio put a container before it",
             "/spec/initContainers",
-            json!([{ "name": "early" }, "sidecar"]),
+            json!([{ "name": "istio-init" }, "sidecar"]),
         ),
         ("restartPolicy: Always", "restartPolicy", Value::Null),
         (

@@ -302,7 +302,7 @@ fn rejects_each_sidecar_defect() {
     );
     assert_eq!(find_sidecar_defect(&intact), None);
     type Damage = (&'static str, fn(&mut Value));
-    let damage: [Damage; 5] = [
+    let damage: [Damage; 4] = [
         ("restartPolicy", |pod| {
             drop(
                 pod["spec"]["initContainers"][0]
@@ -324,12 +324,6 @@ fn rejects_each_sidecar_defect() {
                     .expect("a map")
                     .remove("startupProbe"),
             );
-        }),
-        ("first", |pod| {
-            let list = pod["spec"]["initContainers"]
-                .as_array_mut()
-                .expect("a list");
-            list.insert(0, json!({ "name": "early" }));
         }),
     ];
     for (expected, damage) in damage {

@@ -24,6 +24,7 @@ fn environment() -> MemberEnvironment {
         node_addresses: vec![address("192.0.2.1")],
         probe_ports: vec![8080, 9000],
         dns_servers: vec![address("10.96.0.10")],
+        dns_endpoints: Vec::new(),
         api_servers: vec![(address("10.96.0.1"), 443)],
         key_servers: Vec::new(),
         node_port_flows: Vec::new(),

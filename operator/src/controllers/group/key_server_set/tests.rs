@@ -35,6 +35,7 @@ async fn expands_adopted_claims_then_stops_checking_them() {
         image: "keyserver".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         image_pull_secrets: Vec::new(),
+        platform_assigns_ids: false,
         operator_namespace: "getvpn-system".to_owned(),
         traces: None,
     };

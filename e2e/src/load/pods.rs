@@ -1,0 +1,117 @@
+//! Measures what a member adds to a pod's start time and idle CPU usage on the running cluster.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use futures::{StreamExt, TryStreamExt};
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{WatchEvent, WatchParams};
+use kube::{Api, ResourceExt};
+
+use crate::cluster::{Cluster, NODES, Namespace, group_manifest, member_pod};
+
+const TIMEOUT: Duration = Duration::from_secs(280);
+const SINGLE_STARTS: u32 = 7;
+/// Time for the kubelet to finish starting or deleting pods before CPU usage is measured.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// The longest probe period, so that each measurement includes every probe.
+const IDLE_TIME: Duration = Duration::from_secs(30);
+
+/// Runs the measurement with `count` sleeping pods of each kind, and returns a table.
+pub fn run(count: u32) -> Result<String> {
+    let cluster = Cluster::connect()?;
+    let namespace = Namespace::new(&cluster, "load-pods")?;
+    namespace.apply(&group_manifest("sidecar", 1))?;
+    namespace.apply(
+        "apiVersion: getvpn.dev/v1alpha1
+kind: GroupMember
+metadata: { name: node }
+spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels: { app.kubernetes.io/part-of: node } } }",
+    )?;
+    // The default CPU request would not let this many sidecars fit on small nodes.
+    let requests = r#"{"spec":{"sidecar":{"resources":{"requests":{"cpu":"10m"}}}}}"#;
+    namespace.kubectl(&[
+        "patch",
+        "groupmember/sidecar",
+        "--type=merge",
+        "-p",
+        requests,
+    ])?;
+    namespace.wait_for_group_ready("sidecar", TIMEOUT)?;
+    let baseline = measure_cpu()?;
+    let mut table =
+        format!("member   one pod, s   {count:3} pods, s   idle ms/s per pod   warning Events\n");
+    for kind in ["none", "sidecar", "node"] {
+        namespace.kubectl(&["delete", "--raw", "/api/v1/namespaces/load-pods/events"])?;
+        let singles =
+            (0..SINGLE_STARTS).map(|number| start_pods(&namespace, kind, number..number + 1));
+        let mut singles = singles.collect::<Result<Vec<f64>>>()?;
+        singles.sort_by(f64::total_cmp);
+        let median = singles[singles.len() / 2];
+        let all = start_pods(&namespace, kind, SINGLE_STARTS..SINGLE_STARTS + count)?;
+        let idle = (measure_cpu()? - baseline) / f64::from(SINGLE_STARTS + count);
+        let events = cluster.items(&[
+            "-n",
+            &namespace.name,
+            "events",
+            "--field-selector=type=Warning",
+        ])?;
+        let reasons = BTreeSet::from_iter(events.iter().filter_map(|it| it["reason"].as_str()));
+        writeln!(
+            table,
+            "{kind:8} {median:10.1} {all:13.1} {idle:19.2}   {} {}",
+            events.len(),
+            Vec::from_iter(reasons).join(" ")
+        )?;
+        namespace.kubectl(&["delete", "pods", "-l", "app", "--timeout=600s"])?;
+    }
+    Ok(table)
+}
+
+/// Creates pods, and returns the seconds until all of them are ready.
+fn start_pods(namespace: &Namespace<'_>, kind: &str, numbers: Range<u32>) -> Result<f64> {
+    let started = Instant::now();
+    let mut pending = BTreeSet::from_iter(numbers.map(|number| format!("{kind}-{number}")));
+    for (name, node) in pending.iter().zip(NODES.iter().cycle()) {
+        namespace.apply(&member_pod(name, kind, node, &["sleep", "86400"], ""))?;
+    }
+    namespace.cluster.with_client(async |client| {
+        let pods = Api::<Pod>::namespaced(client.clone(), &namespace.name);
+        let mut events = pods.watch(&WatchParams::default(), "0").await?.boxed();
+        while !pending.is_empty() {
+            let event = events
+                .try_next()
+                .await?
+                .context("timed out waiting for the pods")?;
+            if let WatchEvent::Added(pod) | WatchEvent::Modified(pod) = event {
+                let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+                if conditions.any(|it| it.type_ == "Ready" && it.status == "True") {
+                    pending.remove(&pod.name_any());
+                }
+            }
+        }
+        Ok(started.elapsed().as_secs_f64())
+    })
+}
+
+/// Returns the CPU usage of the whole machine in milliseconds per second.
+fn measure_cpu() -> Result<f64> {
+    let busy_milliseconds = || -> Result<f64> {
+        let text = std::fs::read_to_string("/proc/stat")?;
+        let ticks = text
+            .split_whitespace()
+            .skip(1)
+            .take(7)
+            .map(str::parse::<f64>);
+        let ticks = ticks.collect::<Result<Vec<_>, _>>()?;
+        // Subtract the columns `idle` and `iowait`. A tick is 10 ms.
+        Ok((ticks.iter().sum::<f64>() - ticks[3] - ticks[4]) * 10.0)
+    };
+    std::thread::sleep(SETTLE_TIME);
+    let before = busy_milliseconds()?;
+    std::thread::sleep(IDLE_TIME);
+    Ok((busy_milliseconds()? - before) / IDLE_TIME.as_secs_f64())
+}

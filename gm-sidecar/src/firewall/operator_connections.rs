@@ -1,0 +1,76 @@
+//! Rules for the member's TCP connections to the Kubernetes operator.
+//!
+//! The rules identify these connections by their ports. The operator's address is not enough,
+//! because Cilium and Calico can replace the Service address with a pod address in `connect`.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+
+use crds::pod::PROBE_PORT;
+
+use super::match_expressions::format_address_match;
+use super::rule_order::Direction;
+
+/// Source ports of the connections. They are outside the kernel's default ephemeral range.
+pub(crate) const OPERATOR_SOURCE_PORTS: Range<u16> = 63_000..64_000;
+
+/// Size of an IPv6 SYN with Linux's TCP options and no data.
+const MAX_PROBE_BYTES: u16 = 80;
+
+/// Returns two alternative expressions that match the connections.
+///
+/// The second matches by address. It is for a member of an earlier release, which uses any source
+/// port and enrols through these rules during a rollback.
+pub(super) fn build_matches(operator: SocketAddr, direction: Direction) -> [String; 2] {
+    let (address, remote, local) = match direction {
+        Direction::Outbound => ("daddr", "dport", "sport"),
+        Direction::Inbound => ("saddr", "sport", "dport"),
+    };
+    let remote = format!("tcp {remote} {}", operator.port());
+    let Range { start, end } = OPERATOR_SOURCE_PORTS;
+    [
+        format!("{remote} tcp {local} {start}-{}", end - 1),
+        format!("{} {remote}", format_address_match(address, operator.ip())),
+    ]
+}
+
+/// Returns chains that hide the connections from conntrack, and therefore from NAT. A service mesh
+/// would otherwise redirect them to its proxy, which starts only after the member.
+///
+/// The SYN and reset of a connectivity probe are hidden too. Other segments between the probe's
+/// ports are dropped, so that no application can use them to bypass a mesh or a NetworkPolicy.
+pub(super) fn build_notrack_chains(
+    operator: SocketAddr,
+    mark: u32,
+) -> [(&'static str, [String; 4]); 2] {
+    let chain = |hook: &str, direction, condition: &str| {
+        let [ports, _] = build_matches(operator, direction);
+        let probe = format!("tcp sport {PROBE_PORT} tcp dport {PROBE_PORT}");
+        [
+            format!("type filter hook {hook} priority raw; policy accept;"),
+            format!("{ports} {condition} notrack"),
+            format!(
+                "{probe} tcp flags & (syn | rst) != 0 meta length <= {MAX_PROBE_BYTES} notrack accept"
+            ),
+            format!("{probe} drop"),
+        ]
+    };
+    [
+        (
+            "notrack_outbound",
+            chain(
+                "output",
+                Direction::Outbound,
+                &format!("meta mark {mark:#x}"),
+            ),
+        ),
+        (
+            "notrack_inbound",
+            chain(
+                "prerouting",
+                Direction::Inbound,
+                "tcp flags & (syn | ack) != syn",
+            ),
+        ),
+    ]
+}

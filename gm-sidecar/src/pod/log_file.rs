@@ -1,0 +1,45 @@
+//! Keeps the recent log of a member on a node in its state directory, so that it survives restarts.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+
+const CURRENT_FILE: &str = "member.log";
+const PREVIOUS_FILE: &str = "member.log.1";
+/// Size at which the current file replaces the previous one.
+const ROTATION_BYTES: u64 = 64 << 10;
+
+pub(crate) fn append(directory: &Path, line: &str) -> io::Result<()> {
+    let path = directory.join(CURRENT_FILE);
+    let mut file = File::options().create(true).append(true).open(&path)?;
+    file.write_all(format!("{line}\n").as_bytes())?;
+    if file.metadata()?.len() >= ROTATION_BYTES {
+        fs::rename(path, directory.join(PREVIOUS_FILE))?;
+    }
+    Ok(())
+}
+
+/// Returns the saved lines, oldest first.
+pub(super) fn read(directory: &Path) -> String {
+    [PREVIOUS_FILE, CURRENT_FILE]
+        .map(|name| fs::read_to_string(directory.join(name)).unwrap_or_default())
+        .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_the_newest_lines_within_the_size_limit() {
+        let directory = tempfile::tempdir().expect("a directory");
+        for number in 0..200 {
+            append(directory.path(), &format!("{number:1023}")).expect("written");
+        }
+        let log = read(directory.path());
+        let numbers = log
+            .lines()
+            .map(|line| line.trim().parse::<u32>().expect("a number"));
+        assert!(numbers.eq(128..200));
+    }
+}

@@ -1,0 +1,228 @@
+//! Decides whether getvpn can run in a cluster, and with which Helm values. Performs no I/O.
+//!
+//! An error means that getvpn will not work. A warning means that either sidecars or node agents
+//! will not work, or that something could not be checked.
+
+mod network;
+mod report;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use crds::v1alpha1::Resources;
+use kube::ResourceExt;
+use operator_core::injection::find_quota_conflict;
+use operator_core::labels::{self, POD_SECURITY_ENFORCE_LABEL};
+use operator_core::list_utils::sorted_unique;
+use operator_core::namespace_protection::check_default_storage_class;
+
+use super::diagnosis::Severity;
+pub use report::Report;
+pub use state::{CONFIG_MAPS, ClusterState};
+
+/// Runs all checks.
+pub fn check(state: &ClusterState) -> Report {
+    let mut report = Report::default();
+    check_nodes(state, &mut report);
+    network::check(state, &mut report);
+    check_meshes(state, &mut report);
+    check_namespaces(state, &mut report);
+    if state.could_list("storageclasses") {
+        let problem = check_default_storage_class(&state.storage_classes);
+        report.cluster.default_storage_class = Some(problem.is_none());
+        if let Some(problem) = problem {
+            let (message, remedy) = split_remedy(&problem);
+            report
+                .about("Cluster", "storage")
+                .add_error("NoStorageClass", message, remedy);
+        }
+    }
+    if !state.forbidden.is_empty() {
+        let resources = sorted_unique(state.forbidden.clone()).join(", ");
+        let message = format!("checks were skipped, because you may not list {resources}");
+        report.about("Cluster", "permissions").add_warning(
+            "Forbidden",
+            &message,
+            "run this command as a cluster administrator",
+        );
+    }
+    report.findings.sort();
+    report.passed = report
+        .findings
+        .iter()
+        .all(|finding| finding.severity != Severity::Error);
+    report
+}
+
+/// Splits a message of the form `PROBLEM; REMEDY`.
+fn split_remedy(message: &str) -> (&str, &str) {
+    message.split_once("; ").unwrap_or((message, ""))
+}
+
+/// Returns whether a version such as `v1.30.2-gke.1` or `containerd://1.5.9` is below `minimum`.
+fn is_older(version: &str, minimum: [u32; 2]) -> bool {
+    let numbers = version
+        .split(|it: char| !it.is_ascii_digit())
+        .filter_map(|it| it.parse().ok());
+    Vec::from_iter(numbers)
+        .first_chunk()
+        .is_some_and(|found| *found < minimum)
+}
+
+fn check_nodes(state: &ClusterState, report: &mut Report) {
+    report.cluster.kubernetes.clone_from(&state.version);
+    if is_older(&state.version, [1, 31]) {
+        let message = format!("Kubernetes {} is older than 1.31", state.version);
+        report.about("Cluster", "version").add_error(
+            "KubernetesTooOld",
+            &message,
+            "upgrade the cluster",
+        );
+    }
+    let is_autopilot = state
+        .nodes
+        .iter()
+        .any(|node| node.name_any().starts_with("gk3-"));
+    let usable: Vec<_> = state
+        .nodes
+        .iter()
+        .filter(|node| {
+            labels::get(&node.metadata, "eks.amazonaws.com/compute-type") != Some("fargate")
+        })
+        .filter_map(|node| node.status.as_ref()?.node_info.as_ref())
+        .filter(|info| info.operating_system == "linux" && !is_autopilot)
+        .collect();
+    if usable.len() < state.nodes.len() {
+        let severity = if usable.is_empty() {
+            Severity::Error
+        } else {
+            Severity::Note
+        };
+        let message = format!(
+            "{} of {} nodes can run members; Windows, Fargate and GKE Autopilot nodes cannot",
+            usable.len(),
+            state.nodes.len()
+        );
+        report.about("Cluster", "nodes").add(
+            severity,
+            "UnsupportedNodes",
+            &message,
+            "run member pods on ordinary Linux nodes",
+        );
+    }
+    let runtimes = sorted_unique(
+        usable
+            .iter()
+            .map(|info| info.container_runtime_version.clone()),
+    );
+    for runtime in &runtimes {
+        let is_supported = runtime.starts_with("cri-o")
+            || (runtime.starts_with("containerd") && !is_older(runtime, [1, 6]));
+        if !is_supported {
+            let message = format!(
+                "node agents need containerd 1.6 or later, or CRI-O, but some nodes run {runtime}"
+            );
+            report.reject_node_agents(state, "UnsupportedRuntime", &message, "use sidecars");
+        }
+    }
+    report.cluster.runtimes = runtimes;
+    for (image, selinux_type) in [
+        ("Red Hat", "spc_t"),
+        ("CoreOS", "spc_t"),
+        ("Bottlerocket", "super_t"),
+    ] {
+        if usable.iter().any(|info| info.os_image.contains(image)) {
+            report.set_value("nodeAgent.seLinuxOptions.type", selinux_type);
+        }
+    }
+    if let Some(platform) = state.platform() {
+        report.set_value("platform", platform);
+    }
+    if state.platform() == Some("openshift") {
+        let remedy =
+            "allow NET_ADMIN, user 0 and hostPath volumes for the service accounts of member pods";
+        report.about("Cluster", "platform").add_warning(
+            "SecurityContextConstraints",
+            "the constraint `restricted-v2` rejects the sidecar",
+            remedy,
+        );
+    }
+}
+
+fn check_meshes(state: &ClusterState, report: &mut Report) {
+    let webhooks = || state.webhooks.iter().flat_map(|it| &it.webhooks).flatten();
+    for (mesh, domain) in [
+        ("Istio", "istio.io"),
+        ("Linkerd", "linkerd.io"),
+        ("Kuma", "kuma.io"),
+        ("Consul", "consul.hashicorp.com"),
+    ] {
+        let own: Vec<_> = webhooks().filter(|it| it.name.ends_with(domain)).collect();
+        if !own.is_empty() {
+            report.cluster.meshes.push(mesh);
+        }
+        if own
+            .iter()
+            .any(|it| it.reinvocation_policy.as_deref() == Some("IfNeeded"))
+        {
+            let message = format!(
+                "the webhook of {mesh} may run again after getvpn's; a pod is rejected if that puts a container before the sidecar"
+            );
+            report.about("Mesh", mesh).add_warning(
+                "MeshRunsLast",
+                &message,
+                "set its `reinvocationPolicy` to `Never`, or use node agents",
+            );
+        }
+    }
+    if state.daemon_set("ztunnel").is_some() {
+        report.about("Mesh", "Istio").add_warning(
+            "MeshNotTested",
+            "getvpn has not been tested with Istio's ambient mode",
+            "try it in one namespace first",
+        );
+    }
+}
+
+fn check_namespaces(state: &ClusterState, report: &mut Report) {
+    let severity = match (report.agents_unsupported, state.node_agent()) {
+        (true, _) => Severity::Error,
+        (false, None) => Severity::Warning,
+        (false, Some(_)) => Severity::Note,
+    };
+    let findings_before = report.findings.len();
+    for namespace in &state.namespaces {
+        let name = namespace.name_any();
+        let level = labels::get(&namespace.metadata, POD_SECURITY_ENFORCE_LABEL);
+        if let Some(level @ ("baseline" | "restricted")) = level.or(state.default_pod_security) {
+            let message = format!("Pod Security `{level}` rejects the sidecar");
+            let remedy = format!(
+                "use node agents, or label the namespace `{POD_SECURITY_ENFORCE_LABEL}=privileged`"
+            );
+            report
+                .about("Namespace", &name)
+                .add(severity, "PodSecurityForbids", &message, &remedy);
+        }
+        let quotas: Vec<_> = state
+            .quotas
+            .iter()
+            .filter(|it| it.metadata.namespace == namespace.metadata.name)
+            .collect();
+        let ranges: Vec<_> = state
+            .limit_ranges
+            .iter()
+            .filter(|it| it.metadata.namespace == namespace.metadata.name)
+            .collect();
+        if state.could_list("limitranges")
+            && let Some(problem) = find_quota_conflict(&Resources::default(), &quotas, &ranges)
+        {
+            let (message, remedy) = split_remedy(&problem);
+            report
+                .about("Namespace", &name)
+                .add(severity, "QuotaForbids", message, remedy);
+        }
+    }
+    if report.findings.len() > findings_before && !report.agents_unsupported {
+        report.set_value("nodeAgent.enabled", "true");
+    }
+}

@@ -1,0 +1,159 @@
+//! Detects the network plugin, the Service proxy, the CNI directories and the MTU.
+
+use k8s_openapi::api::apps::v1::DaemonSet;
+
+use super::report::Report;
+use super::state::ClusterState;
+use crate::cluster::diagnosis::Severity;
+
+/// Network plugins, each with a part of its DaemonSet's name.
+const PLUGINS: [(&str, &str); 11] = [
+    ("Cilium", "cilium"),
+    ("GKE Dataplane V2", "anetd"),
+    ("Calico", "calico-node"),
+    ("Canal", "canal"),
+    ("Flannel", "flannel"),
+    ("AWS VPC CNI", "aws-node"),
+    ("Azure CNI", "azure-cns"),
+    ("Antrea", "antrea-agent"),
+    ("OVN-Kubernetes", "ovnkube-node"),
+    ("kindnet", "kindnet"),
+    ("kube-router", "kube-router"),
+];
+/// The 1280 bytes that IPv6 needs, plus the overhead of encryption.
+const MIN_MTU: u16 = 1360;
+
+pub(super) fn check(state: &ClusterState, report: &mut Report) {
+    let (mut names, daemon_sets): (Vec<_>, Vec<_>) = PLUGINS
+        .into_iter()
+        .filter_map(|(name, part)| Some((name, state.daemon_set(part)?)))
+        .unzip();
+    // k3s runs Flannel without a DaemonSet.
+    if names.is_empty() && state.has_node_metadata("flannel.alpha.coreos.com/backend-type") {
+        names.push("Flannel");
+    }
+    if let Some(name) = names
+        .iter()
+        .find(|name| ["Cilium", "Calico"].contains(name))
+    {
+        let message = format!(
+            "members enforce only Kubernetes NetworkPolicies; {name}'s own policy resources see encrypted traffic as UDP port 4500"
+        );
+        report.about("Cluster", "network").add(
+            Severity::Note,
+            "PluginPolicies",
+            &message,
+            "see docs/how-to/network-policies.md",
+        );
+    }
+    report.cluster.network_plugins = names;
+    report.cluster.proxy_mode = detect_proxy_mode(state);
+    if state.daemon_set("multus").is_some() {
+        report.reject_node_agents(
+            state,
+            "Multus",
+            "node agents do not work with Multus",
+            "use sidecars",
+        );
+    }
+    if state.setting("cilium-config", "cni-exclusive") == Some("true") {
+        report.reject_node_agents(
+            state,
+            "ExclusivePlugin",
+            "Cilium removes the CNI configuration of node agents",
+            "set `cni.exclusive=false` in Cilium's chart, or use sidecars",
+        );
+    }
+    check_directories(state, &daemon_sets, report);
+
+    let settings = [
+        state.setting("cilium-config", "mtu"),
+        state.setting("calico-config", "veth_mtu"),
+    ];
+    // The plugins use 0 for automatic detection.
+    report.cluster.mtu = settings
+        .into_iter()
+        .filter_map(|text| text?.parse().ok())
+        .find(|mtu| *mtu != 0);
+    if let Some(mtu @ ..MIN_MTU) = report.cluster.mtu {
+        let message = format!("a pod MTU of {mtu} leaves less than 1280 bytes after encryption");
+        let remedy = format!("raise the MTU to {MIN_MTU} if pods use IPv6");
+        report
+            .about("Cluster", "network")
+            .add_warning("SmallMTU", &message, &remedy);
+    }
+}
+
+fn detect_proxy_mode(state: &ClusterState) -> Option<String> {
+    if let Some("true" | "strict") = state.setting("cilium-config", "kube-proxy-replacement") {
+        return Some("Cilium".to_owned());
+    }
+    let config = state
+        .setting("kube-proxy", "config.conf")
+        .or(state.setting("kube-proxy-config", "config"))?;
+    let config: serde_json::Value = serde_saphyr::from_str(config).ok()?;
+    let mode = config["mode"].as_str().filter(|mode| !mode.is_empty());
+    Some(format!("kube-proxy ({})", mode.unwrap_or("iptables")))
+}
+
+/// Returns the node's CNI configuration and binary directories that a DaemonSet mounts.
+fn mounted_directories(daemon_set: &DaemonSet) -> Option<[&str; 2]> {
+    let volumes = daemon_set
+        .spec
+        .as_ref()?
+        .template
+        .spec
+        .as_ref()?
+        .volumes
+        .as_ref()?;
+    let find = |suffixes: &[&str]| {
+        volumes
+            .iter()
+            .filter_map(|volume| Some(volume.host_path.as_ref()?.path.trim_end_matches('/')))
+            // The path is printed as part of a command line.
+            .filter(|path| {
+                path.chars()
+                    .all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it))
+            })
+            .find(|path| suffixes.iter().any(|suffix| path.ends_with(suffix)))
+    };
+    Some([find(&["/net.d"])?, find(&["/bin", "/data/cni"])?])
+}
+
+fn check_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &mut Report) {
+    let of_plugin = plugins.iter().find_map(|it| mounted_directories(it));
+    let of_agent = state.node_agent().and_then(mounted_directories);
+    if let Some(directories) = of_plugin.or(of_agent) {
+        [
+            report.cluster.cni_config_directory,
+            report.cluster.cni_binary_directory,
+        ] = directories.map(|it| Some(it.to_owned()));
+        // `platform=k3s` would replace the directories of a network plugin that the user installed.
+        if of_plugin.is_some() && state.platform() == Some("k3s") {
+            report.helm_values.remove("platform");
+        }
+        let defaults = [
+            ("nodeAgent.networkConfigurations", "/etc/cni/net.d"),
+            ("nodeAgent.networkPlugins", "/opt/cni/bin"),
+        ];
+        for ((key, default), directory) in defaults.into_iter().zip(directories) {
+            if directory != default {
+                report.set_value(key, directory);
+            }
+        }
+    }
+    let status = state.node_agent().and_then(|agent| agent.status.as_ref());
+    if let Some(status) = status.filter(|it| it.number_ready < it.desired_number_scheduled) {
+        let mut message = format!(
+            "{} of {} node agents are ready",
+            status.number_ready, status.desired_number_scheduled
+        );
+        if of_plugin.is_some() && of_plugin != of_agent {
+            message.push_str("; they use other CNI directories than the network plugin");
+        }
+        let remedy = "apply the Helm values below, and label the operator's namespace `pod-security.kubernetes.io/enforce=privileged`; the agents' Events show the cause";
+        report
+            .about("Cluster", "node-agents")
+            .add_error("AgentsNotReady", &message, remedy);
+    }
+}

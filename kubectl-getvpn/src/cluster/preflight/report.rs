@@ -1,0 +1,112 @@
+//! The result of `preflight`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::Serialize;
+
+use super::state::ClusterState;
+use crate::cluster::diagnosis::{Finding, FindingRecorder, Severity};
+
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Report {
+    /// Whether no finding is an error.
+    pub passed: bool,
+    pub(super) cluster: ClusterSummary,
+    pub(super) findings: Vec<Finding>,
+    /// Recommended values, keyed as for `helm --set`.
+    pub(super) helm_values: BTreeMap<&'static str, String>,
+    #[serde(skip)]
+    pub(super) agents_unsupported: bool,
+}
+
+/// What was detected. `None` means that the API does not show it.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ClusterSummary {
+    pub(super) kubernetes: String,
+    pub(super) runtimes: Vec<String>,
+    pub(super) network_plugins: Vec<&'static str>,
+    pub(super) proxy_mode: Option<String>,
+    pub(super) cni_config_directory: Option<String>,
+    pub(super) cni_binary_directory: Option<String>,
+    pub(super) mtu: Option<u16>,
+    pub(super) meshes: Vec<&'static str>,
+    pub(super) default_storage_class: Option<bool>,
+}
+
+impl Report {
+    pub(super) fn about(&mut self, kind: &str, name: &str) -> FindingRecorder<'_> {
+        FindingRecorder::new(kind, name, &mut self.findings)
+    }
+
+    pub(super) fn set_value(&mut self, key: &'static str, value: &str) {
+        self.helm_values.insert(key, value.to_owned());
+    }
+
+    /// Records why node agents cannot work. This is an error only if they are installed.
+    pub(super) fn reject_node_agents(
+        &mut self,
+        state: &ClusterState,
+        reason: &str,
+        message: &str,
+        remedy: &str,
+    ) {
+        self.agents_unsupported = true;
+        let severity = state
+            .node_agent()
+            .map_or(Severity::Warning, |_| Severity::Error);
+        self.about("Cluster", "node-agents")
+            .add(severity, reason, message, remedy);
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cluster = &self.cluster;
+        for (name, value) in [
+            ("Kubernetes", Some(cluster.kubernetes.clone())),
+            ("Container runtime", Some(cluster.runtimes.join(", "))),
+            ("Network plugin", Some(cluster.network_plugins.join(", "))),
+            ("Service proxy", cluster.proxy_mode.clone()),
+            ("CNI configuration", cluster.cni_config_directory.clone()),
+            ("CNI binaries", cluster.cni_binary_directory.clone()),
+            ("Pod MTU", cluster.mtu.map(|mtu| mtu.to_string())),
+            ("Service mesh", Some(cluster.meshes.join(", "))),
+            (
+                "Default StorageClass",
+                cluster
+                    .default_storage_class
+                    .map(|exists| if exists { "yes" } else { "no" }.to_owned()),
+            ),
+        ] {
+            let value = value
+                .as_deref()
+                .filter(|it| !it.is_empty())
+                .unwrap_or("not detected");
+            writeln!(formatter, "{name:22}{}", value.escape_debug())?;
+        }
+        for Finding {
+            severity,
+            object,
+            reason,
+            message,
+            remedy,
+        } in &self.findings
+        {
+            let message = message.replace(char::is_control, " ");
+            writeln!(
+                formatter,
+                "\n{severity:?}  {object}  {reason}\n  {message}\n  what to do: {remedy}"
+            )?;
+        }
+        if self.helm_values.is_empty() {
+            return writeln!(formatter, "\nHelm values: use the defaults");
+        }
+        writeln!(formatter, "\nHelm values:")?;
+        self.helm_values
+            .iter()
+            .try_for_each(|(key, value)| writeln!(formatter, "  --set {key}={value}"))
+    }
+}

@@ -1,0 +1,78 @@
+//! The cluster objects that `preflight` examines.
+
+use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{ConfigMap, LimitRange, Namespace, Node, ResourceQuota};
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::ResourceExt;
+
+/// Names of the ConfigMaps in which network plugins and kube-proxy keep their settings.
+pub const CONFIG_MAPS: [&str; 4] = [
+    "calico-config",
+    "cilium-config",
+    "kube-proxy",
+    "kube-proxy-config",
+];
+
+#[derive(Debug, Default)]
+pub struct ClusterState {
+    /// Version of the API server, such as `v1.34.1+k3s1`.
+    pub version: String,
+    pub nodes: Vec<Node>,
+    pub daemon_sets: Vec<DaemonSet>,
+    pub config_maps: Vec<ConfigMap>,
+    pub webhooks: Vec<MutatingWebhookConfiguration>,
+    pub storage_classes: Vec<StorageClass>,
+    /// The namespaces that the user wants to encrypt.
+    pub namespaces: Vec<Namespace>,
+    pub quotas: Vec<ResourceQuota>,
+    pub limit_ranges: Vec<LimitRange>,
+    /// Pod Security level of namespaces that have no label for it.
+    pub default_pod_security: Option<&'static str>,
+    /// Plural names of the resources that the user may not list.
+    pub forbidden: Vec<String>,
+}
+
+impl ClusterState {
+    pub(super) fn could_list(&self, resource: &str) -> bool {
+        self.forbidden.iter().all(|name| name != resource)
+    }
+
+    /// Finds a DaemonSet by a part of its name, because distributions add prefixes and suffixes.
+    pub(super) fn daemon_set(&self, part: &str) -> Option<&DaemonSet> {
+        let matching = self
+            .daemon_sets
+            .iter()
+            .filter(|it| it.name_any().contains(part));
+        matching.min_by_key(|it| it.name_any().len())
+    }
+
+    pub(super) fn node_agent(&self) -> Option<&DaemonSet> {
+        self.daemon_set("getvpn-node-agent")
+    }
+
+    pub(super) fn setting(&self, config_map: &str, key: &str) -> Option<&str> {
+        let found = self
+            .config_maps
+            .iter()
+            .find(|it| it.name_any() == config_map)?;
+        Some(found.data.as_ref()?.get(key)?)
+    }
+
+    /// Returns whether any node has a label or an annotation with this key.
+    pub(super) fn has_node_metadata(&self, key: &str) -> bool {
+        self.nodes
+            .iter()
+            .any(|node| node.labels().contains_key(key) || node.annotations().contains_key(key))
+    }
+
+    /// Returns the chart's `platform` value for this cluster.
+    pub(super) fn platform(&self) -> Option<&'static str> {
+        let by_version = ["gke", "k3s"]
+            .into_iter()
+            .find(|name| self.version.contains(name));
+        by_version.or(self
+            .has_node_metadata("node.openshift.io/os_id")
+            .then_some("openshift"))
+    }
+}

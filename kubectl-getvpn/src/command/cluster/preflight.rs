@@ -1,0 +1,131 @@
+//! The `preflight` command: reads the cluster and prints the result of [`preflight::check`].
+
+use std::fmt::Debug;
+use std::process::ExitCode;
+
+use k8s_openapi::api::core::v1::{Container, Namespace, Pod, PodSpec};
+use kube::api::{ListParams, PostParams};
+use kube::{Api, Resource, ResourceExt};
+use operator_core::labels::POD_SECURITY_ENFORCE_LABEL;
+use serde::de::DeserializeOwned;
+
+use super::ClusterSession;
+use crate::cluster::error::{ClusterError, is_forbidden};
+use crate::cluster::preflight::{self, CONFIG_MAPS, ClusterState};
+use crate::cluster::protect_preflight::get_namespace;
+use crate::cluster::table::render_structured;
+use crate::command::{CommandError, exit_code_for_checks};
+
+impl ClusterSession {
+    pub(super) async fn preflight(&self, namespaces: &[String]) -> Result<ExitCode, CommandError> {
+        let report = preflight::check(&self.read_cluster_state(namespaces).await?);
+        if self.output.is_structured() {
+            try_print!(
+                "{}",
+                render_structured(self.output, &serde_json::json!(report))
+            );
+        } else {
+            try_print!("{report}");
+        }
+        Ok(exit_code_for_checks(report.passed))
+    }
+
+    async fn read_cluster_state(&self, names: &[String]) -> Result<ClusterState, ClusterError> {
+        let version = self.connection.client.apiserver_version().await;
+        let version =
+            version.map_err(ClusterError::wrap_api_error("read the Kubernetes version"))?;
+        let (mut config_maps, mut namespaces, mut forbidden) =
+            (Vec::new(), Vec::<Namespace>::new(), Vec::new());
+        for name in CONFIG_MAPS {
+            config_maps.extend(
+                self.list_everywhere(&format!("metadata.name={name}"), &mut forbidden)
+                    .await?,
+            );
+        }
+        for name in names {
+            namespaces.push(get_namespace(&self.connection, name).await?);
+        }
+        if names.is_empty() {
+            namespaces = self.list_everywhere("", &mut forbidden).await?;
+            namespaces.retain(|namespace| {
+                let name = namespace.name_any();
+                !["kube-", "openshift", "getvpn-system"]
+                    .iter()
+                    .any(|prefix| name.starts_with(prefix))
+            });
+        }
+        Ok(ClusterState {
+            version: version.git_version,
+            nodes: self.list_everywhere("", &mut forbidden).await?,
+            daemon_sets: self.list_everywhere("", &mut forbidden).await?,
+            webhooks: self.list_everywhere("", &mut forbidden).await?,
+            storage_classes: self.list_everywhere("", &mut forbidden).await?,
+            quotas: self.list_everywhere("", &mut forbidden).await?,
+            limit_ranges: self.list_everywhere("", &mut forbidden).await?,
+            default_pod_security: self.detect_default_pod_security(&namespaces).await,
+            config_maps,
+            namespaces,
+            forbidden,
+        })
+    }
+
+    /// Lists objects in all namespaces. If the user may not, adds the resource to `forbidden`.
+    async fn list_everywhere<K>(
+        &self,
+        field_selector: &str,
+        forbidden: &mut Vec<String>,
+    ) -> Result<Vec<K>, ClusterError>
+    where
+        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
+    {
+        let api = Api::<K>::all(self.connection.client.clone());
+        match api
+            .list(&ListParams::default().fields(field_selector))
+            .await
+        {
+            Ok(list) => Ok(list.items),
+            Err(error) if is_forbidden(&error) => {
+                forbidden.push(K::plural(&()).into_owned());
+                Ok(Vec::new())
+            }
+            Err(error) => Err(ClusterError::wrap_api_error(format!(
+                "list {}",
+                K::plural(&())
+            ))(error)),
+        }
+    }
+
+    /// Returns the Pod Security level of unlabelled namespaces, if it is restrictive. No API exposes
+    /// this setting, so this submits a dry run of a pod that only `privileged` admits.
+    async fn detect_default_pod_security(&self, namespaces: &[Namespace]) -> Option<&'static str> {
+        let namespace = namespaces
+            .iter()
+            .find(|it| !it.labels().contains_key(POD_SECURITY_ENFORCE_LABEL))?;
+        let container = Container {
+            name: "main".to_owned(),
+            image: Some("none".to_owned()),
+            ..Container::default()
+        };
+        let mut pod = Pod {
+            spec: Some(PodSpec {
+                host_network: Some(true),
+                containers: vec![container],
+                ..PodSpec::default()
+            }),
+            ..Pod::default()
+        };
+        pod.metadata.generate_name = Some("getvpn-preflight-".to_owned());
+        let pods = self
+            .connection
+            .with_namespace(&namespace.name_any())
+            .namespaced_api();
+        let dry_run = PostParams {
+            dry_run: true,
+            ..PostParams::default()
+        };
+        let error = pods.create(&dry_run, &pod).await.err()?.to_string();
+        ["baseline", "restricted"]
+            .into_iter()
+            .find(|level| error.contains(&format!("PodSecurity \"{level}")))
+    }
+}
