@@ -214,7 +214,12 @@ pub struct GroupConfig {
     ///
     /// Use port 4500 if several key servers share an address, such as a Service IP. The
     /// registration then never changes ports, so all of its messages reach the same server.
+    #[serde(default, deserialize_with = "deserialize_key_servers")]
     pub key_servers: Vec<SocketAddr>,
+    /// Key servers as `name:port`, instead of or after `keyServers`. The member resolves the names
+    /// every ten seconds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub key_server_names: Vec<String>,
     /// The member's IKE identity in this group. Defaults to the top-level `identity`. If the group
     /// uses GDOI with a pre-shared key, the default is the member's IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -363,3 +368,18 @@ pub fn default_tun_device() -> String {
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `InvalidField`")]
 pub type Complaint = InvalidField;
+
+fn deserialize_key_servers<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<SocketAddr>, D::Error> {
+    let parse = |text: String| {
+        text.parse().map_err(|_| serde::de::Error::custom(format!(
+        "invalid socket address `{}`: expected ADDRESS:PORT; put DNS names into `keyServerNames`",
+        text.escape_debug()
+    )))
+    };
+    Vec::deserialize(deserializer)?
+        .into_iter()
+        .map(parse)
+        .collect()
+}

@@ -30,6 +30,7 @@ mod world;
 
 use std::time::Duration;
 
+pub use self::rng::Rng;
 pub use audit::{Invariant, Violation};
 pub use injected_bug::InjectedBug;
 

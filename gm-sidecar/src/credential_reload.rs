@@ -5,18 +5,23 @@
 //! Changes to the configuration file itself take effect only after a restart.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use runtime::file_watcher::{FileWatcher, POLL_INTERVAL};
 use tokio::sync::mpsc;
 
 use crate::config::{Config, GroupConfig};
 use crate::credentials;
+use crate::key_server_names::ResolvedNames;
 use crate::runner::ConfigUpdate;
+
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Watcher for the credential files that a configuration references.
 pub struct CredentialWatcher {
     config: Config,
     watched: FileWatcher,
+    names: ResolvedNames,
     /// Error from the last reload, if it failed.
     last_error: Option<String>,
 }
@@ -30,15 +35,27 @@ impl CredentialWatcher {
         Self {
             config: config.clone(),
             watched: FileWatcher::new(files),
+            names: ResolvedNames::default(),
             last_error: None,
         }
     }
 
-    /// Polls the files and sends reloaded credentials to `updates` until the channel closes.
+    /// Polls the files and `keyServerNames`, and sends changes to `updates` until the channel closes.
     pub async fn run(mut self, updates: mpsc::Sender<ConfigUpdate>) {
+        let [mut poll, mut resolve] = [POLL_INTERVAL, RESOLVE_INTERVAL].map(tokio::time::interval);
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if let Some(update) = self.reload_if_changed()
+            let update = tokio::select! {
+                _ = poll.tick() => {
+                    poll.reset();
+                    self.reload_if_changed()
+                }
+                _ = resolve.tick() => {
+                    let changed = self.names.refresh(&self.config).await;
+                    resolve.reset();
+                    changed.then(|| self.reload()).flatten()
+                }
+            };
+            if let Some(update) = update
                 && updates.send(update).await.is_err()
             {
                 return;
@@ -52,12 +69,18 @@ impl CredentialWatcher {
         if !self.watched.check_for_changes() && self.last_error.is_none() {
             return None;
         }
-        match credentials::load_group_settings(&self.config) {
+        let update = self.reload()?;
+        tracing::info!("new credentials loaded; the next registration uses them");
+        Some(update)
+    }
+
+    fn reload(&mut self) -> Option<ConfigUpdate> {
+        let config = self.names.apply_to(self.config.clone());
+        match credentials::load_group_settings(&config) {
             Ok(settings) => {
                 self.last_error = None;
-                tracing::info!("new credentials loaded; the next registration uses them");
                 Some(ConfigUpdate {
-                    config: self.config.clone(),
+                    config,
                     settings,
                     recreated_groups: Vec::new(),
                 })

@@ -9,6 +9,7 @@
 mod counters;
 mod events;
 mod fragments;
+mod host_rules;
 mod icmp_errors;
 mod match_expressions;
 mod nat_forwarding;

@@ -20,6 +20,7 @@ pub mod datapath;
 pub mod entry_point;
 pub mod firewall;
 pub mod ike;
+mod key_server_names;
 pub mod messages;
 pub mod metrics;
 mod netfilter;

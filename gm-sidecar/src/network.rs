@@ -10,6 +10,7 @@ mod egress_map;
 mod error;
 mod events;
 mod handover;
+mod host_routes;
 mod interface_address;
 mod interfaces;
 mod kernel;
@@ -17,6 +18,7 @@ mod known_sources;
 mod link_attributes;
 mod multicast;
 mod routing_plan;
+mod source_addresses;
 mod stacked_interfaces;
 mod sysctl;
 mod tunnels;
@@ -30,7 +32,9 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use crate::config::NetworkConfig;
 use destination_tables::TableParity;
 use kernel::RtnetlinkClient;
-use routing_plan::{HostNetwork, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule};
+use routing_plan::{
+    HostNetwork, MAIN_TABLE_ID, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule,
+};
 
 pub use error::NetworkError;
 pub use events::NetworkEvents;
@@ -38,13 +42,6 @@ pub use handover::RoutingIdsInUse;
 pub use multicast::MulticastMirror;
 pub use stacked_interfaces::StackedInterface;
 pub use tunnels::{check_interfaces, list_other_tunnels};
-
-/// Returns whether IP forwarding is enabled for IPv4 or IPv6.
-pub fn is_ip_forwarding_enabled() -> bool {
-    [Family::V4, Family::V6]
-        .into_iter()
-        .any(sysctl::is_forwarding_enabled)
-}
 
 /// Maximum number of routing rules. Updates alternate between two `ip rule` preference ranges of
 /// this size.
@@ -174,8 +171,11 @@ impl RoutingManager {
         tun_index: u32,
     ) -> Result<(), NetworkError> {
         let (mut host, installed_count) = self.read_host_network().await?;
-        if plan.member_to_member_group_ids().next().is_some() {
+        let is_between_members = plan.member_to_member_group_ids().next().is_some();
+        if is_between_members || host.has_full_tunnel {
             host.main_routes = self.kernel.main_routes().await?;
+        }
+        if is_between_members {
             let previous = self.applied_inputs.as_ref();
             if previous.is_none_or(|it| it.host.main_routes.is_empty()) {
                 self.set_gso_max_size(tun_index, MEMBER_TO_MEMBER_GSO_MAX_SIZE)
@@ -235,8 +235,13 @@ impl RoutingManager {
             self.table_parity.opposite()
         };
         let compact = |plan: RoutingPlan| {
-            plan.merge_rules_into_tables(self.params.table, parity, inputs.host.has_later_rules)
-                .with_prohibit_fallbacks()
+            let mut plan = plan.merge_rules_into_tables(
+                self.params.table,
+                parity,
+                inputs.host.has_later_rules,
+            );
+            source_addresses::apply(&mut plan.routes, &inputs.host.sources, &inputs.plan);
+            plan.with_prohibit_fallbacks()
         };
         let mut desired = compact(plan.clone());
         if desired.rules.len() > MAX_ROUTING_RULES as usize {
@@ -273,9 +278,15 @@ impl RoutingManager {
             self.needs_reinstall = true;
         }
         let known: HashSet<&Route> = self.routes.iter().collect();
-        for route in &desired.routes {
-            if self.needs_reinstall || !known.contains(route) {
-                self.kernel.add_route(route, tun_index).await?;
+        // Skip a route that the kernel rejects, so that it does not hold up the others.
+        let mut rejected = None;
+        for route in std::mem::take(&mut desired.routes) {
+            if (self.needs_reinstall || !known.contains(&route))
+                && let Err(error) = self.kernel.add_route(&route, tun_index).await
+            {
+                rejected.get_or_insert(error);
+            } else {
+                desired.routes.push(route);
             }
         }
         let (old_rules, old_first) = if self.needs_reinstall || desired.rules != self.rules {
@@ -294,7 +305,9 @@ impl RoutingManager {
         {
             if let (Some(rule), Ok(offset)) = (old_rules.get(index), u32::try_from(index)) {
                 let preference = old_first.saturating_add(offset);
-                self.kernel.delete_rule(rule, preference).await?;
+                self.kernel
+                    .delete_rule(&self.resolve_goto(rule, preference), preference)
+                    .await?;
             }
         }
         let kept: HashSet<_> = self.routes.iter().map(Route::unique_key).collect();
@@ -319,7 +332,7 @@ impl RoutingManager {
             self.needs_reinstall = self.count_verified && !complete;
             self.installed_count = (!self.needs_reinstall).then_some(installed_count);
         }
-        Ok(())
+        rejected.map_or(Ok(()), Err)
     }
 
     /// Limits the TUN device's GSO size, so that each packet needs only one UDP GSO send after
@@ -362,18 +375,17 @@ impl RoutingManager {
 
     /// Reads the host's network state and counts our installed rules and routes.
     async fn read_host_network(&self) -> Result<(HostNetwork, usize), NetworkError> {
-        let (mut host, routes) = self
+        let preferences = self.preference..self.end_preference();
+        let (mut host, count) = self
             .kernel
-            .read_host_network(&self.params.interfaces)
+            .read_host_network(&self.params.interfaces, preferences)
             .await?;
-        let (rules, has_later_rules) = self.kernel.count_rules(self.preference).await?;
-        host.has_later_rules = has_later_rules;
         if self.kernel.is_multihomed(&self.params.tun).await? {
             host.forwarding_families = vec![Family::V4, Family::V6];
             host.forwarding_families
                 .retain(|family| sysctl::is_forwarding_enabled(*family));
         }
-        Ok((host, rules + routes))
+        Ok((host, count))
     }
 
     /// Returns the expected number of installed rules and routes, as `[IPv4 and IPv6, IPv4 only]`.
@@ -381,9 +393,10 @@ impl RoutingManager {
         let rules = self.rules.iter().filter(|rule| rule.family == Family::V4);
         let routes = self.routes.iter();
         let routes = routes.filter(|route| route.destination.addr().is_ipv4());
+        // Each IP version also has a `nop` rule at `end_preference`.
         [
-            self.rules.len() + self.routes.len(),
-            rules.count() + routes.count(),
+            self.rules.len() + self.routes.len() + 2,
+            rules.count() + routes.count() + 1,
         ]
     }
 
@@ -392,7 +405,13 @@ impl RoutingManager {
         let count = u32::try_from(self.rules.len()).unwrap_or(u32::MAX);
         let preferences = self.first_preference..self.first_preference.saturating_add(count);
         self.kernel
-            .remove_member_routing_except(&preferences, &self.routes)
+            .remove_member_routing_except(
+                &[
+                    preferences,
+                    self.end_preference()..self.end_preference() + 1,
+                ],
+                &self.routes,
+            )
             .await
     }
 
@@ -410,15 +429,40 @@ impl RoutingManager {
         } else {
             self.preference
         };
+        for family in [Family::V4, Family::V6] {
+            let end = RoutingRule {
+                goto_offset: Some(0),
+                ..RoutingRule::new(family, MAIN_TABLE_ID)
+            };
+            self.kernel.add_rule(&end, self.end_preference()).await?;
+        }
         for index in known_sources::indices_in_install_order(&desired) {
             if let (Some(rule), Ok(offset)) = (desired.get(index), u32::try_from(index)) {
                 let preference = first.saturating_add(offset);
-                self.kernel.add_rule(rule, preference).await?;
+                self.kernel
+                    .add_rule(&self.resolve_goto(rule, preference), preference)
+                    .await?;
             }
         }
         let old = std::mem::replace(&mut self.rules, desired);
         let old_first = std::mem::replace(&mut self.first_preference, first);
         Ok((old, old_first))
+    }
+
+    /// Returns the preference of the `nop` rule that follows all our other rules.
+    fn end_preference(&self) -> u32 {
+        self.preference.saturating_add(2 * MAX_ROUTING_RULES)
+    }
+
+    /// Replaces `lookup main` with a jump past our rules. A lookup would ignore the host's policy
+    /// routing, and would fall through to the TUN device while the main table has no route.
+    fn resolve_goto(&self, rule: &RoutingRule, preference: u32) -> RoutingRule {
+        let to_end =
+            (rule.table == MAIN_TABLE_ID).then(|| self.end_preference().saturating_sub(preference));
+        RoutingRule {
+            goto_offset: rule.goto_offset.or(to_end),
+            ..rule.clone()
+        }
     }
 
     /// Changes `rp_filter` from strict to loose on the protected interfaces and the TUN device.

@@ -201,13 +201,24 @@ impl GroupConfig {
                 format!("must be 0 to {MAX_GROUP_ID}, not {}", self.group_id),
             ));
         }
-        if !(1..=8).contains(&self.key_servers.len()) {
+        for (index, name) in self.key_server_names.iter().enumerate() {
+            let (host, port) = name.rsplit_once(':').unwrap_or_default();
+            let is_host_name = (1..=254).contains(&host.len())
+                && host
+                    .bytes()
+                    .all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it));
+            if !is_host_name || port.parse::<std::num::NonZeroU16>().is_err() {
+                return Err(InvalidField::new(
+                    format!("{field}.keyServerNames[{index}]"),
+                    "must be NAME:PORT, such as ks.example.com:848",
+                ));
+            }
+        }
+        let count = self.key_servers.len() + self.key_server_names.len();
+        if !(1..=8).contains(&count) {
             return Err(InvalidField::new(
                 format!("{field}.keyServers"),
-                format!(
-                    "must list 1 to 8 key servers, not {}",
-                    self.key_servers.len()
-                ),
+                format!("must list 1 to 8 key servers, not {count}"),
             ));
         }
         for (index, server) in self.key_servers.iter().enumerate() {

@@ -6,12 +6,12 @@ use gikev2::Entropy;
 
 /// A SplitMix64 generator. It is adequate for choosing faults and reproducible on every platform.
 #[derive(Clone)]
-pub(super) struct Rng(u64);
+pub struct Rng(u64);
 
 impl Rng {
     /// Creates a generator for `seed`. Each `stream` has its own sequence, so extra draws from one
     /// stream do not affect another.
-    pub(super) fn new(seed: u64, stream: u64) -> Self {
+    pub fn new(seed: u64, stream: u64) -> Self {
         let mut rng = Self(seed ^ stream.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         rng.next_u64();
         rng
@@ -31,7 +31,7 @@ impl Rng {
     }
 
     /// Returns `true` with a probability of `chance_per_mille` in 1,000.
-    pub(super) fn chance_per_mille(&mut self, per_mille: u64) -> bool {
+    pub fn chance_per_mille(&mut self, per_mille: u64) -> bool {
         self.next_u64() % 1000 < per_mille
     }
 

@@ -141,3 +141,40 @@ fn membership_ends_on_certificate_expiry_and_resumes_on_renewal() {
     })
     .expect("m-1 rejoins");
 }
+
+#[test]
+#[ignore = "needs root"]
+fn member_follows_a_key_server_name_to_its_new_address() {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "server-name", Some(2)).expect("lab");
+    rig.kill("m-1").expect("kill");
+    let server = rig.lab.node("ks-0").expect("a key server").addresses.ipv4;
+    let directory = tempfile::tempdir().expect("a directory");
+    let [hosts, wrapper] = ["hosts", "member"].map(|name| directory.path().join(name));
+    let member = rig.lab.node_mut("m-1").expect("a member");
+    // `ip netns exec` gives the member its own mount namespace.
+    let script = format!(
+        "#!/bin/sh -e\nmount --bind '{}' /etc/hosts\nexec '{}' \"$@\"\n",
+        hosts.display(),
+        member.program.display()
+    );
+    fs::write(&wrapper, script).expect("written");
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).expect("executable");
+    member.program = wrapper;
+    let text = fs::read_to_string(&member.configuration).expect("configuration");
+    let mut config: serde_json::Value = serde_saphyr::from_str(&text).expect("YAML");
+    config["groups"][0]["keyServers"] = serde_json::json!([]);
+    config["groups"][0]["keyServerNames"] = ["ks.test:848"].into();
+    fs::write(&member.configuration, config.to_string()).expect("written");
+
+    fs::write(&hosts, "192.0.2.9 ks.test\n").expect("written");
+    rig.start_until("m-1", "the first address", |status| {
+        status.to_string().contains("192.0.2.9")
+    })
+    .expect("resolved");
+    fs::write(&hosts, format!("{server} ks.test\n")).expect("written");
+    rig.heal("m-1").expect("registered");
+    assert_eq!(rig.ping_all().expect("ping"), (2, 2));
+}

@@ -15,7 +15,6 @@ mod path_mtu;
 mod pmtu_black_hole;
 mod pmtu_probes;
 mod replay;
-mod replay_attribution;
 mod replay_windows;
 mod route;
 mod sa_counters;

@@ -32,9 +32,6 @@ pub struct Config {
     pub extra_source_ports: u8,
     /// Interface index for outgoing multicast, or 0 to use the routing table.
     pub multicast_interface: u32,
-    /// Whether this host is a gateway for other hosts. If so, the data path must capture ICMP path
-    /// MTU errors, because routers address them to the hosts behind the gateway.
-    pub forwards: bool,
     /// Number of TUN queues. Each queue has its own ESP sockets, send thread and receive thread.
     /// Multiple queues help only on hosts with more than two CPUs.
     pub queues: QueueCount,
@@ -53,7 +50,6 @@ impl Default for Config {
             raw: false,
             extra_source_ports: 3,
             multicast_interface: 0,
-            forwards: false,
             queues: QueueCount::ONE,
         }
     }

@@ -54,6 +54,7 @@ pub struct Handle {
     unknown_spi: Mutex<Option<mpsc::Receiver<UnknownSpi>>>,
     ike: Mutex<Option<mpsc::Receiver<IkeDatagram>>>,
     fast_path: Arc<RxFastPath>,
+    pmtu_listener_started: bool,
 }
 
 /// A handle for sending IKE messages from the NAT-T port (UDP 4500).
@@ -99,6 +100,20 @@ pub struct SenderStatistics {
 }
 
 impl Handle {
+    /// Starts capturing ICMP path MTU errors for forwarded traffic. Later calls do nothing.
+    pub fn start_pmtu_listener(&mut self) {
+        if std::mem::replace(&mut self.pmtu_listener_started, true) {
+            return;
+        }
+        let result = PmtuListener::open(Arc::clone(&self.shared)).and_then(|listener| {
+            self.spawn("getvpn-paths", "path report", move || listener.run())
+                .map_err(std::io::Error::other)
+        });
+        if let Err(error) = result {
+            tracing::debug!(%error, "cannot capture ICMP path MTU errors for forwarded traffic");
+        }
+    }
+
     pub(super) fn start(config: Config, fds: DatapathFds) -> Result<Self, StartError> {
         let tun_index = nix::net::if_::if_nametoindex(config.tun_name.as_str());
         let tun_index = tun_index.map_err(|error| StartError::Tun {
@@ -139,17 +154,8 @@ impl Handle {
             unknown_spi: Mutex::new(Some(unknown_receiver)),
             ike: Mutex::new(Some(ike_receiver)),
             fast_path: Arc::new(fast_path),
+            pmtu_listener_started: false,
         };
-        if config.forwards {
-            match PmtuListener::open(shared.clone()) {
-                Ok(reports) => {
-                    handle.spawn("getvpn-paths", "path report", move || reports.run())?
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "cannot capture ICMP path MTU errors for forwarded traffic")
-                }
-            }
-        }
         for (queue, (tun, sockets)) in tuns.into_iter().zip(sockets).enumerate() {
             let receiver = Receiver {
                 shared: Arc::clone(&shared),

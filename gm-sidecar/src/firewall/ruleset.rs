@@ -21,8 +21,8 @@ use super::match_expressions::{
 use super::rule_order::{Direction, ordered_entries};
 use super::{
     BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, UNMATCHED_SOURCE_NAME_PREFIX,
-    format_delete_table_script, fragments, icmp_errors, nat_forwarding, operator_connections,
-    plaintext_sources, table_name,
+    format_delete_table_script, fragments, host_rules, icmp_errors, nat_forwarding,
+    operator_connections, plaintext_sources, table_name,
 };
 
 /// Netfilter priority for a chain that runs after source NAT and all other filters. Only
@@ -96,6 +96,10 @@ impl Firewall {
             for (chain_name, rules) in
                 operator_connections::build_notrack_chains(operator, self.mark)
             {
+                add_chain(chain_name, &rules);
+            }
+        } else {
+            for (chain_name, rules) in host_rules::build_chains(plan, &protected, self.mark) {
                 add_chain(chain_name, &rules);
             }
         }
@@ -218,6 +222,9 @@ impl Firewall {
             .extend(own.map(|conditions| format!("meta mark {:#x} {conditions}accept", self.mark)));
         rules.push(format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"));
         rules.push("meta l4proto igmp accept".to_owned());
+        if self.operator.is_none() {
+            rules.extend(host_rules::DHCP_REQUEST_RULES.map(str::to_owned));
+        }
         if plan.closed {
             // Let protected flows enter the TUN device even while failing closed. They belong to
             // groups that this member has already joined.
@@ -274,6 +281,8 @@ impl Firewall {
             rules.extend(
                 matches.map(|conditions| conditions + " tcp flags & (syn | ack) != syn accept"),
             );
+        } else {
+            rules.extend(host_rules::DHCP_RESPONSE_RULES.map(str::to_owned));
         }
         for group in &self.rekey_groups {
             let address = format_address_match("daddr", group.ip());

@@ -85,7 +85,13 @@ fn closed_plan() -> TrafficPlan {
 }
 
 /// Asserts that `text` equals the golden file, reporting the first line that differs.
-fn assert_golden(text: &str, golden: &str) {
+/// `GETVPN_BLESS=1` rewrites the file.
+fn assert_golden(text: &str, file: &str) {
+    let path = format!("{}/src/firewall/{file}", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var_os("GETVPN_BLESS").is_some() {
+        std::fs::write(&path, text).expect("written");
+    }
+    let golden = std::fs::read_to_string(path).expect("the golden file");
     for (number, (ours, expected)) in text.lines().zip(golden.lines()).enumerate() {
         assert_eq!(ours, expected, "line {}", number + 1);
     }
@@ -96,7 +102,7 @@ fn assert_golden(text: &str, golden: &str) {
 fn closed_ruleset_matches_golden_file() {
     assert_golden(
         &test_firewall().build_ruleset(&closed_plan()),
-        include_str!("golden_closed.nft"),
+        "golden_closed.nft",
     );
 }
 
@@ -104,7 +110,7 @@ fn closed_ruleset_matches_golden_file() {
 fn registered_ruleset_matches_golden_file() {
     assert_golden(
         &test_firewall().build_ruleset(&open_plan()),
-        include_str!("golden_open.nft"),
+        "golden_open.nft",
     );
 }
 
@@ -124,7 +130,7 @@ fn registration_removes_fail_close_rules() {
         assert!(closed.contains(rule), "{closed}");
         assert!(!open.contains(rule), "{open}");
     }
-    assert_golden(&open, include_str!("golden_open.nft"));
+    assert_golden(&open, "golden_open.nft");
 }
 
 #[test]

@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use gm_core::ip::Family;
 use ipnet::IpNet;
 
+use super::host_routes::supernets;
 use super::known_sources;
 use super::routing_plan::{
     MAIN_TABLE_ID, Route, RouteKind, RoutingPlan, RoutingRule, default_route_prefix,
@@ -180,11 +181,7 @@ impl RoutingPlan {
         let mut decided = HashSet::new();
         for rule in run {
             let destination = rule.destination_prefix();
-            let supernets = std::iter::successors(Some(destination), IpNet::supernet);
-            if supernets
-                .into_iter()
-                .any(|network| decided.contains(&network))
-            {
+            if supernets(destination).any(|network| decided.contains(&network)) {
                 continue;
             }
             decided.insert(destination);

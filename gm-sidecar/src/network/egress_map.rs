@@ -1,12 +1,13 @@
-//! Records which destination prefixes are routed through unprotected interfaces. The data comes
-//! from the main routing table.
+//! Records which destination prefixes are routed through unprotected interfaces.
 //!
 //! A gateway may hold a full Internet table, where nearly all routes use one interface. To save
 //! space, a prefix is stored only if it is classified differently from its parent prefix.
 
+use std::net::IpAddr;
+
 use ipnet::IpNet;
 
-/// A main-table route, classified by its egress interface.
+/// A route of the host, classified by its egress interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EgressRoute {
     pub(super) network: IpNet,
@@ -14,6 +15,8 @@ pub(super) struct EgressRoute {
     pub(super) metric: u32,
     /// Whether the route's egress interface is unprotected.
     pub(super) unprotected: bool,
+    /// Source address that the kernel chooses for this route, if the interface is protected.
+    pub(super) source: Option<IpAddr>,
 }
 
 /// Map from destination prefix to a flag that is true if the egress interface is unprotected.
@@ -74,6 +77,7 @@ mod tests {
         let routes = routes
             .iter()
             .map(|(text, metric, unprotected)| EgressRoute {
+                source: None,
                 network: network(text),
                 metric: *metric,
                 unprotected: *unprotected,

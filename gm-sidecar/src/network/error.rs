@@ -36,6 +36,14 @@ pub enum NetworkError {
          get`)"
     )]
     Unused(String),
+    #[error(
+        "routing rule {preference} sends protected traffic to {destination} past the member, so it is dropped; give the rule a preference above {end}, or lower `network.rulePreference`"
+    )]
+    OverridingRule {
+        preference: u32,
+        destination: ipnet::IpNet,
+        end: u32,
+    },
     /// `localInterface` has no address of the key server's IP version.
     #[error(
         "localInterface: `{interface}` has no address of the same IP version as {remote}; add an \

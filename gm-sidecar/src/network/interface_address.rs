@@ -1,7 +1,8 @@
-//! Selects the source address for registration from the configured interface.
+//! Selects source addresses from the addresses of an interface.
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 
 /// Flags that make an address a poor source address for registration, worst first.
@@ -10,7 +11,7 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, Add
 /// deprecated address (§5.5.4) is often a virtual IP that moves between gateways. A temporary
 /// address (RFC 8981) changes regularly, which forces re-registration. The `Secondary` flag covers
 /// both temporary IPv6 and secondary IPv4 addresses.
-const ADDRESS_FLAGS_TO_AVOID: [AddressHeaderFlags; 3] = [
+const POOR_SOURCE_FLAGS: [AddressHeaderFlags; 3] = [
     AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed),
     AddressHeaderFlags::Deprecated,
     AddressHeaderFlags::Secondary,
@@ -26,8 +27,23 @@ pub(super) fn select_source_address(
         .iter()
         .filter_map(|found| Some((local_address(found)?, found.header.flags)))
         .filter(|(address, _)| address.is_ipv4() == remote.is_ipv4() && !is_link_local(*address))
-        .min_by_key(|(_, flags)| ADDRESS_FLAGS_TO_AVOID.map(|avoided| flags.intersects(avoided)))
+        .min_by_key(|(_, flags)| POOR_SOURCE_FLAGS.map(|avoided| flags.intersects(avoided)))
         .map(|(address, _)| address)
+}
+
+/// Returns `(interface index, address with prefix)` for the addresses that the kernel may use as a
+/// source. Deprecated addresses come last.
+pub(super) fn usable_addresses(mut messages: Vec<AddressMessage>) -> Vec<(u32, IpNet)> {
+    let [unusable, deprecated, _] = POOR_SOURCE_FLAGS;
+    messages.retain(|message| !message.header.flags.intersects(unusable));
+    messages.sort_by_key(|message| message.header.flags.intersects(deprecated));
+    let parse = |message: &AddressMessage| {
+        Some((
+            message.header.index,
+            IpNet::new(local_address(message)?, message.header.prefix_len).ok()?,
+        ))
+    };
+    messages.iter().filter_map(parse).collect()
 }
 
 /// Returns the local address in an address message. On a point-to-point link, the `Address`

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use super::routing_plan::{NextHop, RouteKind};
 use super::{
-    NetworkError, RoutingManager, StackedInterface, interface_address, stacked_interfaces,
+    NetworkError, RoutingInputs, RoutingManager, StackedInterface, interface_address,
+    stacked_interfaces,
 };
 
 /// Smallest route MTU that sizes the TUN device. Below it, the device would have less than the 1280
@@ -96,14 +97,31 @@ impl RoutingManager {
             .map_or(&[], |inputs| &inputs.host.addresses)
     }
 
-    /// Returns an error if no protected interface had an address or a route at the last routing
-    /// update.
-    pub fn check_has_address_or_route(&self) -> Result<(), NetworkError> {
-        match self.applied_inputs.as_ref().map(|inputs| &inputs.host) {
-            Some(host) if host.addresses.is_empty() && !host.has_protected_route => {
-                Err(NetworkError::Unused(self.params.interfaces.join(", ")))
-            }
-            _ => Ok(()),
+    /// Returns whether the host forwarded packets at the last routing update.
+    pub fn is_forwarding(&self) -> bool {
+        let inputs = self.applied_inputs.as_ref();
+        inputs.is_some_and(|inputs| !inputs.host.forwarding_families.is_empty())
+    }
+
+    /// Checks that protected traffic could reach the member at the last routing update.
+    pub fn check_host_routing(&self) -> Result<(), NetworkError> {
+        let Some(RoutingInputs { host, plan, .. }) = &self.applied_inputs else {
+            return Ok(());
+        };
+        if host.addresses.is_empty() && !host.has_protected_route {
+            return Err(NetworkError::Unused(self.params.interfaces.join(", ")));
+        }
+        let mut rules = host.overriding_rules.iter();
+        match rules.find(|rule| {
+            plan.outbound_rules()
+                .any(|(protect, selector)| protect && rule.overlaps(selector))
+        }) {
+            Some(rule) => Err(NetworkError::OverridingRule {
+                preference: rule.preference,
+                destination: rule.destination,
+                end: self.end_preference(),
+            }),
+            None => Ok(()),
         }
     }
 

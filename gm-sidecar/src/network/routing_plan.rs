@@ -2,7 +2,7 @@
 //! without a kernel.
 //!
 //! Each entry of the merged access list becomes a rule. Protected traffic uses a table that routes
-//! into the TUN device, and plaintext traffic uses the main table. Rule preferences preserve the
+//! into the TUN device, and plaintext traffic uses the host's rules. Preferences preserve the
 //! list's order. The firewall handles traffic that routing cannot distinguish. `destination_tables`
 //! merges consecutive destination-only rules into tables.
 
@@ -10,7 +10,7 @@ mod fail_close;
 mod forwarded_registrations;
 mod transit_esp;
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 
 use gm_core::ip::Family;
@@ -20,11 +20,12 @@ use gm_core::spd::Selector;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::egress_map::EgressMap;
+use super::host_routes::HostRule;
+pub(super) use super::host_routes::MAIN_TABLE_ID;
 use crate::firewall::{
     MEMBER_TRAFFIC_MARK, fragment_mark, needs_fragment_marking, snat_traffic_mark,
 };
 
-pub(super) const MAIN_TABLE_ID: u32 = 254;
 pub(super) const LOCAL_TABLE_ID: u32 = 255;
 
 /// Protocols whose ports routing rules can match: TCP, UDP, DCCP and SCTP.
@@ -45,6 +46,8 @@ pub(super) struct RoutingRule {
     pub(super) protocol: Option<u8>,
     pub(super) source_ports: Option<(u16, u16)>,
     pub(super) destination_ports: Option<(u16, u16)>,
+    /// The table to look up. [`MAIN_TABLE_ID`] stands for the host's own routing: the packet skips
+    /// all our remaining rules.
     pub(super) table: u32,
     /// If set, this is a `goto` rule that jumps ahead by this many rules, and `table` is unused.
     /// `Some(0)` makes it a `nop` rule.
@@ -89,7 +92,7 @@ pub(super) struct NextHop {
 /// Snapshot of the host's addresses and routing configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct HostNetwork {
-    /// Local addresses on protected interfaces, excluding link-local addresses.
+    /// Usable addresses on protected interfaces, best first, excluding link-local addresses.
     pub(super) addresses: Vec<IpAddr>,
     /// Local addresses that are link-local or on unprotected interfaces.
     pub(super) other_addresses: Vec<IpAddr>,
@@ -104,8 +107,14 @@ pub(super) struct HostNetwork {
     /// Map from destination prefix to the kind of egress interface, protected or unprotected.
     pub(super) egress: EgressMap,
     /// Routes of the main table, which can be very large on a gateway. They are loaded only if the
-    /// policy has a member-to-member rule.
+    /// policy has a member-to-member rule, or with `has_full_tunnel`.
     pub(super) main_routes: Vec<Route>,
+    /// Whether another VPN captures all traffic. The member's own packets bypass that VPN.
+    pub(super) has_full_tunnel: bool,
+    /// The host's source address by destination.
+    pub(super) sources: BTreeMap<IpNet, IpAddr>,
+    /// Rules that precede ours and route packets through a protected interface.
+    pub(super) overriding_rules: Vec<HostRule>,
 }
 
 /// The member's socket mark, routing table ID and device names.
@@ -284,7 +293,7 @@ fn build_rules(
         });
     }
     rules.extend([
-        // Route our own ESP packets and decrypted packets through the main table.
+        // Route our own ESP packets and decrypted packets as the host would.
         RoutingRule {
             mark: Some(params.mark),
             ..RoutingRule::new(family, MAIN_TABLE_ID)

@@ -335,7 +335,7 @@ impl PolicyEnforcer {
             }
             stacked
                 .pop()
-                .map_or(network.check_has_address_or_route(), |it| Err(it.into()))
+                .map_or(network.check_host_routing(), |it| Err(it.into()))
         });
         match checked {
             Ok(()) => self.health.unblock_readiness(INTERFACES_READINESS_CHECK),

@@ -122,6 +122,9 @@ impl Runner {
                 self.install_data_plane();
             }
         }
+        if self.network.is_forwarding() {
+            self.data_path.start_pmtu_listener();
+        }
         self.enforcement.multicast.sync_memberships();
         if let Some(address) = &self.operator {
             self.enforcement.set_operator_address(*address.borrow());

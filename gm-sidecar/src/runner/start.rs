@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::config::{Config, ConfigError, FailureMode, FallbackRules};
 use crate::datapath::{self, DatapathFds, Handle, StartError};
 use crate::firewall::{Firewall, FirewallError, raw_sockets};
 use crate::ike::{IkeError, IkeSockets};
-use crate::network::{self, NetworkError, RoutingManager, check_interfaces, list_other_tunnels};
+use crate::network::{NetworkError, RoutingManager, check_interfaces, list_other_tunnels};
 use crate::{control, credentials, messages, metrics, network_policies, privileges};
 
 /// Capacity of the control socket's command channel.
@@ -187,6 +187,17 @@ pub async fn run(
     }
     let key_servers = config.key_servers();
     let mut ike = IkeSockets::bind(config.ike.port, config.network.mark, &key_servers)?;
+    if config
+        .groups
+        .iter()
+        .any(|group| !group.key_server_names.is_empty())
+    {
+        // Names are resolved later, when the process may no longer bind a privileged port.
+        ike.ensure_bound(&[(Ipv4Addr::UNSPECIFIED, 0).into()])?;
+        if let Err(error) = ike.ensure_bound(&[(Ipv6Addr::UNSPECIFIED, 0).into()]) {
+            tracing::debug!(%error, "cannot reach key servers over IPv6");
+        }
+    }
     let health = Health::new();
     health.block_readiness("keys", "not registered yet");
     inputs.tables.start(&config, health.clone())?;
@@ -346,7 +357,6 @@ async fn start_data_path(
         raw: true,
         multicast_interface: network.first_interface_index().await?,
         queues: config.queue_count(),
-        forwards: network::is_ip_forwarding_enabled(),
         ..datapath::Config::default()
     };
     let data_path = match inherited {

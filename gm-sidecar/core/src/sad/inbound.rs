@@ -1,10 +1,10 @@
-//! Inbound packet processing: SA lookup, replay check, decryption and selector check.
+//! Inbound packet processing: SA lookup, decryption, replay check and selector check.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::replay_attribution::{ReplayDecryptionLimiter, SuspectedReplay};
+use super::replay::ReplayStream;
 use super::{
     InstalledDataPlane, InstalledSa, OuterHeader, QueueCount, ReplayWindows, TrafficCounters,
 };
@@ -25,7 +25,6 @@ pub struct RejectedPacket {
     /// The packet's SPI, if its ESP header could be parsed.
     pub spi: Option<Spi>,
     /// The packet's sender, if the packet was authentic but failed an anti-replay check.
-    /// Identifying the sender is rate-limited, so this is often `None` during a replay flood.
     pub offender: Option<DropSource>,
 }
 
@@ -37,7 +36,6 @@ pub struct Inbound {
     /// Whether to accept multicast inner packets inside unicast ESP packets.
     unicast_copies: bool,
     pending_totals: Option<UnflushedTrafficTotals>,
-    attribution_limiter: ReplayDecryptionLimiter,
     /// The sender of the current packet, if the packet failed an anti-replay check.
     offender: Option<DropSource>,
 }
@@ -65,7 +63,6 @@ impl Inbound {
             verdicts: FlowCache::new(),
             unicast_copies: false,
             pending_totals: None,
-            attribution_limiter: ReplayDecryptionLimiter::default(),
             offender: None,
         }
     }
@@ -152,33 +149,15 @@ impl Inbound {
             return Err(DropReason::WrongEncapsulation);
         }
         let (sender, counter) = sa.iv.decode_iv(esp_header.iv);
-        if sa.senders.iter().any(|(own, _)| *own == sender) {
+        let (iv, sequence) = (
+            u64::from_be_bytes(esp_header.iv),
+            esp_header.sequence_number(),
+        );
+        // Linux XORs the sequence number with a random value, so its IV has neither a Sender-ID nor
+        // a counter. The low half of our own IV always equals the sequence number.
+        let has_counter = iv as u32 == sequence;
+        if has_counter && sa.senders.iter().any(|(own, _)| *own == sender) {
             return Err(DropReason::OwnPacket);
-        }
-        // Select the replay window. With sequential numbering, the SA has a single window, because
-        // sequence numbers continue across Sender-ID changes.
-        let (window_sender, number) = match sa.numbering {
-            SequenceNumbering::PerSender => (sender, counter),
-            SequenceNumbering::Sequential => (SenderId(0), esp_header.sequence_number().into()),
-        };
-        let mut replay = sa
-            .anti_replay
-            .sender_window
-            .then(|| self.windows.lock_table_for_sender(window_sender));
-        let suspect = || SuspectedReplay {
-            installed,
-            sa,
-            sender,
-            outer,
-            now,
-        };
-        if let Some(replay) = &mut replay
-            && !replay.check_replay(sa.windows, window_sender, number)
-        {
-            if self.attribution_limiter.try_acquire(now) {
-                self.offender = suspect().identify_sender(esp_header, packet);
-            }
-            return Err(DropReason::Replayed);
         }
         let window = sa.anti_replay.time_window;
         let opened = open(
@@ -189,35 +168,61 @@ impl Inbound {
             window.is_some(),
             packet,
         )?;
-        if let Some(window) = window {
-            let sent = opened.pseudotime.ok_or(DropReason::DelayHeader)?;
-            let ours = installed
-                .pseudotime(sa.group, now)
-                .ok_or(DropReason::NoPseudotime)?;
-            if !timestamp_header::is_within_time_window(sent, ours, window) {
-                let offence = if sent < ours {
-                    InboundDropReason::TooOld
-                } else {
-                    InboundDropReason::TooNew
-                };
-                self.offender = Some(suspect().build_drop_record(packet, &opened, offence));
-                return Err(DropReason::OutsideTimeWindow);
-            }
-        }
-        // Advance the replay window. This must happen after the packet has been authenticated.
-        let replayed = replay
-            .as_mut()
-            .is_some_and(|replay| !replay.accept(sa.windows, window_sender, number));
-        drop(replay);
-        if replayed {
-            return Err(DropReason::Replayed);
-        }
         let inner = packet
             .get_mut(opened.inner.clone())
             .ok_or(DropReason::InnerMalformed)?;
         let header = Header::parse(inner).map_err(|_| DropReason::InnerMalformed)?;
         if header.family != sa.family {
             return Err(DropReason::InnerMalformed);
+        }
+        let offender = |reason| DropSource {
+            group_id: installed.group_id(sa.group),
+            // Use the inner address, because the outer one is not authenticated.
+            source: header.source,
+            sender_id: Some(sender),
+            reason,
+            packets: 1,
+            last_seen: now,
+        };
+        let mut untimely = None;
+        if let Some(window) = window {
+            let sent = opened.pseudotime.ok_or(DropReason::DelayHeader)?;
+            let ours = installed
+                .pseudotime(sa.group, now)
+                .ok_or(DropReason::NoPseudotime)?;
+            if !timestamp_header::is_within_time_window(sent, ours, window) {
+                untimely = Some(if sent < ours {
+                    InboundDropReason::TooOld
+                } else {
+                    InboundDropReason::TooNew
+                });
+            }
+        }
+        if sa.anti_replay.sender_window {
+            let (stream, number) = match sa.numbering {
+                // Sequence numbers continue across Sender-ID changes.
+                SequenceNumbering::Sequential => (SenderId(0).into(), sequence.into()),
+                SequenceNumbering::PerSender if has_counter => (sender.into(), counter),
+                SequenceNumbering::PerSender => (
+                    ReplayStream::from_iv_prefix((iv >> 32) as u32),
+                    sequence.into(),
+                ),
+            };
+            let stream = stream.with_traffic_class(header.traffic_class);
+            let mut table = self.windows.lock_table_for_sender(stream.sender());
+            // A packet outside the time window must not advance the replay window.
+            let is_new = match untimely {
+                None => table.accept(sa.windows, stream, number),
+                Some(_) => table.check_replay(sa.windows, stream, number),
+            };
+            if !is_new {
+                self.offender = Some(offender(InboundDropReason::Replayed));
+                return Err(DropReason::Replayed);
+            }
+        }
+        if let Some(reason) = untimely {
+            self.offender = Some(offender(reason));
+            return Err(DropReason::OutsideTimeWindow);
         }
         let copy = self.unicast_copies && header.destination.is_multicast();
         if header.source != outer.source || (header.destination != outer.destination && !copy) {

@@ -1,12 +1,13 @@
 //! Cache of path MTUs that are smaller than the link MTU (RFC 1191 §6).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::ip::flow::address_to_u128;
 
 /// Maximum number of cached destinations.
-const MAX_CACHED_DESTINATIONS: usize = 64;
+const MAX_CACHED_DESTINATIONS: usize = 16_384;
 /// Time after which a cached path MTU expires, because the MTU may have increased (RFC 1191 §6.3).
 const ENTRY_LIFETIME: Duration = Duration::from_secs(600);
 /// Smallest IPv4 path MTU that is cached. It exceeds the RFC 791 minimum to leave room for an inner
@@ -14,15 +15,16 @@ const ENTRY_LIFETIME: Duration = Duration::from_secs(600);
 const MIN_MTU_V4: u16 = 552;
 const MIN_MTU_V6: u16 = 1280;
 
-/// A small cache of outer path MTUs by destination.
+/// A cache of outer path MTUs by destination.
 #[derive(Debug, Default)]
 pub struct PathMtuCache {
-    paths: Vec<(u128, u16, Instant)>,
+    paths: BTreeMap<u128, (u16, Instant)>,
+    eviction_index: usize,
 }
 
 impl PathMtuCache {
-    /// Records the path MTU to `destination`, evicting the oldest entry if the cache is full. An
-    /// entry can only be lowered, so an increase takes effect after the entry expires.
+    /// Records the path MTU to `destination`. An entry can only be lowered, so an increase takes
+    /// effect after the entry expires.
     pub fn record_path_mtu(&mut self, destination: IpAddr, mtu: u16, now: Instant) {
         let mtu = mtu.max(match destination {
             IpAddr::V4(_) => MIN_MTU_V4,
@@ -32,12 +34,15 @@ impl PathMtuCache {
         if self.get(destination, now).is_some_and(|known| known <= mtu) {
             return;
         }
-        self.paths
-            .retain(|(known, _, until)| *known != destination && *until > now);
-        if self.paths.len() >= MAX_CACHED_DESTINATIONS {
-            self.paths.remove(0);
+        self.paths.insert(destination, (mtu, now + ENTRY_LIFETIME));
+        if self.paths.len() > MAX_CACHED_DESTINATIONS {
+            // Evict a pseudorandom entry. Evicting the oldest would always remove the next
+            // destination of a sender that visits them in turn.
+            self.eviction_index = (self.eviction_index + 7919) % self.paths.len();
+            if let Some(&evicted) = self.paths.keys().nth(self.eviction_index) {
+                self.paths.remove(&evicted);
+            }
         }
-        self.paths.push((destination, mtu, now + ENTRY_LIFETIME));
     }
 
     /// Returns the cached path MTU to `destination`, if any.
@@ -46,10 +51,8 @@ impl PathMtuCache {
         if self.paths.is_empty() {
             return None;
         }
-        self.paths
-            .iter()
-            .find(|(known, _, until)| *known == destination && *until > now)
-            .map(|(_, mtu, _)| *mtu)
+        let (mtu, until) = self.paths.get(&destination)?;
+        (*until > now).then_some(*mtu)
     }
 }
 
@@ -70,14 +73,15 @@ mod tests {
         assert_eq!(get(&paths, 7, now + ENTRY_LIFETIME / 2), Some(1300));
         assert_eq!(get(&paths, 7, now + ENTRY_LIFETIME), None);
         assert_eq!(get(&paths, 8, now), None);
-        for last in 100..250 {
-            paths.record_path_mtu(host(last), 1400, now);
+        let mut misses = [0; 2];
+        for misses in &mut misses {
+            for destination in (0..17_000_u32).map(|it| IpAddr::from(it.to_be_bytes())) {
+                *misses += usize::from(paths.get(address_to_u128(destination), now).is_none());
+                paths.record_path_mtu(destination, 1400, now);
+            }
         }
         assert_eq!(paths.paths.len(), MAX_CACHED_DESTINATIONS);
-        assert_eq!(
-            (get(&paths, 7, now), get(&paths, 249, now)),
-            (None, Some(1400))
-        );
+        assert!(misses[0] == 17_000 && misses[1] < 1700, "{misses:?}");
     }
 
     #[test]

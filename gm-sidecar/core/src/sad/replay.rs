@@ -1,4 +1,4 @@
-//! Sliding anti-replay windows, one per SA and Sender-ID.
+//! Sliding anti-replay windows, one per SA, Sender-ID and DSCP.
 //!
 //! The IV counter is authenticated, so only group members can advance a window.
 //!
@@ -118,14 +118,43 @@ impl From<Spi> for ReplaySaId {
     }
 }
 
+/// The packets of one SA that share a replay window.
+///
+/// Each DSCP has its own window, because priority queues reorder packets of different classes. Only
+/// authenticated fields select the window, so a replayed packet always meets the same one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReplayStream(u64);
+
+impl ReplayStream {
+    /// Identifies a sender that does not count in its IV by the IV's high half.
+    pub(super) fn from_iv_prefix(prefix: u32) -> Self {
+        Self(1 << 40 | u64::from(prefix))
+    }
+
+    /// Selects the sender's window for the inner packet's traffic class.
+    pub(super) fn with_traffic_class(self, class: u8) -> Self {
+        Self(self.0 | u64::from(class >> 2) << 32)
+    }
+
+    pub(super) fn sender(self) -> SenderId {
+        SenderId(self.0 as u32)
+    }
+}
+
+impl From<SenderId> for ReplayStream {
+    fn from(sender: SenderId) -> Self {
+        Self(sender.0.into())
+    }
+}
+
 struct ReplayTableEntry {
-    key: (ReplaySaId, SenderId),
+    key: (ReplaySaId, ReplayStream),
     used: bool,
     window: SenderWindow,
 }
 
 pub struct ReplayTable {
-    indices: BTreeMap<(ReplaySaId, SenderId), usize>,
+    indices: BTreeMap<(ReplaySaId, ReplayStream), usize>,
     entries: Vec<ReplayTableEntry>,
     capacity: usize,
     clock_hand: usize,
@@ -139,7 +168,7 @@ impl ReplayTable {
     /// Maximum memory per replay window, in bytes. This includes the window's `BTreeMap` entry,
     /// assuming that the map's nodes are half full.
     pub const BYTES_PER_WINDOW: usize =
-        size_of::<ReplayTableEntry>() + 3 * size_of::<((ReplaySaId, SenderId), usize)>();
+        size_of::<ReplayTableEntry>() + 3 * size_of::<((ReplaySaId, ReplayStream), usize)>();
 
     /// Creates an empty table. `capacity` is the maximum number of replay windows and is raised to
     /// at least 1. Each window needs up to [`Self::BYTES_PER_WINDOW`].
@@ -154,23 +183,23 @@ impl ReplayTable {
         }
     }
 
-    fn find(&self, key: (ReplaySaId, SenderId)) -> Option<usize> {
+    fn find(&self, key: (ReplaySaId, ReplayStream)) -> Option<usize> {
         match self.entries.get(self.recent) {
             Some(entry) if entry.key == key => Some(self.recent),
             _ => self.indices.get(&key).copied(),
         }
     }
 
-    /// Returns whether `counter` passes the replay check, without advancing the window. Used before
-    /// decryption. Counts a replay on failure.
+    /// Returns whether `counter` passes the replay check, without advancing the window. Counts a
+    /// replay on failure.
     #[inline]
     pub fn check_replay(
         &mut self,
         sa: impl Into<ReplaySaId>,
-        sender: SenderId,
+        stream: impl Into<ReplayStream>,
         counter: u64,
     ) -> bool {
-        let Some(index) = self.find((sa.into(), sender)) else {
+        let Some(index) = self.find((sa.into(), stream.into())) else {
             return true;
         };
         self.recent = index;
@@ -183,8 +212,13 @@ impl ReplayTable {
 
     /// Records an authenticated packet. Returns `false` if it is a replay.
     #[inline]
-    pub fn accept(&mut self, sa: impl Into<ReplaySaId>, sender: SenderId, counter: u64) -> bool {
-        let key = (sa.into(), sender);
+    pub fn accept(
+        &mut self,
+        sa: impl Into<ReplaySaId>,
+        stream: impl Into<ReplayStream>,
+        counter: u64,
+    ) -> bool {
+        let key = (sa.into(), stream.into());
         let index = match self.find(key) {
             Some(index) => index,
             None => self.insert(key),
@@ -196,7 +230,7 @@ impl ReplayTable {
         })
     }
 
-    fn insert(&mut self, key: (ReplaySaId, SenderId)) -> usize {
+    fn insert(&mut self, key: (ReplaySaId, ReplayStream)) -> usize {
         let fresh = ReplayTableEntry {
             key,
             used: true,
@@ -249,7 +283,7 @@ impl ReplayTable {
     pub fn iter(&self) -> impl Iterator<Item = (Spi, SenderId, &SenderWindow)> {
         self.entries
             .iter()
-            .map(|entry| (entry.key.0.spi(), entry.key.1, &entry.window))
+            .map(|entry| (entry.key.0.spi(), entry.key.1.sender(), &entry.window))
     }
 }
 

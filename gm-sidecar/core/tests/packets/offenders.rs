@@ -101,7 +101,7 @@ fn forged_packet_is_not_attributed() {
     *packet.last_mut().expect("an ICV") ^= 1;
     assert_eq!(
         expect_rejection(&mut receiver, &outer, &packet),
-        (DropReason::Replayed, None)
+        (DropReason::AuthenticationFailed, None)
     );
     let (outer, mut packet) = sealed_by(&mut sender);
     *packet.last_mut().expect("an ICV") ^= 1;
@@ -112,19 +112,65 @@ fn forged_packet_is_not_attributed() {
 }
 
 #[test]
-fn replay_attribution_is_rate_limited() {
+fn packet_behind_a_priority_queue_is_accepted_once() {
     let now = Instant::now();
     let (mut sender, mut receiver) = (Member::new(5, now), Member::new(2, now));
-    let (outer, packet) = sealed_by(&mut sender);
-    receiver.open(&outer, &packet).expect("new");
-    let is_attributed =
-        |receiver: &mut Member| expect_rejection(receiver, &outer, &packet).1.is_some();
-    let attributed = (0..5000).filter(|_| is_attributed(&mut receiver)).count();
-    assert!((1..5000).contains(&attributed), "{attributed}");
-    assert!(!is_attributed(&mut receiver));
-    receiver.now += Duration::from_secs(1);
-    assert!(
-        is_attributed(&mut receiver),
-        "the rate limit resets after a second"
-    );
+    let (outer, delayed) = sealed_by(&mut sender);
+    let voice = PacketSpec {
+        class: 46 << 2,
+        ..PacketSpec::default()
+    }
+    .build();
+    for _ in 0..5000 {
+        sender.seal(&voice);
+    }
+    let (route, latest, _) = sender.wire.bursts.pop().expect("sealed");
+    receiver.open(&outer_header(&route), &latest).expect("new");
+    receiver.open(&outer, &delayed).expect("late but new");
+    // The outer DSCP is not authenticated, so it must not select another window.
+    for traffic_class in [0, 10 << 2, 46 << 2] {
+        let outer = OuterHeader {
+            traffic_class,
+            ..outer
+        };
+        assert_eq!(
+            expect_rejection(&mut receiver, &outer, &delayed).0,
+            DropReason::Replayed
+        );
+    }
+}
+
+#[test]
+fn packets_with_linux_ivs_are_accepted_once() {
+    use aes_gcm::aead::{Aead, KeyInit, Payload};
+
+    let now = Instant::now();
+    let (outer, _) = sealed_by(&mut Member::new(5, now));
+    let mut receiver = Member::new(2, now);
+    let cipher = aes_gcm::Aes256Gcm::new(&[1; 32].into());
+    let plaintext = [PacketSpec::default().build(), vec![1, 1, 4]].concat();
+    // The second mask happens to start with the receiver's Sender-ID.
+    for mask in [0xe396_98a7_fa55_a6e2_u64, 0x0000_0200_1234_ffff] {
+        for sequence in (1..=16_384_u32).step_by(61) {
+            let header = [0x4001_u32.to_be_bytes(), sequence.to_be_bytes()].concat();
+            let iv = (mask ^ u64::from(sequence)).to_be_bytes();
+            let mut nonce = [1; 12];
+            nonce[4..].copy_from_slice(&iv);
+            let sealed = cipher
+                .encrypt(
+                    &nonce.into(),
+                    Payload {
+                        msg: &plaintext,
+                        aad: &header,
+                    },
+                )
+                .expect("sealed");
+            let packet = [&header, &iv[..], &sealed].concat();
+            receiver.open(&outer, &packet).expect("new");
+            assert_eq!(
+                expect_rejection(&mut receiver, &outer, &packet).0,
+                DropReason::Replayed
+            );
+        }
+    }
 }

@@ -296,8 +296,14 @@ fn outer_df_follows_inner_df_except_for_pmtu_probes() {
     };
     assert!(sets_df(&large_packet(false), 0) && sets_df(&large_packet(true), 0));
     assert!(!sets_df(&small, 0));
+    assert!(
+        (0..30).all(|_| !sets_df(&without_df, 60)),
+        "sparse traffic loses at most 1 packet in 31"
+    );
+    assert!(sets_df(&without_df, 0));
+    assert!((0..100).all(|_| !sets_df(&without_df, 0)));
     assert_eq!(
-        [0, 1, 8, 1, 1].map(|after| sets_df(&without_df, after)),
-        [true, false, false, true, false]
+        [9, 1, 1].map(|after| sets_df(&without_df, after)),
+        [false, true, false]
     );
 }

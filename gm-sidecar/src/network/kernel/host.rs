@@ -1,51 +1,78 @@
 //! Reads the host's addresses and routes over rtnetlink.
 
 use std::net::IpAddr;
+use std::ops::Range;
 
 use futures::StreamExt;
+use gm_core::ip::Family;
+use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
-use super::routing::{destination_of, table_of};
+use super::routing::{destination_of, has_preference_in_range, is_getvpn_rule, table_of};
 use super::{
     LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_dump, to_ip_address, to_network_error,
 };
 use crate::network::NetworkError;
 use crate::network::egress_map::{EgressMap, EgressRoute};
-use crate::network::interface_address::local_address;
+use crate::network::host_routes::{HostRoutes, HostRule};
+use crate::network::interface_address::{local_address, usable_addresses};
 use crate::network::routing_plan::{
-    HostNetwork, MAIN_TABLE_ID, NextHop, Route, RouteKind, is_link_local,
-    subtract_protected_subnets,
+    HostNetwork, LOCAL_TABLE_ID, MAIN_TABLE_ID, NextHop, Route, RouteKind, default_route_prefix,
+    is_link_local, subtract_protected_subnets,
 };
+use crate::network::source_addresses::index_by_destination;
+
+/// Preference of the rule for the main table.
+const MAIN_RULE_PREFERENCE: u32 = 32_766;
 
 impl RtnetlinkClient {
-    /// Reads the host's addresses and main routing table, separating protected from unprotected
-    /// interfaces. Also returns the number of routes that this member installed.
+    /// Reads the host's addresses, rules and routes, separating protected from unprotected
+    /// interfaces. Also returns the number of rules and routes that this member installed.
+    /// `preferences` is the range that the member's rules use.
     pub(in crate::network) async fn read_host_network(
         &self,
         interfaces: &[String],
+        preferences: Range<u32>,
     ) -> Result<(HostNetwork, usize), NetworkError> {
         let indices = self.interface_indices(interfaces).await?;
         let found = collect_dump(self.handle.address().get().execute(), "show addresses").await?;
-        let (addresses, other_addresses) = found
-            .iter()
-            .filter_map(|found| Some((found.header.index, local_address(found)?)))
+        let (addresses, other_addresses) = usable_addresses(found)
+            .into_iter()
             .partition::<Vec<_>, _>(|(index, address)| {
-                indices.contains(index) && !is_link_local(*address)
+                indices.contains(index) && !is_link_local(address.addr())
             });
-        let without_indices =
-            |known: Vec<(u32, IpAddr)>| known.into_iter().map(|(_, address)| address).collect();
-        let (mut egress_routes, mut ours) = (Vec::<EgressRoute>::new(), 0);
+        let without_indices = |known: Vec<(u32, IpNet)>| {
+            known
+                .into_iter()
+                .map(|(_, address)| address.addr())
+                .collect()
+        };
+        let (own_rules, other_rules): (Vec<_>, Vec<_>) = self
+            .list_rules()
+            .await?
+            .into_iter()
+            .partition(is_getvpn_rule);
+        let mut ours = own_rules.len();
+        let mut routing = HostRoutes {
+            rules: other_rules.iter().filter_map(parse_rule).collect(),
+            ..HostRoutes::default()
+        };
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             for route in self.list_routes(family).await? {
-                ours += usize::from(route.header.protocol == ROUTE_PROTOCOL);
-                if table_of(&route) == MAIN_TABLE_ID {
-                    egress_routes.extend(classify_route(&route, &indices));
+                if route.header.protocol == ROUTE_PROTOCOL {
+                    ours += 1;
+                } else if table_of(&route) != LOCAL_TABLE_ID {
+                    let table = routing.tables.entry(table_of(&route)).or_default();
+                    table.extend(classify_route(&route, &indices, &addresses));
                 }
             }
         }
+        let egress_routes = routing.effective_routes();
+        let later = preferences.start..MAIN_RULE_PREFERENCE;
         // Collect the destination networks of the routes, except default routes.
         let networks = |unprotected: bool| -> Vec<_> {
             let matching = egress_routes
@@ -62,6 +89,12 @@ impl RtnetlinkClient {
             other_addresses: without_indices(other_addresses),
             unprotected_networks: unprotected,
             has_protected_route: egress_routes.iter().any(|egress| !egress.unprotected),
+            has_later_rules: other_rules
+                .iter()
+                .any(|rule| has_preference_in_range(rule, &later)),
+            has_full_tunnel: routing.has_full_tunnel(),
+            overriding_rules: routing.overriding_rules(preferences.end),
+            sources: index_by_destination(&egress_routes),
             egress: EgressMap::new(egress_routes),
             ..HostNetwork::default()
         };
@@ -136,12 +169,18 @@ impl RtnetlinkClient {
 
 /// Classifies a unicast route by its egress interface. A multipath route is unprotected only if
 /// none of its next hops uses a protected interface.
-fn classify_route(route: &RouteMessage, protected: &[u32]) -> Option<EgressRoute> {
+fn classify_route(
+    route: &RouteMessage,
+    protected: &[u32],
+    addresses: &[(u32, IpNet)],
+) -> Option<EgressRoute> {
     let mut devices = Vec::new();
-    let mut metric = 0;
+    let (mut metric, mut gateway, mut source) = (0, None, None);
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => devices.push(*index),
+            RouteAttribute::Gateway(address) => gateway = to_ip_address(address),
+            RouteAttribute::PrefSource(address) => source = to_ip_address(address),
             RouteAttribute::MultiPath(hops) => {
                 devices.extend(hops.iter().map(|hop| hop.interface_index));
             }
@@ -154,11 +193,62 @@ fn classify_route(route: &RouteMessage, protected: &[u32]) -> Option<EgressRoute
         return None;
     }
     let network = destination_of(route)?;
+    let unprotected = !devices.iter().any(|device| protected.contains(device));
+    // For IPv4, the kernel prefers an address in the gateway's subnet.
+    let neighbour = gateway.filter(IpAddr::is_ipv4).unwrap_or(network.addr());
+    let on_device = addresses
+        .iter()
+        .filter(|(index, address)| {
+            devices.first() == Some(index) && address.addr().is_ipv4() == neighbour.is_ipv4()
+        })
+        .min_by_key(|(_, address)| !address.contains(&neighbour));
     (!is_link_local(network.addr())).then(|| EgressRoute {
         network,
         metric,
-        unprotected: !devices.iter().any(|device| protected.contains(device)),
+        unprotected,
+        source: source
+            .or(on_device.map(|(_, address)| address.addr()))
+            .filter(|_| !unprotected),
     })
+}
+
+/// Returns the rule if it looks up a table for unmarked packets, based only on their addresses.
+fn parse_rule(message: &RuleMessage) -> Option<HostRule> {
+    let header = &message.header;
+    let any = default_route_prefix(match header.family {
+        AddressFamily::Inet => Family::V4,
+        AddressFamily::Inet6 => Family::V6,
+        _ => return None,
+    });
+    let mut rule = HostRule {
+        preference: 0,
+        source: any,
+        destination: any,
+        table: header.table.into(),
+        min_prefix_len: 0,
+    };
+    let mut needs_mark = false;
+    for attribute in &message.attributes {
+        match *attribute {
+            RuleAttribute::Priority(preference) => rule.preference = preference,
+            RuleAttribute::Table(table) => rule.table = table,
+            RuleAttribute::Source(address) => {
+                rule.source = IpNet::new(address, header.src_len).ok()?.trunc()
+            }
+            RuleAttribute::Destination(address) => {
+                rule.destination = IpNet::new(address, header.dst_len).ok()?.trunc()
+            }
+            // The kernel reports -1 if nothing is suppressed.
+            RuleAttribute::SuppressPrefixLen(length) => {
+                rule.min_prefix_len = length.wrapping_add(1)
+            }
+            RuleAttribute::FwMark(mark) => needs_mark = mark != 0,
+            RuleAttribute::FwMask(_) | RuleAttribute::Protocol(_) => {}
+            _ => return None,
+        }
+    }
+    let matches_unmarked = needs_mark == header.flags.contains(RuleFlags::Invert);
+    (header.action == RuleAction::ToTable && header.tos == 0 && matches_unmarked).then_some(rule)
 }
 
 /// Converts a netlink route message to `(metric, route)`. Anything other than a simple unicast

@@ -20,8 +20,6 @@ use super::{
 use crate::network::NetworkError;
 use crate::network::routing_plan::{Route, RouteKind, RoutingRule};
 
-/// Preference of the rule for the main table.
-const MAIN_RULE_PREFERENCE: u32 = 32_766;
 /// Metric of the fallback `prohibit` routes. It exceeds the kernel's IPv6 default of 1024, so other
 /// routes to the same prefix win.
 const FALLBACK_METRIC: u32 = 9000;
@@ -92,14 +90,18 @@ impl RtnetlinkClient {
     }
 
     /// Removes the member's rules and routes, to clean up after a failed update. Keeps `routes` and
-    /// any rule whose preference is in `preferences`.
+    /// any rule whose preference is in one of `preferences`.
     pub(in crate::network) async fn remove_member_routing_except(
         &self,
-        preferences: &Range<u32>,
+        preferences: &[Range<u32>],
         routes: &[Route],
     ) -> Result<(), NetworkError> {
-        self.remove_rules(|rule| !has_preference_in_range(rule, preferences))
-            .await?;
+        self.remove_rules(|rule| {
+            !preferences
+                .iter()
+                .any(|range| has_preference_in_range(rule, range))
+        })
+        .await?;
         self.remove_routes(|found| {
             let (table, destination) = (table_of(found), destination_of(found));
             found.header.protocol == ROUTE_PROTOCOL
@@ -147,25 +149,7 @@ impl RtnetlinkClient {
         Ok(())
     }
 
-    /// Counts the member's routing rules. Also returns whether a third-party rule sits between
-    /// `preference` and the kernel's `lookup main` rule.
-    pub(in crate::network) async fn count_rules(
-        &self,
-        preference: u32,
-    ) -> Result<(usize, bool), NetworkError> {
-        let (ours, others): (Vec<_>, Vec<_>) = self
-            .list_rules()
-            .await?
-            .into_iter()
-            .partition(is_getvpn_rule);
-        let later = preference..MAIN_RULE_PREFERENCE;
-        let has_later = others
-            .iter()
-            .any(|rule| has_preference_in_range(rule, &later));
-        Ok((ours.len(), has_later))
-    }
-
-    async fn list_rules(&self) -> Result<Vec<RuleMessage>, NetworkError> {
+    pub(super) async fn list_rules(&self) -> Result<Vec<RuleMessage>, NetworkError> {
         let mut rules = Vec::new();
         for version in [IpVersion::V4, IpVersion::V6] {
             rules.extend(
@@ -190,12 +174,12 @@ impl RtnetlinkClient {
 }
 
 /// Returns whether getvpn installed `rule`, based on the rule's `protocol` attribute.
-fn is_getvpn_rule(rule: &RuleMessage) -> bool {
+pub(super) fn is_getvpn_rule(rule: &RuleMessage) -> bool {
     rule.attributes
         .contains(&RuleAttribute::Protocol(ROUTE_PROTOCOL))
 }
 
-fn has_preference_in_range(rule: &RuleMessage, range: &Range<u32>) -> bool {
+pub(super) fn has_preference_in_range(rule: &RuleMessage, range: &Range<u32>) -> bool {
     rule.attributes.iter().any(
         |attribute| matches!(attribute, RuleAttribute::Priority(number) if range.contains(number)),
     )

@@ -168,6 +168,7 @@ fn gateway_intercepts_esp_for_hosts_behind_it() {
     let mut host = host("10.1.1.2");
     host.forwarding_families = vec![Family::V4];
     host.egress = EgressMap::new(vec![EgressRoute {
+        source: None,
         network: network("10.7.0.0/16"),
         metric: 0,
         unprotected: true,
@@ -188,6 +189,8 @@ fn gateway_intercepts_esp_for_hosts_behind_it() {
     assert_eq!(
         transit,
         [
+            // The firewall marks fragments, which have no port.
+            (None, None, 7849),
             (Some(17), port, 7849),
             (Some(17), port, MAIN_TABLE_ID),
             (Some(50), None, 7849),

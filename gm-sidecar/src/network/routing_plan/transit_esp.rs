@@ -3,15 +3,20 @@
 
 use gm_core::ip::Family;
 use gm_core::ip::protocol::{ESP, UDP};
-use gm_core::member::traffic_plan::TrafficPlan;
+use gm_core::member::traffic_plan::{RuleOrigin, TrafficPlan};
+use gm_core::spd::Selector;
 use ipnet::IpNet;
 
 use super::{
     HostNetwork, MAIN_TABLE_ID, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule,
+    build_acl_entry_rules,
 };
+use crate::firewall::fragment_mark;
 
 /// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
+/// Maximum number of source prefixes. Each adds two rules that the kernel checks for every packet.
+const MAX_SOURCE_PREFIXES: usize = 8;
 
 /// Returns the routing rules for ESP that arrives on protected interfaces.
 pub(super) fn build_rules(
@@ -24,22 +29,90 @@ pub(super) fn build_rules(
     if !is_needed || !host.forwarding_families.contains(&family) {
         return Vec::new();
     }
-    let encapsulations = [(UDP, Some(ESP_IN_UDP_PORT)), (ESP, None)];
-    // First look up the table that intercepts ESP for hosts behind this gateway. Route all other
-    // ESP through the main table, so that it is not encrypted twice.
-    let tables = [params.transit_table_id(), MAIN_TABLE_ID];
+    let sources = protected_sources(plan, family);
     let mut rules = Vec::new();
     for interface in &params.interfaces {
-        for (protocol, port) in encapsulations {
-            rules.extend(tables.map(|table| RoutingRule {
+        let arriving = RoutingRule {
+            input_interface: Some(interface.clone()),
+            ..RoutingRule::new(family, MAIN_TABLE_ID)
+        };
+        let intercepted = RoutingRule {
+            table: params.transit_table_id(),
+            ..arriving.clone()
+        };
+        for selector in bypassed_replies(plan).filter(|it| it.family() == family) {
+            let sources: Vec<_> = selector
+                .source
+                .cidr_prefixes()
+                .into_iter()
+                .map(|it| (it.prefix_len() != 0).then_some(it))
+                .collect();
+            let bypass = build_acl_entry_rules(&selector, MAIN_TABLE_ID, &sources).into_iter();
+            rules.extend(bypass.map(|rule| RoutingRule {
                 input_interface: Some(interface.clone()),
-                protocol: Some(protocol),
-                destination_ports: port.map(|port| (port, port)),
-                ..RoutingRule::new(family, table)
+                ..rule
             }));
+        }
+        // Fragments have no ports, so the firewall marks them. Local delivery reassembles them.
+        if family == Family::V4 {
+            rules.push(RoutingRule {
+                mark: Some(fragment_mark(params.mark)),
+                ..intercepted.clone()
+            });
+        }
+        for (protocol, destination_ports) in
+            [(UDP, Some((ESP_IN_UDP_PORT, ESP_IN_UDP_PORT))), (ESP, None)]
+        {
+            let protocol = Some(protocol);
+            // Intercept only ESP from protected sources. Hosts behind this gateway may have IPsec
+            // connections of their own.
+            rules.extend(sources.iter().map(|source| RoutingRule {
+                source: (source.prefix_len() != 0).then_some(*source),
+                protocol,
+                destination_ports,
+                ..intercepted.clone()
+            }));
+            // Forward all other ESP, so that it is not encrypted twice.
+            rules.push(RoutingRule {
+                protocol,
+                destination_ports,
+                ..arriving.clone()
+            });
         }
     }
     rules
+}
+
+/// Returns the inbound direction of the local bypass entries that cover all protocols. ESP between
+/// these addresses cannot belong to the group.
+fn bypassed_replies(plan: &TrafficPlan) -> impl Iterator<Item = Selector> {
+    plan.entries
+        .iter()
+        .filter(|entry| entry.origin == RuleOrigin::Local && entry.selector.protocol.is_none())
+        .map(|entry| entry.selector.reversed())
+}
+
+/// Returns at most [`MAX_SOURCE_PREFIXES`] prefixes that cover the sources of protected traffic.
+fn protected_sources(plan: &TrafficPlan, family: Family) -> Vec<IpNet> {
+    let selectors = plan
+        .protected_selectors()
+        .filter(|selector| selector.family() == family);
+    let mut networks = IpNet::aggregate(
+        &selectors
+            .flat_map(|selector| selector.source.cidr_prefixes())
+            .collect(),
+    );
+    while networks.len() > MAX_SOURCE_PREFIXES {
+        let longest = networks.iter().map(IpNet::prefix_len).max();
+        let widen = |network: &IpNet| {
+            network
+                .supernet()
+                .filter(|_| Some(network.prefix_len()) == longest)
+                .unwrap_or(*network)
+        };
+        networks = IpNet::aggregate(&networks.iter().map(widen).collect());
+    }
+    networks
 }
 
 /// Adds local routes that intercept ESP for the protected networks behind this gateway.

@@ -57,6 +57,7 @@ pub fn build_group_config(
         protocol: KeyProtocol::GIkev2,
         group_address: None,
         key_servers: local.key_servers,
+        key_server_names: Vec::new(),
         identity: None,
         key_server_identities: local.key_server_identities,
         authentication: local.authentication,

@@ -133,14 +133,28 @@ fn build_key_servers_field(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) ->
         let (Some(ordinal), Some((line, priority))) = (ordinal, server.priority) else {
             continue;
         };
-        if !(1..=100).contains(&priority) {
-            let message = format!("priority {priority} is out of range; it must be 1 to 100");
+        if !(1..=255).contains(&priority) {
+            let message = format!("priority {priority} is out of range; it must be 1 to 255");
             notes.add(server_device.source, line, Severity::Lost, message);
             continue;
         }
         if priorities.iter().all(|(other, _)| *other != ordinal) {
             priorities.push((ordinal, priority));
         }
+    }
+    if priorities.iter().any(|(_, priority)| *priority > 100) {
+        let distinct = operator_core::list_utils::sorted_unique(
+            priorities.iter().map(|(_, priority)| *priority),
+        );
+        for (_, priority) in &mut priorities {
+            // Count down from 100, by one for each higher priority.
+            *priority = distinct
+                .iter()
+                .filter(|other| **other > *priority)
+                .fold(100, |rank, _| rank - 1);
+        }
+        let message = "priorities above 100 are not supported; all priorities were renumbered in the same order";
+        notes.add(device.source, first.line, Severity::Changed, message);
     }
     let unknown = plan.addresses.len().saturating_sub(priorities.len());
     if unknown > 0 && !priorities.is_empty() {

@@ -1,0 +1,194 @@
+//! Differential test: sends the same flows through generated hosts without and with a member.
+//!
+//! `GETVPN_HOST_SEEDS=1000..1200` selects other seeds.
+
+mod flows;
+mod host;
+
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use e2e::rig::Rig;
+use e2e::sim::Rng;
+use e2e::wire::CapturedPacket;
+use testbed::{control, node_control};
+
+use crate::support::host::run_on_node;
+use flows::Flow;
+use host::{FEATURES, GeneratedHost, OUTSIDE, PEER, ip};
+
+const FLOW_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time that the member gets to start, or to follow a change of the host.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The result of each flow, in the order of [`GeneratedHost::flows`].
+type Outcomes = Vec<Result<Option<IpAddr>>>;
+
+fn seeds() -> Range<u64> {
+    let text = std::env::var("GETVPN_HOST_SEEDS").unwrap_or_else(|_| "0..20".to_owned());
+    let (start, end) = text.split_once("..").expect("START..END");
+    start.parse().expect("a seed")..end.parse().expect("a seed")
+}
+
+/// Returns the features to install at first, and those to toggle while the member runs.
+fn generate(seed: u64) -> [Vec<&'static str>; 2] {
+    let mut rng = Rng::new(seed, 0);
+    [300, 250].map(|per_mille| {
+        // The member refuses the early rule, which leaves nothing to compare, so keep it rare.
+        let mut choose = |feature| {
+            rng.chance_per_mille(if feature == "early_source_rule" {
+                50
+            } else {
+                per_mille
+            })
+        };
+        FEATURES
+            .into_iter()
+            .filter(|feature| choose(*feature))
+            .collect()
+    })
+}
+
+fn send_all(flows: &[Flow]) -> Outcomes {
+    std::thread::scope(|scope| {
+        // The first attempt may only discover the path MTU.
+        let send = |flow: &Flow| flow.send(FLOW_TIMEOUT).or_else(|_| flow.send(FLOW_TIMEOUT));
+        let threads = Vec::from_iter(flows.iter().map(|flow| scope.spawn(move || send(flow))));
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("no panic"))
+            .collect()
+    })
+}
+
+fn run_without_member(rig: &Rig, seed: u64) -> [Outcomes; 2] {
+    let mut host = GeneratedHost::new(rig);
+    generate(seed).map(|features| {
+        features
+            .into_iter()
+            .for_each(|feature| host.toggle(feature));
+        send_all(&host.flows())
+    })
+}
+
+/// Returns the number of flows that were compared.
+fn run_with_member(rig: &mut Rig, seed: u64, baseline: &[Outcomes]) -> Result<usize> {
+    let mut host = GeneratedHost::new(rig);
+    rig.lab.node_mut("m-1")?.namespace.clone_from(&host.netns.0);
+    let recording = rig.record()?;
+    let mut compared = 0;
+    for (step, (features, expected)) in generate(seed).into_iter().zip(baseline).enumerate() {
+        features
+            .into_iter()
+            .for_each(|feature| host.toggle(feature));
+        if step == 0 {
+            rig.start("m-1")?;
+        }
+        compared += compare(rig, &host, expected).with_context(|| format!("step {step}"))?;
+    }
+    let packets = recording.finish()?;
+    let leak = packets
+        .iter()
+        .find(|packet| is_protected(packet) && !packet.esp);
+    ensure!(leak.is_none(), "unencrypted: {leak:?}");
+    ensure!(
+        compared == 0 || packets.iter().any(is_protected),
+        "the capture has no protected packet"
+    );
+    Ok(compared)
+}
+
+fn compare(rig: &Rig, host: &GeneratedHost, expected: &Outcomes) -> Result<usize> {
+    let must_refuse = host.features.contains_key("early_source_rule");
+    Rig::wait_for("the member's readiness", TIMEOUT, || {
+        match control::check_ready(rig.lab.node("m-1")?) {
+            Ok(()) => ensure!(!must_refuse, "the member is ready"),
+            Err(reason) => ensure!(must_refuse && reason.contains("routing rule 100"), reason),
+        }
+        Ok(Some(()))
+    })?;
+    let flows = host.flows();
+    // Send every flow, because one that fails must not leak either.
+    let outcomes = send_all(&flows);
+    if must_refuse {
+        return Ok(0);
+    }
+    for ((flow, outcome), expected) in flows.iter().zip(outcomes).zip(expected) {
+        if let Ok(expected) = *expected
+            && outcome.ok() != Some(expected)
+        {
+            Rig::wait_for(&format!("{flow:?}"), TIMEOUT, || {
+                let source = flow.send(4 * FLOW_TIMEOUT)?;
+                ensure!(
+                    source == expected,
+                    "the source is {source:?}, not {expected:?}"
+                );
+                Ok(Some(()))
+            })?;
+        }
+    }
+    Ok(expected.iter().flatten().count())
+}
+
+/// Returns whether the packet is between the peer and a protected address of the host or its guests.
+/// Flows to [`OUTSIDE`] need no check, because nothing there could decrypt them.
+fn is_protected(packet: &CapturedPacket) -> bool {
+    let ends = [packet.source, packet.destination];
+    ends.iter().any(|end| PEER.map(ip).contains(end))
+        && ends.iter().any(|end| match end {
+            IpAddr::V4(address) => matches!(address.octets(), [10, 8..=88, ..]),
+            IpAddr::V6(address) => matches!(address.segments(), [0xfd00, 0x120..=0x122, ..]),
+        })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn flows_that_work_without_a_member_work_with_it() {
+    let mut rig = Rig::up_from_yaml(
+        include_str!("generated_hosts/lab.yaml"),
+        "t-generated",
+        Some(2),
+    )
+    .expect("a lab");
+    for member in rig.members() {
+        node_control::kill(&rig.lab, &member.name, false).expect("stopped");
+        let mut cleanup = processes::build_netns_command(&member.namespace, &member.program);
+        processes::run(
+            cleanup
+                .args(["cleanup", "--config"])
+                .arg(&member.configuration),
+        )
+        .expect("cleaned up");
+    }
+    let path = &rig.lab.node("m-1").expect("a member").configuration;
+    let mut config: serde_json::Value =
+        serde_saphyr::from_str(&std::fs::read_to_string(path).expect("readable")).expect("YAML");
+    config["interfaces"] = ["eth0", "eth1"].into();
+    std::fs::write(path, config.to_string()).expect("written");
+    for address in OUTSIDE {
+        run_on_node(&rig, "core", &format!("ip address add {address} dev lo"));
+    }
+
+    let baselines = Vec::from_iter(seeds().map(|seed| run_without_member(&rig, seed)));
+    rig.heal("m-2").expect("registered");
+    let (mut compared, mut violations) = (0, 0);
+    for (seed, baseline) in seeds().zip(&baselines) {
+        match run_with_member(&mut rig, seed, baseline) {
+            Ok(count) => compared += count,
+            Err(error) => {
+                violations += 1;
+                println!("seed {seed}, {:?}: {error:#}", generate(seed));
+            }
+        }
+        rig.kill("m-1").expect("stopped");
+    }
+    let total = baselines.iter().flatten().flatten().count();
+    println!(
+        "{} hosts, {compared} of {total} flows compared, {violations} violations",
+        baselines.len()
+    );
+    assert_eq!(violations, 0);
+    assert!(2 * compared >= total, "too few flows work without a member");
+}

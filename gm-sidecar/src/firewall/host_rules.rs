@@ -1,0 +1,68 @@
+//! Rules that only gateways and VMs need: DHCP, fragmented ESP, and firewalld's reverse path filter.
+
+use gm_core::ip::Family;
+use gm_core::ip::protocol::UDP;
+use gm_core::member::traffic_plan::{FlowAction, TrafficPlan};
+
+use super::fragments::fragment_mark;
+use super::match_expressions::{format_selector_match, has_ports, without_ports};
+use super::rule_order::{Direction, ordered_entries};
+
+/// DHCP requests that cannot leave the link. The host needs an address before it can register.
+pub(super) const DHCP_REQUEST_RULES: [&str; 2] = [
+    "ip daddr 255.255.255.255 udp sport 68 udp dport 67 accept",
+    "ip6 daddr ff02::1:2 udp sport 546 udp dport 547 accept",
+];
+
+/// Responses to this host's DHCP client.
+pub(super) const DHCP_RESPONSE_RULES: [&str; 2] = [
+    "meta nfproto ipv4 udp sport 67 udp dport 68 accept",
+    "ip6 daddr fe80::/10 udp dport 546 accept",
+];
+
+/// Returns the prerouting chains, as `(name, rules)` pairs. `protected` matches the protected
+/// interfaces.
+pub(super) fn build_chains(
+    plan: &TrafficPlan,
+    protected: &str,
+    mark: u32,
+) -> [(&'static str, Vec<String>); 3] {
+    // At priority 10, firewalld drops an IPv6 packet unless the route back uses the same interface.
+    // For ESP, that is true only with the member's mark, so set the mark around that check.
+    let before = vec![
+        "type filter hook prerouting priority 9; policy accept;".to_owned(),
+        format!("ip frag-off & 0x3fff != 0 ip protocol udp iifname {protected} jump esp_fragment"),
+        format!("meta nfproto ipv6 meta mark 0 iifname {protected} meta mark set {mark:#x}"),
+    ];
+    let after = vec![
+        "type filter hook prerouting priority 11; policy accept;".to_owned(),
+        format!("meta mark {mark:#x} meta nfproto ipv6 iifname {protected} meta mark set 0"),
+    ];
+    [
+        ("esp_fragment", build_fragment_rules(plan, mark)),
+        ("before_reverse_path_filter", before),
+        ("after_reverse_path_filter", after),
+    ]
+}
+
+/// Marks fragments of UDP-encapsulated ESP, so that a gateway intercepts and reassembles them.
+///
+/// Later fragments have no port. They are marked if the firewall would otherwise drop them.
+fn build_fragment_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
+    let mut rules = vec!["ip frag-off & 0x1fff == 0 udp dport != 4500 return".to_owned()];
+    for (selector, entry) in ordered_entries(plan, Direction::Inbound) {
+        if selector.family() != Family::V4 || selector.protocol.is_some_and(|it| it != UDP) {
+            continue;
+        }
+        let conditions = format_selector_match(&without_ports(&selector));
+        if let FlowAction::Protect { inbound: true, .. } = entry.treatment {
+            rules.push(format!(
+                "{conditions} meta mark set {:#x} return",
+                fragment_mark(mark)
+            ));
+        } else if !has_ports(&selector) {
+            rules.push(format!("{conditions} return"));
+        }
+    }
+    rules
+}

@@ -1,0 +1,134 @@
+//! Evaluates the host's own routing rules, to find out where packets would go without the member.
+
+use std::collections::{BTreeMap, HashSet};
+
+use gm_core::spd::{AddressRange, Selector};
+use ipnet::IpNet;
+
+use super::egress_map::EgressRoute;
+
+pub(super) const MAIN_TABLE_ID: u32 = 254;
+
+/// Maximum number of routes per rule that are checked for a conflict with the policy.
+const MAX_CHECKED_ROUTES: usize = 256;
+
+/// A routing rule of the host that matches only on addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct HostRule {
+    pub(super) preference: u32,
+    pub(super) source: IpNet,
+    pub(super) destination: IpNet,
+    pub(super) table: u32,
+    /// The rule ignores routes with a shorter prefix (`suppress_prefixlength`).
+    pub(super) min_prefix_len: u32,
+}
+
+impl HostRule {
+    /// Returns whether the rule matches some packets of `selector`.
+    pub(super) fn overlaps(&self, selector: &Selector) -> bool {
+        overlaps(self.source, &selector.source) && overlaps(self.destination, &selector.destination)
+    }
+}
+
+pub(super) fn overlaps(network: IpNet, range: &AddressRange) -> bool {
+    network.contains(&range.start()) || range.contains(network.network())
+}
+
+/// The host's rules in order of preference, and its unicast routes by table.
+#[derive(Default)]
+pub(super) struct HostRoutes {
+    pub(super) rules: Vec<HostRule>,
+    pub(super) tables: BTreeMap<u32, Vec<EgressRoute>>,
+}
+
+impl HostRoutes {
+    /// Returns the routes that a rule can select, narrowed to the rule's destination.
+    fn routes_of(&self, rule: &HostRule) -> impl Iterator<Item = EgressRoute> {
+        let routes = self.tables.get(&rule.table).into_iter().flatten();
+        let routes =
+            routes.filter(|route| u32::from(route.network.prefix_len()) >= rule.min_prefix_len);
+        let enclosing = routes
+            .clone()
+            .filter(|route| route.network.contains(&rule.destination))
+            .max_by_key(|route| (route.network.prefix_len(), std::cmp::Reverse(route.metric)))
+            .map(|route| EgressRoute {
+                network: rule.destination,
+                ..*route
+            });
+        let inside = routes.filter(|route| {
+            route.network != rule.destination && rule.destination.contains(&route.network)
+        });
+        enclosing.into_iter().chain(inside.copied())
+    }
+
+    fn rules_for_any_source(&self) -> impl Iterator<Item = &HostRule> {
+        self.rules
+            .iter()
+            .filter(|rule| rule.source.prefix_len() == 0)
+    }
+
+    /// Merges the tables into one, omitting routes that an earlier rule shadows.
+    pub(super) fn effective_routes(&self) -> Vec<EgressRoute> {
+        let mut effective: Vec<EgressRoute> = Vec::new();
+        for rule in self.rules_for_any_source() {
+            let mut routes: Vec<_> = self
+                .routes_of(rule)
+                .filter(|route| !is_full_tunnel(rule, route))
+                .collect();
+            if routes.is_empty() {
+                continue;
+            }
+            let is_same_family =
+                |network: &IpNet| network.addr().is_ipv4() == rule.source.addr().is_ipv4();
+            let earlier: HashSet<IpNet> = effective
+                .iter()
+                .map(|route| route.network)
+                .filter(is_same_family)
+                .collect();
+            routes.retain(|route| {
+                earlier.is_empty() || !supernets(route.network).any(|it| earlier.contains(&it))
+            });
+            effective.append(&mut routes);
+        }
+        effective
+    }
+
+    /// Returns whether another VPN captures all traffic with a rule, as `wg-quick` does.
+    pub(super) fn has_full_tunnel(&self) -> bool {
+        self.rules_for_any_source().any(|rule| {
+            self.routes_of(rule)
+                .next()
+                .is_some_and(|route| is_full_tunnel(rule, &route))
+        })
+    }
+
+    /// Returns the rules before `preference` that route packets through a protected interface, with
+    /// one entry for each destination. These packets never reach the member's rules.
+    pub(super) fn overriding_rules(&self, preference: u32) -> Vec<HostRule> {
+        let earlier = self
+            .rules
+            .iter()
+            .filter(|rule| rule.preference < preference);
+        earlier
+            .flat_map(|rule| {
+                let routes = self
+                    .routes_of(rule)
+                    .filter(|route| !route.unprotected)
+                    .take(MAX_CHECKED_ROUTES);
+                routes.map(|route| HostRule {
+                    destination: route.network,
+                    ..*rule
+                })
+            })
+            .collect()
+    }
+}
+
+fn is_full_tunnel(rule: &HostRule, route: &EgressRoute) -> bool {
+    rule.table != MAIN_TABLE_ID && route.unprotected && route.network.prefix_len() == 0
+}
+
+/// Iterates over `network` and all networks that contain it, smallest first.
+pub(super) fn supernets(network: IpNet) -> impl Iterator<Item = IpNet> {
+    std::iter::successors(Some(network), IpNet::supernet)
+}

@@ -1,0 +1,79 @@
+//! Gives routes into the TUN device the source address that the host would use without the member.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
+
+use gm_core::member::traffic_plan::TrafficPlan;
+use ipnet::IpNet;
+
+use super::egress_map::EgressRoute;
+use super::host_routes::{overlaps, supernets};
+use super::routing_plan::{Route, RouteKind};
+
+/// Maximum number of destination prefixes with their own source address. Longer prefixes beyond
+/// this limit use the address of the enclosing prefix.
+const MAX_PREFIXES: usize = 1024;
+
+/// Maps destination prefixes to source addresses. Omits a prefix if its parent has the same source.
+pub(super) fn index_by_destination(routes: &[EgressRoute]) -> BTreeMap<IpNet, IpAddr> {
+    let mut routes: Vec<_> = routes
+        .iter()
+        .filter_map(|route| Some((route.network, route.metric, route.source?)))
+        .collect();
+    routes.sort_unstable();
+    routes.dedup_by_key(|(network, ..)| *network);
+    let (mut enclosing, mut sources) = (Vec::<(IpNet, IpAddr)>::new(), Vec::new());
+    for (network, _, source) in routes {
+        while enclosing
+            .pop_if(|(outer, _)| !outer.contains(&network))
+            .is_some()
+        {}
+        if enclosing.last().is_none_or(|(_, outer)| *outer != source) {
+            sources.push((network, source));
+            enclosing.push((network, source));
+        }
+    }
+    sources.sort_by_key(|(network, _)| network.prefix_len());
+    sources.into_iter().take(MAX_PREFIXES).collect()
+}
+
+/// Sets the source address of the TUN routes, and adds a route for each subnet that needs another
+/// address. A route keeps its address if the policy does not cover the host's choice.
+pub(super) fn apply(
+    routes: &mut Vec<Route>,
+    sources: &BTreeMap<IpNet, IpAddr>,
+    plan: &TrafficPlan,
+) {
+    let is_tunnel =
+        |route: &Route| route.kind == RouteKind::Tunnel && route.preferred_source.is_some();
+    let by_destination: HashMap<(u32, IpNet), &Route> = routes
+        .iter()
+        .map(|route| ((route.table, route.destination), route))
+        .collect();
+    let mut subnets = Vec::new();
+    for table in BTreeSet::from_iter(routes.iter().map(|route| route.table)) {
+        for &destination in sources.keys() {
+            let enclosing =
+                supernets(destination).find_map(|network| by_destination.get(&(table, network)));
+            let enclosing =
+                enclosing.filter(|route| is_tunnel(route) && route.destination != destination);
+            subnets.extend(enclosing.map(|route| Route {
+                destination,
+                ..**route
+            }));
+        }
+    }
+    routes.extend(subnets);
+    for route in routes.iter_mut().filter(|route| is_tunnel(route)) {
+        let source =
+            supernets(route.destination).find_map(|network| sources.get(&network).copied());
+        let is_covered = |source| {
+            plan.protected_selectors().any(|it| {
+                it.source.contains(source) && overlaps(route.destination, &it.destination)
+            })
+        };
+        if source != route.preferred_source && source.is_some_and(is_covered) {
+            route.preferred_source = source;
+        }
+    }
+}
