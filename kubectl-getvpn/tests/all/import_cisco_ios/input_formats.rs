@@ -282,3 +282,20 @@ fn trailing_comment_is_not_part_of_interface_name() {
     let notes: Vec<String> = import.notes.iter().map(ToString::to_string).collect();
     assert!(notes.iter().any(is_named), "{notes:?}");
 }
+
+#[test]
+fn priorities_above_100_keep_their_order() {
+    let first = RUNNING_CONFIG.replace("priority 60", "priority 120");
+    let second = RUNNING_CONFIG
+        .replace("priority 60", "priority 200")
+        .replace("hostname hub", "hostname spare")
+        .replace("10.40.0.1", "10.40.0.2")
+        .replace("peer address ipv4 10.40.0.2", "peer address ipv4 10.40.0.1");
+    let files =
+        [("hub", &first), ("spare", &second)].map(|(name, text)| IosConfigFile { name, text });
+    let yaml = yaml_without_comments(&cisco_ios::convert(&files));
+    let priorities = yaml
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("priority: "));
+    assert_eq!(Vec::from_iter(priorities), ["99", "100"], "{yaml}");
+}

@@ -7,7 +7,7 @@
 #   08-short-times.cfg:14: changed: the KEK lifetime of 200 becomes 300; the allowed range is 300 to 86400
 #   08-short-times.cfg:15: changed: `rekey retransmit 60 number 10 periodic`: rekeys are not retransmitted indefinitely; unresponsive members are probed and eventually removed
 #   08-short-times.cfg:15: changed: a rekey is retransmitted 1 times instead of 10: retransmissions must finish within the traffic key lifetime of 120 s
-#   08-short-times.cfg:23: lost: priority 0 is out of range; it must be 1 to 100
+#   08-short-times.cfg:23: lost: priority 0 is out of range; it must be 1 to 255
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup
