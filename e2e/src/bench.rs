@@ -8,10 +8,12 @@
 //! No product is restricted or specially tuned. Every data path runs with the options from its own
 //! documentation and an AEAD with 256-bit keys.
 
+mod cgroups;
 mod child;
 mod daemons;
 mod datagrams;
 pub mod install;
+mod kernel;
 mod libipsec;
 mod link;
 pub mod machine;
@@ -20,8 +22,10 @@ mod nebula;
 mod openvpn;
 pub mod plot;
 mod product;
+mod proxies;
 mod quiet;
 pub mod report;
+pub mod requests;
 mod round_trip;
 pub mod rounds;
 mod search;
@@ -71,3 +75,5 @@ const FAN_OUT_SUBNET: &str = "10.201.4.0/22";
 const FAN_OUT_DESTINATIONS: u32 = 1000;
 /// The name of the veth device at each endpoint.
 const VETH_NAME: &str = "wire";
+const HTTP_PORT: u16 = 8080;
+const REDIS_PORT: u16 = 6379;

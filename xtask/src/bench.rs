@@ -10,6 +10,9 @@ use crate::{programs, root, target_directory, workspace};
 /// Options of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
+    /// Measure HTTP and Redis requests beside mutual TLS proxies, instead of streams and datagrams
+    #[arg(long)]
+    requests: bool,
     /// Also benchmark all other supported VPNs, alternating with getvpn; installs any that are
     /// missing
     #[arg(long)]
@@ -48,6 +51,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         .arg("--output")
         .arg(output)
         .env("GETVPN_BIN_DIR", &directory);
+    if arguments.requests {
+        command.arg("--requests");
+    }
     if arguments.peers {
         command.arg("--peers");
     }

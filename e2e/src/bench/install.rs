@@ -117,7 +117,7 @@ fn install_from_debian(packages: &[&str], shutdown: &Shutdown) -> Result<Install
 }
 
 /// Installs any of the Debian `packages` that are missing.
-fn ensure_debian_packages(packages: &[&str], shutdown: &Shutdown) -> Result<()> {
+pub fn ensure_debian_packages(packages: &[&str], shutdown: &Shutdown) -> Result<()> {
     let missing: Vec<&str> = packages
         .iter()
         .copied()
@@ -141,7 +141,7 @@ fn ensure_debian_packages(packages: &[&str], shutdown: &Shutdown) -> Result<()> 
 }
 
 /// Returns the version of an installed Debian package.
-fn package_version(package: &str, shutdown: &Shutdown) -> Result<String> {
+pub fn package_version(package: &str, shutdown: &Shutdown) -> Result<String> {
     let mut command = Command::new("dpkg-query");
     command.args(["-W", "-f", "${db:Status-Status} ${Version}", package]);
     let output = run(&mut command, VERSION_QUERY_TIMEOUT, shutdown)?;

@@ -9,12 +9,22 @@ pub(super) const LARGE_PAYLOAD: usize = 1344;
 
 const THROUGHPUT_UNIT: &str = "Gbit/s";
 const PACKET_RATE_UNIT: &str = "packets/s";
+const REQUEST_RATE_UNIT: &str = "requests/s";
 const CPU_UNIT: &str = "s per Gbit";
 const MEMORY_UNIT: &str = "MiB";
 
 /// A metric measured for each data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BenchMetric {
+    RequestRate(RequestLoad),
+    /// Median latency at 1,000 requests a second.
+    RequestLatency,
+    /// CPU time of the data path's processes for each request, at 1,000 a second.
+    RequestDaemonCpu,
+    /// CPU time of the whole machine for each request, at 1,000 a second.
+    RequestMachineCpu,
+    /// Anonymous memory of one endpoint's processes with 1,000 busy connections.
+    LoadedMemory,
     /// Throughput of one TCP stream.
     TcpOneStream,
     /// Combined throughput of four TCP streams.
@@ -51,7 +61,17 @@ pub enum BenchMetric {
 
 impl BenchMetric {
     /// All metrics, in the order of the results table.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 26] = [
+        Self::RequestRate(RequestLoad::ManyConnections),
+        Self::RequestRate(RequestLoad::OneConnection),
+        Self::RequestRate(RequestLoad::NewConnections),
+        Self::RequestRate(RequestLoad::BusyNeighbours),
+        Self::RequestRate(RequestLoad::BusyContainers),
+        Self::RequestRate(RequestLoad::Redis),
+        Self::RequestLatency,
+        Self::RequestDaemonCpu,
+        Self::RequestMachineCpu,
+        Self::LoadedMemory,
         Self::TcpOneStream,
         Self::TcpFourStreams,
         Self::TcpEightStreams,
@@ -73,6 +93,11 @@ impl BenchMetric {
     /// Returns the metric's key in the JSON report.
     pub fn name(self) -> &'static str {
         match self {
+            Self::RequestRate(load) => load.name_and_title().0,
+            Self::RequestLatency => "requestLatency",
+            Self::RequestDaemonCpu => "requestDaemonCpu",
+            Self::RequestMachineCpu => "requestMachineCpu",
+            Self::LoadedMemory => "memory1000Connections",
             Self::TcpOneStream => "tcpOneStream",
             Self::TcpFourStreams => "tcpFourStreams",
             Self::TcpEightStreams => "tcpEightStreams",
@@ -95,6 +120,11 @@ impl BenchMetric {
     /// Returns the metric's human-readable title.
     pub fn title(self) -> &'static str {
         match self {
+            Self::RequestRate(load) => load.name_and_title().1,
+            Self::RequestLatency => "median latency at 1,000 requests/s",
+            Self::RequestDaemonCpu => "CPU of both daemons for each of them",
+            Self::RequestMachineCpu => "CPU of the machine for each of them",
+            Self::LoadedMemory => "memory of one end, 1,000 connections",
             Self::TcpOneStream => "TCP, one stream",
             Self::TcpFourStreams => "TCP, four streams",
             Self::TcpEightStreams => "TCP, eight streams",
@@ -125,13 +155,18 @@ impl BenchMetric {
             Self::Flood | Self::FanOutFlood => PACKET_RATE_UNIT,
             Self::RttMedian | Self::RttP99 => "µs",
             Self::LoadedRttMedian | Self::LoadedRttP99 => "µs",
-            Self::Memory => MEMORY_UNIT,
+            Self::Memory | Self::LoadedMemory => MEMORY_UNIT,
+            Self::RequestRate(_) => REQUEST_RATE_UNIT,
+            Self::RequestLatency | Self::RequestDaemonCpu | Self::RequestMachineCpu => "µs",
             Self::TimeToFirstPacket => "ms",
         }
     }
 
     pub fn higher_is_better(self) -> bool {
-        matches!(self.unit(), THROUGHPUT_UNIT | PACKET_RATE_UNIT)
+        matches!(
+            self.unit(),
+            THROUGHPUT_UNIT | PACKET_RATE_UNIT | REQUEST_RATE_UNIT
+        )
     }
 
     /// Formats a value of this metric for display, without the unit.
@@ -139,7 +174,7 @@ impl BenchMetric {
         match self.unit() {
             THROUGHPUT_UNIT => format!("{value:.2}"),
             CPU_UNIT => format!("{value:.3}"),
-            PACKET_RATE_UNIT => format_packet_rate(value),
+            PACKET_RATE_UNIT | REQUEST_RATE_UNIT => format_packet_rate(value),
             MEMORY_UNIT => format!("{value:.1}"),
             _ => format!("{value:.0}"),
         }
@@ -161,9 +196,50 @@ fn format_packet_rate(value: f64) -> String {
     formatted
 }
 
+/// A load of requests and responses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RequestLoad {
+    ManyConnections,
+    OneConnection,
+    NewConnections,
+    BusyNeighbours,
+    BusyContainers,
+    Redis,
+    Paced,
+    ThousandConnections,
+}
+
+impl RequestLoad {
+    /// All loads, in the order in which they are applied.
+    pub const ALL: [Self; 8] = [
+        Self::ManyConnections,
+        Self::OneConnection,
+        Self::NewConnections,
+        Self::BusyNeighbours,
+        Self::BusyContainers,
+        Self::Redis,
+        Self::Paced,
+        Self::ThousandConnections,
+    ];
+
+    fn name_and_title(self) -> (&'static str, &'static str) {
+        match self {
+            Self::ManyConnections => ("http64Connections", "HTTP, 64 connections"),
+            Self::OneConnection => ("httpOneConnection", "HTTP, 1 connection"),
+            Self::NewConnections => ("httpNewConnections", "HTTP, a new connection each"),
+            Self::BusyNeighbours => ("httpBusyNeighbours", "1 connection, all CPUs busy"),
+            Self::BusyContainers => ("httpBusyContainers", "the same in separate cgroups"),
+            Self::Redis => ("redis50Clients", "Redis, 50 clients"),
+            Self::Paced => ("httpPaced", "HTTP, 1,000 requests/s"),
+            Self::ThousandConnections => ("http1000Connections", "HTTP, 1,000 connections"),
+        }
+    }
+}
+
 /// A traffic pattern applied to a data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
+    Requests(RequestLoad),
     /// No traffic. Measures the data path before any load is applied.
     Idle,
     /// UDP echo requests, one at a time.
@@ -183,8 +259,8 @@ pub enum Load {
 }
 
 impl Load {
-    /// All loads, in the order in which they are applied.
-    pub const ALL: [Self; 11] = [
+    /// The loads of streams and datagrams, in the order in which they are applied.
+    pub const PACKETS: [Self; 11] = [
         Self::Idle,
         Self::RoundTrip,
         Self::RoundTripLoaded,
@@ -201,6 +277,7 @@ impl Load {
     /// Returns the load's human-readable title.
     pub fn title(self) -> String {
         match self {
+            Self::Requests(load) => load.name_and_title().1.to_owned(),
             Self::Idle => "idle".to_owned(),
             Self::RoundTrip => "round trip".to_owned(),
             Self::RoundTripLoaded => "round trip beside TCP 1".to_owned(),

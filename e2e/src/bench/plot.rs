@@ -157,7 +157,7 @@ fn draw_bar(
     let colour = match path {
         DataPath::Veth => NO_TUNNEL_COLOUR,
         DataPath::Getvpn | DataPath::GetvpnRaw | DataPath::GetvpnTwoQueues => GETVPN_COLOUR,
-        DataPath::ThirdParty(_) => THIRD_PARTY_COLOUR,
+        _ => THIRD_PARTY_COLOUR,
     };
     let _ = writeln!(
         text,

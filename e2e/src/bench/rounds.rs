@@ -12,6 +12,7 @@ use super::install::InstalledVpn;
 use super::link::{BenchLock, VethLink};
 use super::measure::{BenchMetric, LARGE_PAYLOAD, Load, SMALL_PAYLOAD, Sample, SampleSettings};
 use super::quiet::{BackgroundLoad, MAX_BACKGROUND_CPU};
+use super::requests::Servers;
 use super::stream::Streams;
 use super::tunnel::{DataPath, Tunnel};
 use super::{
@@ -28,6 +29,7 @@ pub struct BenchPlan {
     /// The data paths in measurement order, each with its installation if it is a third-party VPN.
     pub paths: Vec<(DataPath, Option<InstalledVpn>)>,
     pub rounds: u32,
+    pub loads: Vec<Load>,
     /// The durations and iteration counts of the loads.
     pub settings: SampleSettings,
     /// The directory containing the getvpn binaries.
@@ -79,7 +81,7 @@ fn measure_data_path(
     // Locals drop in reverse order, so the tunnel is torn down before the link.
     let _link = VethLink::create(shutdown)?;
     let tunnel = Tunnel::start(round.path, &plan.bin_dir, installed, shutdown)?;
-    for load in Load::ALL {
+    for &load in &plan.loads {
         check_interrupted(shutdown)?;
         progress.update_step_text(&format!("({})", load.title()));
         let sample = sample_when_idle(&plan.settings, &tunnel, load, shutdown)?;
@@ -88,8 +90,8 @@ fn measure_data_path(
     Ok(())
 }
 
-/// Waits for the machine to be idle and takes a sample. Retries once if background CPU usage was
-/// too high.
+/// Takes a sample. If background CPU usage was too high, waits for the machine to be idle and
+/// retries once.
 fn sample_when_idle(
     settings: &SampleSettings,
     tunnel: &Tunnel,
@@ -99,12 +101,12 @@ fn sample_when_idle(
     let background = BackgroundLoad::excluding(&tunnel.daemon_pids());
     let mut retried = false;
     loop {
-        background.wait_until_idle(settings.idle_timeout, shutdown)?;
         let snapshot = background.snapshot();
         let values = apply_load(settings, tunnel, load, shutdown)?;
         let share = background.cpu_share_since(&snapshot);
         if share > MAX_BACKGROUND_CPU && !retried && !settings.idle_timeout.is_zero() {
             retried = true;
+            background.wait_until_idle(settings.idle_timeout, shutdown)?;
             continue;
         }
         return Ok(Sample {
@@ -134,6 +136,7 @@ fn apply_load(
         )
     };
     match load {
+        Load::Requests(load) => Servers::start(destination, daemons, shutdown)?.measure(load),
         Load::Idle => {
             let mut values = Vec::new();
             if let Tunnel::Getvpn(members) = tunnel
@@ -224,16 +227,13 @@ fn percentiles(times: &Latencies, [median, p99]: [BenchMetric; 2]) -> Vec<(Bench
 
 /// Formats a one-line summary of `round` for the progress output.
 fn format_summary(round: &Round) -> String {
-    let value = |metric: BenchMetric| match round.value(metric) {
-        Some(value) => metric.format_value(value),
-        None => "–".to_owned(),
-    };
-    format!(
-        "TCP {} and {} Gbit/s, UDP {} and {} packets/s, round trip {} µs",
-        value(BenchMetric::TcpOneStream),
-        value(BenchMetric::TcpFourStreams),
-        value(BenchMetric::LosslessRateSmall),
-        value(BenchMetric::LosslessRateLarge),
-        value(BenchMetric::RttMedian),
-    )
+    let results = BenchMetric::ALL.into_iter().filter_map(|metric| {
+        Some(format!(
+            "{}: {} {}",
+            metric.title(),
+            metric.format_value(round.value(metric)?),
+            metric.unit()
+        ))
+    });
+    Vec::from_iter(results.take(2)).join("; ")
 }

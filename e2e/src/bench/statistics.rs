@@ -61,6 +61,13 @@ impl Rounds {
         paths
     }
 
+    /// Returns the metrics that any round measured.
+    pub(super) fn metrics(&self) -> impl Iterator<Item = BenchMetric> {
+        BenchMetric::ALL
+            .into_iter()
+            .filter(|metric| self.all.iter().any(|round| round.value(*metric).is_some()))
+    }
+
     /// Returns the median and range of `metric` for `path`, or `None` if no round measured it.
     pub fn summary(&self, path: DataPath, metric: BenchMetric) -> Option<MetricSummary> {
         let mut values: Vec<f64> = self

@@ -4,7 +4,6 @@
 use std::fmt::Write as _;
 
 use super::install::ThirdPartyVpn;
-use super::measure::BenchMetric;
 use super::rounds::Rounds;
 use super::tunnel::DataPath;
 
@@ -18,11 +17,19 @@ pub struct SkippedPath {
     pub reason: String,
 }
 
-/// Renders the medians with their ranges, the ratios to wireguard-go, and a list of skipped or
+/// Renders the medians with their ranges, the ratios to the peers, and a list of skipped or
 /// failed measurements.
 pub fn render(rounds: &Rounds, missing: &[SkippedPath]) -> String {
     let mut text = render_medians(rounds);
-    if let Some(ratios) = render_ratios(rounds) {
+    let baselines = [
+        DataPath::TcpProxies,
+        DataPath::HttpProxies,
+        DataPath::ThirdParty(ThirdPartyVpn::WireguardGo),
+    ];
+    for ratios in baselines
+        .into_iter()
+        .filter_map(|baseline| render_ratios(rounds, baseline))
+    {
         text.push('\n');
         text.push_str(&ratios);
     }
@@ -37,6 +44,9 @@ pub fn render(rounds: &Rounds, missing: &[SkippedPath]) -> String {
         "\nUnrelated processes used at most {:.0} % of the CPUs during a sample, and more than 10 % in {noisy} of {total} samples.",
         peak * 100.0
     );
+    if noisy > 0 {
+        text.push_str("Warning: the machine was busy, so the results are less reliable.\n");
+    }
     text
 }
 
@@ -45,7 +55,7 @@ fn render_medians(rounds: &Rounds) -> String {
     let mut header = vec!["figure".to_owned(), "unit".to_owned()];
     header.extend(paths.iter().map(|path| path.name().to_owned()));
     let mut rows = vec![header];
-    for metric in BenchMetric::ALL {
+    for metric in rounds.metrics() {
         let mut row = vec![metric.title().to_owned(), metric.unit().to_owned()];
         row.extend(paths.iter().map(|path| {
             let Some(spread) = rounds.summary(*path, metric) else {
@@ -66,10 +76,9 @@ fn render_medians(rounds: &Rounds) -> String {
     markdown_table(&rows)
 }
 
-/// Renders the ratios of the getvpn data paths to wireguard-go. Returns `None` if either side was
+/// Renders the ratios of the getvpn data paths to `baseline`. Returns `None` if either side was
 /// not measured.
-fn render_ratios(rounds: &Rounds) -> Option<String> {
-    let baseline = DataPath::ThirdParty(ThirdPartyVpn::WireguardGo);
+fn render_ratios(rounds: &Rounds, baseline: DataPath) -> Option<String> {
     let paths = rounds.paths();
     let getvpn_paths: Vec<DataPath> = [DataPath::Getvpn, DataPath::GetvpnRaw]
         .into_iter()
@@ -78,13 +87,13 @@ fn render_ratios(rounds: &Rounds) -> Option<String> {
     if !paths.contains(&baseline) || getvpn_paths.is_empty() {
         return None;
     }
-    let mut header = vec!["against wireguard-go".to_owned(), "better is".to_owned()];
+    let mut header = vec![format!("against {baseline}"), "better is".to_owned()];
     for path in &getvpn_paths {
         header.push(format!("{path}: medians"));
         header.push("worst round".to_owned());
     }
     let mut rows = vec![header];
-    for metric in BenchMetric::ALL {
+    for metric in rounds.metrics() {
         let better = if metric.higher_is_better() {
             "more"
         } else {

@@ -13,7 +13,7 @@ use super::child::{check_interrupted, run};
 use super::daemons::Daemons;
 use super::install::{InstalledVpn, ThirdPartyVpn};
 use super::product::MemberPair;
-use super::{CLIENT, SERVER, libipsec, nebula, openvpn, wireguard};
+use super::{CLIENT, SERVER, kernel, libipsec, nebula, openvpn, proxies, wireguard};
 
 /// The timeout for a new data path to start forwarding packets.
 const CONNECTIVITY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -28,10 +28,25 @@ pub enum DataPath {
     GetvpnRaw,
     /// Two group members with two packet queues each.
     GetvpnTwoQueues,
+    /// Proxies with a TLS connection for each connection of the application.
+    TcpProxies,
+    /// Proxies that parse HTTP and pool their TLS connections.
+    HttpProxies,
+    KernelWireguard,
+    KernelIpsec,
     ThirdParty(ThirdPartyVpn),
 }
 
 impl DataPath {
+    /// Returns an error if the kernel lacks this data path.
+    pub fn check_kernel_support(self) -> Result<()> {
+        match self {
+            Self::KernelWireguard => kernel::try_ip("link add wg0 type wireguard"),
+            Self::KernelIpsec => kernel::try_ip(&kernel::add_state(&CLIENT, &SERVER)),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the name used in tables and in the JSON report.
     pub fn name(self) -> &'static str {
         match self {
@@ -39,6 +54,10 @@ impl DataPath {
             Self::Getvpn => "getvpn",
             Self::GetvpnRaw => "getvpn, raw ESP",
             Self::GetvpnTwoQueues => "getvpn, two queues",
+            Self::TcpProxies => "TCP proxies",
+            Self::HttpProxies => "HTTP proxies",
+            Self::KernelWireguard => "kernel WireGuard",
+            Self::KernelIpsec => "kernel IPsec",
             Self::ThirdParty(peer) => peer.name(),
         }
     }
@@ -54,6 +73,7 @@ impl fmt::Display for DataPath {
 pub(super) enum Tunnel {
     None,
     Getvpn(MemberPair),
+    Proxies(Daemons),
     ThirdParty(Daemons),
 }
 
@@ -69,6 +89,11 @@ impl Tunnel {
             |encapsulation, queues| MemberPair::start(bin_dir, encapsulation, queues, shutdown);
         let tunnel = match path {
             DataPath::Veth => Self::None,
+            DataPath::KernelIpsec => kernel::start_ipsec(shutdown).map(|()| Self::None)?,
+            DataPath::KernelWireguard => Self::ThirdParty(wireguard::start_tunnel(None, shutdown)?),
+            DataPath::TcpProxies | DataPath::HttpProxies => {
+                return proxies::start(path == DataPath::HttpProxies).map(Self::Proxies);
+            }
             DataPath::Getvpn => Self::Getvpn(start_getvpn("Udp", 1)?),
             DataPath::GetvpnRaw => Self::Getvpn(start_getvpn("Raw", 1)?),
             DataPath::GetvpnTwoQueues => Self::Getvpn(start_getvpn("Udp", 2)?),
@@ -77,7 +102,9 @@ impl Tunnel {
                 Self::ThirdParty(match vpn {
                     ThirdPartyVpn::WireguardGo
                     | ThirdPartyVpn::Boringtun
-                    | ThirdPartyVpn::Gotatun => wireguard::start_tunnel(vpn, binary, shutdown)?,
+                    | ThirdPartyVpn::Gotatun => {
+                        wireguard::start_tunnel(Some((vpn, binary)), shutdown)?
+                    }
                     ThirdPartyVpn::Nebula => nebula::start_tunnel(binary, shutdown)?,
                     ThirdPartyVpn::Openvpn => openvpn::start_tunnel(binary, shutdown)?,
                     ThirdPartyVpn::Strongswan => libipsec::start_tunnel(binary, shutdown)?,
@@ -92,6 +119,7 @@ impl Tunnel {
     pub(super) fn destination(&self) -> Ipv4Addr {
         match self {
             Self::None => SERVER.outer,
+            Self::Proxies(_) => Ipv4Addr::LOCALHOST,
             Self::Getvpn(members) => members.destination,
             Self::ThirdParty(_) => SERVER.inner,
         }
@@ -102,7 +130,7 @@ impl Tunnel {
         match self {
             Self::None => Vec::new(),
             Self::Getvpn(members) => members.pids.clone(),
-            Self::ThirdParty(daemons) => daemons.pids(),
+            Self::Proxies(daemons) | Self::ThirdParty(daemons) => daemons.pids(),
         }
     }
 

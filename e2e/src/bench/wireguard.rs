@@ -1,11 +1,10 @@
-//! Sets up the userspace WireGuard implementations, which start in similar ways and are all
-//! configured with `wg`.
+//! Sets up the WireGuard implementations, which are all configured with `wg`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use processes::build_netns_command;
 use runtime::shutdown::Shutdown;
 
@@ -22,10 +21,9 @@ const MTU: u16 = 1420;
 /// The timeout for a `wg` command.
 const WG_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sets up a WireGuard tunnel between the two endpoints.
+/// Sets up a WireGuard tunnel between the two endpoints. Without `userspace`, the kernel runs it.
 pub(super) fn start_tunnel(
-    vpn: ThirdPartyVpn,
-    binary: &Path,
+    userspace: Option<(ThirdPartyVpn, &Path)>,
     shutdown: &Shutdown,
 ) -> Result<Daemons> {
     let mut daemons = Daemons::new()?;
@@ -47,6 +45,14 @@ pub(super) fn start_tunnel(
     }
     for (endpoint, _) in ENDPOINT_PAIRS {
         let device = device_name(endpoint);
+        let Some((vpn, binary)) = userspace else {
+            ip(
+                endpoint.namespace,
+                &format!("link add {device} type wireguard"),
+                shutdown,
+            )?;
+            continue;
+        };
         daemons.remove_now_and_on_drop(control_socket_path(endpoint));
         let (options, environment) = launch_options(vpn);
         let arguments: Vec<&str> = options.split(' ').chain([&*device]).collect();
@@ -91,10 +97,6 @@ fn configure(
     let device = device_name(endpoint);
     let key = daemons.directory().join(key_name(endpoint));
     daemons.wait_for("waiting for the WireGuard device", shutdown, || {
-        ensure!(
-            control_socket_path(endpoint).exists(),
-            "the WireGuard control socket does not exist"
-        );
         let mut command = build_netns_command(endpoint.namespace, "wg");
         command
             .args(["set", &device, "private-key"])

@@ -15,10 +15,10 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum as _};
 use e2e::bench::install::InstalledVpn;
 use e2e::bench::machine::Machine;
-use e2e::bench::measure::SampleSettings;
+use e2e::bench::measure::{Load, RequestLoad, SampleSettings};
 use e2e::bench::rounds::{self, BenchPlan};
 use e2e::bench::table::{self, SkippedPath};
-use e2e::bench::{DataPath, ThirdPartyVpn, plot, report};
+use e2e::bench::{DataPath, ThirdPartyVpn, install, plot, report, requests};
 use e2e::program;
 use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
@@ -30,6 +30,9 @@ use testbed::progress::Progress;
     after_help = "Exit codes: 0 everything was measured, 1 error, 2 usage, 3 some measurements failed (listed below the table)."
 )]
 struct Arguments {
+    /// Measure HTTP and Redis requests beside mutual TLS proxies, instead of streams and datagrams
+    #[arg(long)]
+    requests: bool,
     /// Also measure all supported third-party VPNs, installing any that are missing
     #[arg(long)]
     peers: bool,
@@ -43,7 +46,7 @@ struct Arguments {
     /// results are not reliable
     #[arg(long)]
     quick: bool,
-    /// Directory for latest.json and throughput.svg; if omitted, only the table is printed
+    /// Directory for the JSON report and the plot; if omitted, only the table is printed
     #[arg(long, value_name = "DIRECTORY")]
     output: Option<PathBuf>,
     /// Directory containing `keyserver` and `gm-sidecar`; defaults to the directory of this binary
@@ -69,7 +72,20 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     if !nix::unistd::geteuid().is_root() {
         bail!("the benchmark creates network namespaces: run it as root");
     }
-    let (paths, missing) = prepare_paths(arguments, shutdown)?;
+    let (mut paths, mut missing) = prepare_paths(arguments, shutdown)?;
+    let all_installed = missing.is_empty();
+    for path in [DataPath::KernelWireguard, DataPath::KernelIpsec]
+        .into_iter()
+        .filter(|_| arguments.requests || arguments.peers)
+    {
+        match path.check_kernel_support() {
+            Ok(()) => paths.push((path, None)),
+            Err(error) => missing.push(SkippedPath {
+                path,
+                reason: format!("skipped, because this kernel lacks it: {error:#}"),
+            }),
+        }
+    }
     let (rounds, settings) = if arguments.quick {
         (1, SampleSettings::quick())
     } else {
@@ -77,6 +93,11 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     };
     let plan = BenchPlan {
         paths,
+        loads: if arguments.requests {
+            RequestLoad::ALL.map(Load::Requests).into()
+        } else {
+            Load::PACKETS.into()
+        },
         rounds: arguments.rounds.unwrap_or(rounds),
         settings,
         bin_dir: resolve_bin_dir(arguments.programs.as_deref())?,
@@ -92,14 +113,18 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
         let report = report::report(&machine, &plan.paths, &rounds, &missing);
         let json = serde_json::to_string_pretty(&report)?;
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
-        write(directory, "latest.json", &format!("{json}\n"))?;
-        write(
-            directory,
-            "throughput.svg",
-            &plot::render_svg(&machine, &rounds),
-        )?;
+        if arguments.requests {
+            write(directory, "requests.json", &format!("{json}\n"))?;
+        } else {
+            write(directory, "latest.json", &format!("{json}\n"))?;
+            write(
+                directory,
+                "throughput.svg",
+                &plot::render_svg(&machine, &rounds),
+            )?;
+        }
     }
-    Ok(missing.is_empty() && rounds.all.iter().all(|round| round.failure.is_none()))
+    Ok(all_installed && rounds.all.iter().all(|round| round.failure.is_none()))
 }
 
 /// The data paths to measure, each with its installation if any, and the VPNs that could not be
@@ -108,10 +133,19 @@ type PreparedPaths = (Vec<(DataPath, Option<InstalledVpn>)>, Vec<SkippedPath>);
 
 fn prepare_paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<PreparedPaths> {
     let mut paths = vec![(DataPath::Veth, None), (DataPath::Getvpn, None)];
-    if !arguments.quick || arguments.rounds.is_some_and(|rounds| rounds > 1) {
+    if arguments.requests {
+        install::ensure_debian_packages(&requests::PACKAGES, shutdown)?;
+        let haproxy = InstalledVpn {
+            binary: "haproxy".into(),
+            version: format!("HAProxy {}", install::package_version("haproxy", shutdown)?),
+        };
+        paths.extend(
+            [DataPath::TcpProxies, DataPath::HttpProxies].map(|path| (path, Some(haproxy.clone()))),
+        );
+    } else if !arguments.quick || arguments.rounds.is_some_and(|rounds| rounds > 1) {
         paths.push((DataPath::GetvpnRaw, None));
     }
-    if !arguments.quick {
+    if !arguments.quick && !arguments.requests {
         paths.push((DataPath::GetvpnTwoQueues, None));
     }
     let mut missing = Vec::new();
