@@ -1,4 +1,4 @@
-//! The data path: the TUN device, the ESP sockets and two packet threads per queue.
+//! The data path: the TUN device, the ESP sockets and a packet thread per queue.
 //!
 //! [`start`] opens the device and sockets and returns a [`Handle`]. No traffic passes until a
 //! [`DataPlane`] is installed. Kernel routes select the packets that enter the data path, and each
@@ -10,6 +10,7 @@ mod config;
 mod events;
 mod fds;
 mod handle;
+mod load;
 mod next_hop_cache;
 mod pmtu_listener;
 mod receiving;
@@ -23,6 +24,7 @@ mod sys;
 mod transmitter;
 mod tun_netlink;
 mod tun_writer;
+mod worker;
 
 pub use aead::CipherProvider;
 pub use config::{Config, StartError};

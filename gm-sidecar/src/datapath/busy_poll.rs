@@ -2,8 +2,8 @@
 //!
 //! Waking a sleeping thread (and often its CPU) costs more than decrypting a batch of packets. In a
 //! steady flow, the next packet arrives sooner than a thread could wake up. A thread therefore
-//! busy-polls briefly before it sleeps, and yields between polls. A time budget limits polls that
-//! find nothing. An idle thread uses no CPU.
+//! busy-polls briefly before it sleeps, but only while its waits are short and no other process
+//! wants the CPU. A time budget limits polls that find nothing. An idle thread uses no CPU.
 //!
 //! The kernel delivers raw ESP (IP protocol 50) one packet at a time. Reading each packet
 //! immediately would need one wakeup per packet, which slows the sender. It would also prevent
@@ -13,7 +13,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::poll::{PollFd, PollTimeout, poll};
+use nix::poll::PollTimeout;
 
 /// How long a thread busy-polls before it sleeps. Longer polling starves applications on small
 /// hosts: with two CPUs, one TCP stream was 20% slower at 200 µs than at 60 µs.
@@ -41,8 +41,34 @@ const SPARSE_TRAFFIC_MIN_GAP: Duration = Duration::from_micros(30);
 /// Largest read, in bytes, that counts as a single packet rather than a GSO or GRO batch.
 const MAX_SINGLE_PACKET_LEN: u64 = 2048;
 
-/// Idle timeout in milliseconds. When it expires, a packet thread frees its spare packet buffers.
-const BUFFER_IDLE_TIMEOUT_MS: u16 = 1000;
+/// A busy poll that takes this long has lost the CPU to another process. A sleeping thread would
+/// have been woken at once, so busy polling pauses for a multiple of the lost time.
+const CONTENTION_THRESHOLD: Duration = Duration::from_millis(1);
+const CONTENTION_PAUSE_FACTOR: u32 = 32;
+const MAX_CONTENTION_PAUSE: Duration = Duration::from_secs(1);
+
+/// Longest wait that counts as short. It includes the time to wake up.
+const SHORT_WAIT: Duration = Duration::from_micros(300);
+/// Number of short waits after which a thread busy-polls. A long wait cancels as many.
+const MIN_SHORT_WAITS: u32 = 8;
+
+/// What a thread read after one wakeup.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct BatchStats {
+    /// Number of packets. A GSO or GRO batch counts as one.
+    pub(super) reads: u32,
+    pub(super) bytes: u64,
+    /// Whether further packets are queued.
+    pub(super) more: bool,
+}
+
+impl std::ops::AddAssign for BatchStats {
+    fn add_assign(&mut self, other: Self) {
+        self.reads += other.reads;
+        self.bytes += other.bytes;
+        self.more |= other.more;
+    }
+}
 
 /// Estimator of the packet arrival rate.
 #[derive(Debug)]
@@ -119,6 +145,9 @@ pub(super) struct BusyPoll {
     /// Whether only one CPU is available. Busy polling is then disabled because it would only delay
     /// other threads.
     single_cpu: bool,
+    /// Number of recent short waits, less the penalty for long ones.
+    short_waits: u32,
+    paused_until: Instant,
 }
 
 impl BusyPoll {
@@ -132,23 +161,21 @@ impl BusyPoll {
             budget: PollBudget::new(now),
             rate: ArrivalRate::new(now),
             backlogged: false,
+            short_waits: 0,
+            paused_until: now,
             last_read_single: false,
             last_wait_long: false,
             single_cpu: thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1),
         }
     }
 
-    /// Updates the packet rate estimate after a read. `arrivals` is the number of datagrams or GRO
-    /// batches. `more` indicates that the kernel has further packets queued.
-    pub(super) fn record_arrivals(&mut self, now: Instant, arrivals: u32, more: bool) {
+    /// Records a round of reads, of which `arrivals` came from the network.
+    pub(super) fn record(&mut self, now: Instant, arrivals: u32, batch: BatchStats) {
+        // Each sent packet cancels an arrival, because sleeping would only delay requests and responses.
+        self.rate.arrivals = self.rate.arrivals.saturating_sub(batch.reads - arrivals);
         self.rate.record_arrivals(now, arrivals);
-        self.backlogged = more;
-    }
-
-    /// Records how many packets and bytes the thread read after it last woke up. A GSO or GRO batch
-    /// counts as one packet.
-    pub(super) fn record_read(&mut self, packets: u32, bytes: u64) {
-        self.last_read_single = packets == 1 && bytes <= MAX_SINGLE_PACKET_LEN;
+        self.backlogged = batch.more;
+        self.last_read_single = batch.reads == 1 && batch.bytes <= MAX_SINGLE_PACKET_LEN;
     }
 
     /// Returns whether packets are arriving one at a time. If so, the caller should forward each
@@ -157,57 +184,72 @@ impl BusyPoll {
         self.last_read_single && self.last_wait_long
     }
 
-    /// Waits until one of the file descriptors is ready. Returns `false` on timeout.
-    ///
-    /// Set `holds_memory` if the caller has spare buffers to free when idle. This enables a timeout
-    /// of [`BUFFER_IDLE_TIMEOUT_MS`].
-    ///
-    /// Fails if `poll` fails. Callers can treat `EINTR` as a spurious wakeup.
+    /// Calls `poll` until it reports ready descriptors, and returns their number, or 0 on timeout.
     pub(super) fn wait(
         &mut self,
-        sources: &mut [PollFd<'_>],
-        holds_memory: bool,
-    ) -> nix::Result<bool> {
-        let timeout = PollTimeout::from(holds_memory.then_some(BUFFER_IDLE_TIMEOUT_MS));
+        is_high_load: bool,
+        timeout: PollTimeout,
+        mut poll: impl FnMut(PollTimeout) -> usize,
+    ) -> usize {
         self.last_wait_long = false;
+        if timeout == PollTimeout::ZERO {
+            return poll(timeout);
+        }
         if self.rate.is_high && !self.backlogged {
             thread::sleep(RECEIVE_COALESCING_DELAY);
-            if poll(sources, PollTimeout::ZERO)? > 0 {
-                return Ok(true);
+            if let ready @ 1.. = poll(PollTimeout::ZERO) {
+                return ready;
             }
             self.rate.is_high = false;
         }
         let start = Instant::now();
-        let found = self.spin_then_block(start, sources, timeout);
-        self.last_wait_long = start.elapsed() >= SPARSE_TRAFFIC_MIN_GAP;
-        found
+        let mut ready = 0;
+        if self.should_spin(is_high_load, start) {
+            ready = spin(&mut poll, start);
+            self.record_spin(start, start.elapsed(), ready > 0);
+        }
+        if ready == 0 {
+            ready = poll(timeout);
+        }
+        self.record_wait(start.elapsed());
+        ready
     }
 
-    fn spin_then_block(
-        &mut self,
-        start: Instant,
-        sources: &mut [PollFd<'_>],
-        timeout: PollTimeout,
-    ) -> nix::Result<bool> {
-        if !self.single_cpu && self.budget.has_poll_budget(start) {
-            if spin(sources, start)? {
-                return Ok(true);
-            }
-            self.budget.deduct_poll_time(start.elapsed());
+    fn should_spin(&mut self, is_high_load: bool, now: Instant) -> bool {
+        (is_high_load || self.short_waits >= MIN_SHORT_WAITS)
+            && !self.single_cpu
+            && now >= self.paused_until
+            && self.budget.has_poll_budget(now)
+    }
+
+    fn record_spin(&mut self, start: Instant, elapsed: Duration, found: bool) {
+        if elapsed >= CONTENTION_THRESHOLD {
+            self.paused_until = start
+                + elapsed
+                    .saturating_mul(CONTENTION_PAUSE_FACTOR)
+                    .min(MAX_CONTENTION_PAUSE);
         }
-        Ok(poll(sources, timeout)? > 0)
+        if !found {
+            self.budget.deduct_poll_time(elapsed);
+        }
+    }
+
+    fn record_wait(&mut self, elapsed: Duration) {
+        self.last_wait_long = elapsed >= SPARSE_TRAFFIC_MIN_GAP;
+        self.short_waits = if elapsed < SHORT_WAIT {
+            (self.short_waits + 1).min(4 * MIN_SHORT_WAITS)
+        } else {
+            self.short_waits.saturating_sub(MIN_SHORT_WAITS)
+        };
     }
 }
 
-/// Busy-polls `sources` until one is ready or `SPIN_DURATION` has passed since `start`. Always
-/// polls at least once.
-fn spin(sources: &mut [PollFd<'_>], start: Instant) -> nix::Result<bool> {
+/// Busy-polls until a descriptor is ready or `SPIN_DURATION` has passed since `start`.
+fn spin(mut poll: impl FnMut(PollTimeout) -> usize, start: Instant) -> usize {
     loop {
-        if poll(sources, PollTimeout::ZERO)? > 0 {
-            return Ok(true);
-        }
-        if start.elapsed() >= SPIN_DURATION {
-            return Ok(false);
+        let ready = poll(PollTimeout::ZERO);
+        if ready > 0 || start.elapsed() >= SPIN_DURATION {
+            return ready;
         }
         thread::yield_now();
     }
@@ -290,7 +332,15 @@ mod tests {
         let mut busy_poll = BusyPoll::new();
         let mut is_sparse = |long_wait, packets, bytes| {
             busy_poll.last_wait_long = long_wait;
-            busy_poll.record_read(packets, bytes);
+            busy_poll.record(
+                Instant::now(),
+                0,
+                BatchStats {
+                    reads: packets,
+                    bytes,
+                    more: false,
+                },
+            );
             busy_poll.is_traffic_sparse()
         };
         assert!(is_sparse(true, 1, 100));
@@ -303,16 +353,42 @@ mod tests {
     }
 
     #[test]
-    fn spin_times_out_when_idle_and_detects_readiness() {
-        use nix::poll::PollFlags;
-        use nix::sys::eventfd::{EfdFlags, EventFd};
-        use std::os::fd::AsFd;
+    fn thread_that_is_idle_or_has_one_cpu_does_not_busy_poll() {
+        let polls = |is_high_load, single_cpu| {
+            let mut timeouts = Vec::new();
+            BusyPoll {
+                single_cpu,
+                ..BusyPoll::new()
+            }
+            .wait(is_high_load, PollTimeout::NONE, |timeout| {
+                timeouts.push(timeout);
+                0
+            });
+            assert_eq!(timeouts.pop(), Some(PollTimeout::NONE));
+            timeouts.len()
+        };
+        assert!(polls(true, false) > 0);
+        assert_eq!([polls(false, false), polls(true, true)], [0, 0]);
+    }
 
-        let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).expect("an event");
-        let mut sources = [PollFd::new(event.as_fd(), PollFlags::POLLIN)];
-        assert_eq!(spin(&mut sources, Instant::now()), Ok(false));
-        event.write(1).expect("eventfd write");
-        assert_eq!(spin(&mut sources, Instant::now()), Ok(true));
-        assert_eq!(BusyPoll::new().wait(&mut sources, false), Ok(true));
+    #[test]
+    fn thread_busy_polls_only_between_back_to_back_requests_on_a_free_cpu() {
+        let mut busy_poll = BusyPoll {
+            single_cpu: false,
+            ..BusyPoll::new()
+        };
+        let now = Instant::now();
+        for wait in [STEP, STEP * 9].repeat(100) {
+            busy_poll.record_wait(wait);
+            assert!(
+                !busy_poll.should_spin(false, now),
+                "1,000 requests a second"
+            );
+        }
+        (0..10).for_each(|_| busy_poll.record_wait(STEP));
+        assert!(busy_poll.should_spin(false, now));
+        busy_poll.record_spin(now, Duration::from_millis(3), true);
+        assert!(!busy_poll.should_spin(true, now + Duration::from_millis(50)));
+        assert!(busy_poll.should_spin(false, now + MAX_CONTENTION_PAUSE));
     }
 }

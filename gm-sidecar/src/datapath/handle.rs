@@ -25,6 +25,7 @@ use super::rx_fast_path::RxFastPath;
 use super::sending::Sender;
 use super::shared_state::{DatapathState, MulticastReplication};
 use super::sockets::Sockets;
+use super::worker::Worker;
 use super::{Config, StartError, sys, tun_netlink};
 
 /// Maximum number of anti-replay windows. Each window uses
@@ -175,12 +176,12 @@ impl Handle {
                 udp_port: config.udp_port,
                 multicast_interface: config.multicast_interface,
             };
-            let name = |side| match queue {
-                0 => format!("getvpn-{side}"),
-                _ => format!("getvpn-{side}-{queue}"),
-            };
-            handle.spawn(&name("out"), "sending", move || sender.run())?;
-            handle.spawn(&name("in"), "receiving", move || receiver.run())?;
+            let what = "packet";
+            let worker = Worker::new(receiver, sender).map_err(|error| StartError::Thread {
+                what,
+                source: error.into(),
+            })?;
+            handle.spawn(&format!("getvpn-queue-{queue}"), what, move || worker.run())?;
         }
         Ok(handle)
     }

@@ -1,16 +1,15 @@
-//! The send thread of a queue, which encrypts packets from the TUN device and sends them as ESP.
+//! Encrypts packets from the TUN device and sends them as ESP.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gm_core::backlog::SendBacklog;
 use gm_core::sad::Outbound;
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags};
 
-use super::busy_poll::BusyPoll;
-use super::shared_state::{DatapathState, ThreadRole};
+use super::busy_poll::BatchStats;
+use super::shared_state::DatapathState;
 use super::sockets::Sockets;
 use super::transmitter::Transmitter;
 
@@ -24,7 +23,7 @@ const MAX_READ_AHEAD_PACKETS: u32 = 4;
 /// busy loop.
 const READ_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
-/// State of a send thread.
+/// The sending half of a queue.
 pub(super) struct Sender {
     pub(super) shared: Arc<DatapathState>,
     pub(super) queue: usize,
@@ -34,65 +33,41 @@ pub(super) struct Sender {
     pub(super) multicast_interface: u32,
 }
 
+/// Mutable state of a [`Sender`], which moves between the queue's threads.
+pub(super) struct SendState<'a> {
+    outbound: Outbound,
+    wire: Transmitter<'a>,
+    pub(super) backlog: SendBacklog,
+}
+
 impl Sender {
-    /// Sends packets until the data path is stopped.
-    pub(super) fn run(&self) {
-        let mut wire = Transmitter::new(
-            &self.shared,
-            &self.sockets,
-            &self.tun,
-            self.udp_port,
-            self.multicast_interface,
-        );
-        let drops = Arc::clone(&self.shared.drops);
-        let mut outbound =
-            Outbound::new(drops, self.sockets.source_port_count()).with_queue(self.queue);
-        let mut backlog = SendBacklog::default();
-        let mut busy_poll = BusyPoll::new();
-        let mut sources = [
-            PollFd::new(self.tun.as_fd(), PollFlags::POLLIN),
-            PollFd::new(
-                self.shared.wake_fd(self.queue, ThreadRole::Out).as_fd(),
-                PollFlags::POLLIN,
+    pub(super) fn new_state(&self) -> SendState<'_> {
+        SendState {
+            outbound: Outbound::new(
+                Arc::clone(&self.shared.drops),
+                self.sockets.source_port_count(),
+            )
+            .with_queue(self.queue),
+            wire: Transmitter::new(
+                &self.shared,
+                &self.sockets,
+                &self.tun,
+                self.udp_port,
+                self.multicast_interface,
             ),
-        ];
-        self.shared.wait_until_active();
-        while !self.shared.is_stopping() {
-            // Treat an interrupted poll as a spurious wakeup.
-            if busy_poll.wait(&mut sources, backlog.has_spare_buffers()) == Ok(false) {
-                backlog.free_spare_buffers();
-                continue;
-            }
-            if sources[1].any() == Some(true) {
-                self.shared.handle_wake(self.queue, ThreadRole::Out);
-            }
-            let max_reads = if busy_poll.is_traffic_sparse() {
-                1
-            } else {
-                MAX_READS_PER_BATCH
-            };
-            let (mut reads, bytes) =
-                self.send_batch(max_reads, &mut outbound, &mut wire, &mut backlog);
-            busy_poll.record_read(reads, bytes);
-            while (reads == MAX_READS_PER_BATCH || !backlog.is_empty())
-                && !self.shared.is_stopping()
-            {
-                (reads, _) =
-                    self.send_batch(MAX_READS_PER_BATCH, &mut outbound, &mut wire, &mut backlog);
-            }
+            backlog: SendBacklog::default(),
         }
     }
 
-    /// Reads up to `max_reads` packets from the TUN device, then encrypts and sends them. Large
-    /// packets may remain in `backlog` for the next call. Returns the number of packets read and
-    /// the number of bytes sent.
-    fn send_batch(
-        &self,
-        max_reads: u32,
-        outbound: &mut Outbound,
-        wire: &mut Transmitter<'_>,
-        backlog: &mut SendBacklog,
-    ) -> (u32, u64) {
+    /// Reads a batch from the TUN device, or one packet if `is_sparse`, then encrypts and sends it.
+    /// Large packets may remain in the backlog for the next call.
+    pub(super) fn send(&self, state: &mut SendState<'_>, is_sparse: bool) -> BatchStats {
+        let SendState {
+            outbound,
+            wire,
+            backlog,
+        } = state;
+        let max_reads = if is_sparse { 1 } else { MAX_READS_PER_BATCH };
         let installed = self.shared.installed.load();
         let now = Instant::now();
         for report in self.shared.take_pmtu_reports(self.queue) {
@@ -145,6 +120,10 @@ impl Sender {
         if failed {
             std::thread::sleep(READ_ERROR_BACKOFF);
         }
-        (reads, bytes)
+        BatchStats {
+            reads,
+            bytes,
+            more: reads == MAX_READS_PER_BATCH || !backlog.is_empty(),
+        }
     }
 }

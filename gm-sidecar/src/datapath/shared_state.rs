@@ -75,7 +75,7 @@ struct PendingPmtuReports {
     reports: Mutex<Vec<IcmpPacketTooBig>>,
 }
 
-/// Selector for a queue's send (`Out`) or receive (`In`) thread.
+/// Selector for a queue's main thread (`In`), or the one that sends under high load (`Out`).
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ThreadRole {
     Out = 0,

@@ -2,12 +2,13 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 
 use gm_core::esp::Encapsulation;
 use gm_core::ip::Family;
 use gm_core::ip::protocol;
 use gm_core::sad::QueueCount;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -232,6 +233,14 @@ impl Sockets {
         let fast_path =
             fast_path.map(move |socket| source(socket, Family::V4, Encapsulation::Raw, true));
         all.chain(fast_path)
+    }
+
+    /// Returns whether a send buffer is more than half full, so that sending may soon block.
+    pub(super) fn is_congested(&self) -> bool {
+        let all = self.udp.iter().flatten().chain(self.raw.iter().flatten());
+        let mut sockets = Vec::from_iter(all.map(|it| PollFd::new(it.as_fd(), PollFlags::POLLOUT)));
+        poll(&mut sockets, PollTimeout::ZERO).is_ok()
+            && sockets.iter().any(|it| it.any() == Some(false))
     }
 
     /// Returns the path MTU to `destination` that the kernel learned from ICMP.

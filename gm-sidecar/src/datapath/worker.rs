@@ -1,0 +1,172 @@
+//! The packet thread of a queue.
+//!
+//! One thread serves both directions, so a response is often read without another wakeup. While the
+//! load is high, a second thread takes over sending.
+
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Instant;
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
+
+use super::busy_poll::{BatchStats, BusyPoll};
+use super::load::{HOLD_MILLISECONDS, LoadMeter};
+use super::receiving::{ReceiveState, Receiver};
+use super::sending::{SendState, Sender};
+use super::shared_state::ThreadRole;
+
+// Each descriptor's epoll token is one bit. The sockets use the low bits.
+const TUN_TOKEN: u64 = 1 << 62;
+const WAKE_TOKEN: u64 = 1 << 63;
+/// Time without traffic after which the thread frees its spare packet buffers.
+const BUFFER_IDLE_TIMEOUT_MS: u16 = 1000;
+
+pub(super) struct Worker {
+    receiver: Receiver,
+    sender: Sender,
+    epoll: Epoll,
+}
+
+impl Worker {
+    pub(super) fn new(receiver: Receiver, sender: Sender) -> nix::Result<Self> {
+        let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+        let readable = |token| EpollEvent::new(EpollFlags::EPOLLIN, token);
+        for (index, source) in receiver.sockets.sockets_for_receiving().enumerate() {
+            epoll.add(source.socket, readable(1 << index))?;
+        }
+        epoll.add(
+            receiver.shared.wake_fd(receiver.queue, ThreadRole::In),
+            readable(WAKE_TOKEN),
+        )?;
+        Ok(Self {
+            receiver,
+            sender,
+            epoll,
+        })
+    }
+
+    /// Forwards packets until the data path is stopped.
+    pub(super) fn run(&self) {
+        let Receiver { shared, queue, .. } = &self.receiver;
+        let (mut receiving, mut sending) = (self.receiver.new_state(), self.sender.new_state());
+        let mut busy_poll = BusyPoll::new();
+        shared.wait_until_active();
+        let mut load = LoadMeter::new(Instant::now());
+        while !shared.is_stopping() {
+            if self
+                .epoll
+                .add(
+                    &self.sender.tun,
+                    EpollEvent::new(EpollFlags::EPOLLIN, TUN_TOKEN),
+                )
+                .is_ok()
+            {
+                self.serve(
+                    &mut receiving,
+                    Some(&mut sending),
+                    &mut busy_poll,
+                    &mut load,
+                );
+                // This fails only for a descriptor that was not added.
+                let _ = self.epoll.delete(&self.sender.tun);
+            }
+            let done = AtomicBool::new(false);
+            thread::scope(|scope| {
+                let builder = thread::Builder::new().name(format!("getvpn-send-{queue}"));
+                if builder
+                    .spawn_scoped(scope, || self.send_until(&done, &mut sending))
+                    .is_err()
+                {
+                    // A limit on threads only costs throughput.
+                    load = LoadMeter::new(Instant::now());
+                    return;
+                }
+                self.serve(&mut receiving, None, &mut busy_poll, &mut load);
+                done.store(true, Ordering::Release);
+                // This fails only if a wakeup is already pending.
+                let _ = shared.wake_fd(*queue, ThreadRole::Out).write(1);
+            });
+        }
+    }
+
+    /// With `sending`, serves both directions until the load is high. Without it, receives until
+    /// the load is low.
+    fn serve(
+        &self,
+        receiving: &mut ReceiveState,
+        mut sending: Option<&mut SendState<'_>>,
+        busy_poll: &mut BusyPoll,
+        load: &mut LoadMeter,
+    ) {
+        let Receiver { shared, queue, .. } = &self.receiver;
+        let is_high_load = sending.is_none();
+        let mut events = [EpollEvent::empty(); 8];
+        // On shutdown, keep going until all decrypted packets have been delivered.
+        while !shared.is_stopping() || !receiving.queue.is_empty() {
+            let has_unsent = sending.as_ref().is_some_and(|it| !it.backlog.is_empty());
+            let has_work = has_unsent || !receiving.queue.is_empty();
+            let timeout = match &sending {
+                _ if has_work => Some(0),
+                Some(it) => (it.backlog.has_spare_buffers() || receiving.queue.has_spare_buffers())
+                    .then_some(BUFFER_IDLE_TIMEOUT_MS),
+                None => Some(HOLD_MILLISECONDS),
+            };
+            // An interrupted wait counts as a timeout.
+            let count = busy_poll.wait(is_high_load, timeout.into(), |timeout| {
+                self.epoll.wait(&mut events, timeout).unwrap_or(0)
+            });
+            let ready = events
+                .iter()
+                .take(count)
+                .fold(0, |all, event| all | event.data());
+            if ready & WAKE_TOKEN != 0 {
+                shared.handle_wake(*queue, ThreadRole::In);
+            }
+            let (now, is_sparse) = (Instant::now(), busy_poll.is_traffic_sparse());
+            let mut batch = BatchStats::default();
+            if ready != TUN_TOKEN || has_work {
+                batch = self.receiver.receive(receiving, ready, is_sparse, now);
+            }
+            let arrivals = batch.reads;
+            if let Some(sending) = &mut sending {
+                if ready & TUN_TOKEN != 0 || has_unsent || arrivals > 1 {
+                    batch += self.sender.send(sending, is_sparse);
+                } else if ready == 0 && !has_work {
+                    sending.backlog.free_spare_buffers();
+                    receiving.queue.free_spare_buffers();
+                }
+            }
+            busy_poll.record(now, arrivals, batch);
+            let totals = || shared.traffic_counters(*queue).read();
+            let is_high = load.update(now, batch.more, totals, || {
+                self.sender.sockets.is_congested()
+            });
+            if is_high != is_high_load && !shared.is_stopping() {
+                return;
+            }
+        }
+    }
+
+    fn send_until(&self, done: &AtomicBool, sending: &mut SendState<'_>) {
+        let Sender {
+            shared, queue, tun, ..
+        } = &self.sender;
+        let wake = shared.wake_fd(*queue, ThreadRole::Out);
+        let mut sources = [tun.as_fd(), wake.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+        let mut busy_poll = BusyPoll::new();
+        while !done.load(Ordering::Acquire) && !shared.is_stopping() {
+            if !self.sender.send(sending, false).more {
+                busy_poll.wait(true, PollTimeout::NONE, |timeout| {
+                    usize::from(poll(&mut sources, timeout) != Ok(0))
+                });
+                if sources[1].any() == Some(true) {
+                    shared.handle_wake(*queue, ThreadRole::Out);
+                }
+            }
+        }
+        // The C library keeps the stack for the next thread, and it may hold copies of keys.
+        runtime::memory::erase_stack();
+    }
+}
