@@ -37,6 +37,7 @@ jobs:
           # Check that the tag matches the workspace version.
           test -f "target/release-artefacts/getvpn-${GITHUB_REF_NAME#v}.tgz"
       - run: cargo xtask test-upgrade --files target/release-artefacts
+      - run: cargo xtask test-kernel --programs target/x86_64-unknown-linux-gnu/dist
       - uses: actions/upload-artifact@v4
         with:
           name: release

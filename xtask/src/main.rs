@@ -12,6 +12,7 @@ mod generate;
 mod images;
 mod instructions;
 mod interrupt;
+mod kernel;
 mod layers;
 mod licences;
 mod nextest;
@@ -66,6 +67,8 @@ enum Command {
     Test(tests::Arguments),
     /// Build the earlier releases from their commits, and upgrade each on a cluster, under traffic
     TestUpgrade(upgrade::Arguments),
+    /// Test members on Debian's stock kernel under QEMU, and against that kernel's ESP
+    TestKernel(kernel::Arguments),
     /// Download the RustSec database and fail if a dependency has an advisory
     Advisories,
     /// Start, inspect or stop a real Kubernetes cluster on this machine
@@ -103,6 +106,7 @@ fn main() -> ExitCode {
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Test(arguments) => tests::run(&arguments),
         Command::TestUpgrade(arguments) => upgrade::run(&arguments),
+        Command::TestKernel(arguments) => kernel::run(&arguments),
         Command::Advisories => licences::check_advisories(),
         Command::Cluster(action) => cluster::run(&action),
         Command::Images(arguments) => images::run(&arguments),

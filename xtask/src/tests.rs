@@ -17,12 +17,12 @@ use crate::{
     cluster, conformance, generate, images, interrupt, layers, licences, programs, windows,
 };
 
-// These nextest filtersets cover every test except the upgrade test, which
-// `cargo xtask test-upgrade` runs.
+// These nextest filtersets cover every test except those of `cargo xtask test-upgrade` and
+// `cargo xtask test-kernel`.
 const DOCS_FILTER: &str = "binary_id(e2e::pages)";
 const SIMULATION_FILTER: &str = "binary_id(e2e::worlds)";
 const CHART_FILTER: &str = "binary_id(e2e::chart)";
-const LAB_FILTER: &str = "binary_id(e2e::lab) - test(/^alone::/)";
+const LAB_FILTER: &str = "binary_id(e2e::lab) - test(/^(alone|stock_kernel)::/)";
 const LAB_EXCLUSIVE_FILTER: &str = "binary_id(e2e::lab) & test(/^alone::/)";
 const CLUSTER_FILTER: &str = "binary_id(e2e::cluster) - test(/^(upgrade|production)::/)";
 /// Cluster tests that must run alone, because they disrupt shared components or inspect the effects

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const ROUTERS_GUIDE: &str = "docs/how-to/routers.md";
 
 /// Returns the example resources from the routers guide.
-fn guide_resources() -> String {
+pub(crate) fn guide_resources() -> String {
     let page = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("..")
         .join(ROUTERS_GUIDE);
@@ -63,7 +63,7 @@ fn parse_spi(spi: &str) -> u32 {
 }
 
 /// Returns the SPI that `m-1` currently sends with.
-fn current_spi(rig: &Rig) -> u32 {
+pub(crate) fn current_spi(rig: &Rig) -> u32 {
     parse_spi(
         &rig.active_spi("m-1")
             .expect("the member status")
@@ -72,7 +72,7 @@ fn current_spi(rig: &Rig) -> u32 {
 }
 
 /// Starts capturing every frame that enters the lab's core network namespace.
-fn start_capture(rig: &Rig) -> LiveCapture<Vec<Vec<u8>>> {
+pub(crate) fn start_capture(rig: &Rig) -> LiveCapture<Vec<Vec<u8>>> {
     let core = rig.lab.lab_name().core_router_netns_name();
     let capture = LiveCapture::start(&core, Vec::new(), |frames, frame| {
         frames.push(frame.bytes.to_vec());
@@ -94,7 +94,7 @@ fn router_frames<'a>(frames: &'a [Vec<u8>], host: &RouterHost) -> Vec<&'a [u8]> 
 }
 
 /// Groups the ESP packets in `frames` by SPI.
-fn esp_by_spi(frames: &[Vec<u8>]) -> BTreeMap<u32, Vec<&[u8]>> {
+pub(crate) fn esp_by_spi(frames: &[Vec<u8>]) -> BTreeMap<u32, Vec<&[u8]>> {
     let mut found = BTreeMap::<u32, Vec<&[u8]>>::new();
     let packets = frames.iter().filter_map(|frame| Packet::parse(frame));
     for packet in packets.filter(|it| it.protocol == protocol::ESP) {

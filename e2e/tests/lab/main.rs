@@ -36,6 +36,7 @@ mod netns_sites;
 mod netns_suspension;
 mod netns_volume;
 mod netns_wire;
+mod stock_kernel;
 mod stored_data;
 mod without_root;
 
