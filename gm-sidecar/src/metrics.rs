@@ -113,7 +113,7 @@ fn encode_packet_metrics(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt
     scrape.encode_counter("drops", "Packets dropped by the data path", drops.collect())?;
     scrape.encode_gauge(
         "replay_windows",
-        "Replay windows, one for each sender and key",
+        "Replay windows, one for each sender, key and DSCP",
         build_unlabelled_sample(count_to_f64(report.replay_windows.kept)),
     )?;
     scrape.encode_counter(
