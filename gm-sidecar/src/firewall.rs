@@ -31,6 +31,7 @@ use netlink_packet_netfilter::NetfilterProtoFamily;
 use crate::netfilter::is_table_missing;
 
 pub use events::{RulesetChange, RulesetWatcher};
+pub use host_rules::UplinkAddresses;
 pub use plaintext_sources::{PlaintextSource, PlaintextSourceTracker};
 pub use snat_exemption::{has_legacy_nat, sync_snat_exemption};
 
@@ -82,6 +83,7 @@ pub struct Firewall {
     /// Whether the host has third-party NAT rules. Packets are then checked both before and after
     /// NAT.
     pub host_has_nat: bool,
+    pub uplinks: UplinkAddresses,
 }
 
 /// Error reading or changing the firewall rules.

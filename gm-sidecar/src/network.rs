@@ -195,7 +195,7 @@ impl RoutingManager {
         if !self.kernel.bring_up(tun_index).await? {
             return Err(NetworkError::DeviceGone(self.params.tun.clone()));
         }
-        self.relax_rp_filters().await?;
+        self.relax_rp_filters(tun_index).await?;
         let inputs = RoutingInputs {
             plan: plan.clone(),
             host,
@@ -469,9 +469,14 @@ impl RoutingManager {
     ///
     /// Strict mode would drop inbound ESP packets, because the route back to the sender points to
     /// the TUN device. It would also drop flows that are encrypted in only one direction.
-    async fn relax_rp_filters(&mut self) -> Result<(), NetworkError> {
+    async fn relax_rp_filters(&mut self, tun_index: u32) -> Result<(), NetworkError> {
+        // On a device without an address, loose mode is as strict as strict mode. That would drop
+        // decrypted packets whose replies reach the TUN device only by a firewall mark.
+        if let Some((_, 1..)) = sysctl::rp_filter(&self.params.tun) {
+            self.kernel.add_loopback_address(tun_index).await?;
+        }
         for device in self.params.interfaces.iter().chain([&self.params.tun]) {
-            if let Some(previous) = sysctl::rp_filter_if_strict(device) {
+            if let Some((previous, sysctl::RP_FILTER_STRICT)) = sysctl::rp_filter(device) {
                 let index = self.kernel.interface_index(device).await?;
                 self.kernel
                     .set_rp_filter(index, sysctl::RP_FILTER_LOOSE)

@@ -193,6 +193,7 @@ pub async fn install_initial_firewall(
         operator: endpoint.as_ref().ok().copied(),
         restrict_mark_to_ports: pod_env.on_node.as_ref().map(|_| BTreeSet::new()),
         host_has_nat: false,
+        uplinks: Default::default(),
     };
     // Temporarily allow plaintext if a running pod is joining a group. If firewall rules already
     // exist, the member is only restarting, so do not allow plaintext.

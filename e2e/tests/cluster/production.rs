@@ -230,6 +230,12 @@ fn no_request_fails_during_protect_rekeys_eviction_upgrade_and_unprotect() {
     load.check("before");
     let front = PodNetns::attach(&cluster, &with_agents[0].name, &first_pod(&with_agents[0]))
         .expect("its network");
+    // Pods inherit this setting from the nodes of most distributions.
+    run_in(&front.name, || {
+        Ok(std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1"))
+    })
+    .expect("its network")
+    .expect("written");
     let sockets = processes::run(processes::build_netns_command(&front.name, "ss").arg("-tn"))
         .expect("listed");
     assert!(

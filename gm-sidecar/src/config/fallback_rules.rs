@@ -79,6 +79,7 @@ impl FallbackRules {
             operator: None,
             restrict_mark_to_ports: None,
             host_has_nat: false,
+            uplinks: Default::default(),
         };
         Some(Self {
             firewall,

@@ -1,18 +1,47 @@
 //! Rules that only gateways and VMs need: DHCP, fragmented ESP, and firewalld's reverse path filter.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
 use gm_core::ip::Family;
 use gm_core::ip::protocol::UDP;
 use gm_core::member::traffic_plan::{FlowAction, TrafficPlan};
+use ipnet::IpNet;
 
 use super::fragments::fragment_mark;
 use super::match_expressions::{format_selector_match, has_ports, without_ports};
 use super::rule_order::{Direction, ordered_entries};
 
-/// DHCP requests that cannot leave the link. The host needs an address before it can register.
-pub(super) const DHCP_REQUEST_RULES: [&str; 2] = [
-    "ip daddr 255.255.255.255 udp sport 68 udp dport 67 accept",
-    "ip6 daddr ff02::1:2 udp sport 546 udp dport 547 accept",
-];
+/// The addresses of the protected interfaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UplinkAddresses {
+    /// Each address with its prefix length.
+    pub subnets: Vec<IpNet>,
+    /// The IPv4 address that masquerading would choose without the member, by destination.
+    pub masquerade_sources: BTreeMap<IpNet, IpAddr>,
+    /// The address that masquerading chooses on the TUN device: the host's first IPv4 address.
+    pub tun_masquerade_source: Option<IpAddr>,
+}
+
+/// Accepts DHCP requests that stay on the link. The host needs an address before it can register.
+pub(super) fn build_dhcp_request_rules(uplinks: &UplinkAddresses) -> Vec<String> {
+    let subnets = uplinks
+        .subnets
+        .iter()
+        .filter(|it| it.addr().is_ipv4() && it.prefix_len() < 32);
+    let renewals = subnets.map(|it| {
+        format!(
+            "udp sport 68 udp dport 67 ip saddr {} ip daddr {} accept",
+            it.addr(),
+            it.trunc()
+        )
+    });
+    let discovery = [
+        "ip daddr 255.255.255.255 udp sport 68 udp dport 67 accept",
+        "ip6 daddr ff02::1:2 udp sport 546 udp dport 547 accept",
+    ];
+    renewals.chain(discovery.map(str::to_owned)).collect()
+}
 
 /// Responses to this host's DHCP client.
 pub(super) const DHCP_RESPONSE_RULES: [&str; 2] = [

@@ -14,6 +14,7 @@ use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
 
 use super::fragments::fast_path_mark;
+use super::host_rules::UplinkAddresses;
 use super::match_expressions::{family_keywords, format_range};
 
 /// Name of the chain that drops a packet after NAT and records its source.
@@ -43,6 +44,7 @@ pub(super) fn format_set_declarations() -> String {
         )
     };
     ["ipv4", "ipv6"].map(declare).concat()
+        + &format!("\tset translated_on_tun {{ type ipv4_addr; {limits} }}\n")
 }
 
 /// Returns the nftables chains that route NATed traffic into the TUN device, as `(name, rules)`
@@ -51,7 +53,8 @@ pub(super) fn build_chains(
     plan: &TrafficPlan,
     device: &str,
     own_mark: u32,
-) -> [(&'static str, Vec<String>); 4] {
+    uplinks: &UplinkAddresses,
+) -> Vec<(&'static str, Vec<String>)> {
     let mark = snat_traffic_mark(own_mark);
     let mut drops = Vec::new();
     // Use priority -90, so that this chain runs after destination NAT and before routing.
@@ -76,12 +79,64 @@ pub(super) fn build_chains(
     routes.push(format!(
         "meta mark 0 ct direction reply ct status dnat jump {NAT_MARKING_CHAIN}"
     ));
-    [
+    let mut chains = vec![
         (POST_NAT_DROP_CHAIN, drops),
         (NAT_MARKING_CHAIN, build_marking_rules(plan, mark)),
         ("translated_route", routes),
         ("translated_source", translates),
-    ]
+    ];
+    chains.extend(
+        build_masquerade_chains(device, uplinks)
+            .into_iter()
+            .flatten(),
+    );
+    chains
+}
+
+/// Corrects masquerading of sources that the policy already covers, such as Podman's 10.88.0.0/16.
+///
+/// The host masquerades these as they enter the TUN device, which has no address to offer. If the
+/// kernel's fallback can be wrong, the first packet is dropped and its source is recorded. Later
+/// packets get the address of the uplink.
+fn build_masquerade_chains(
+    device: &str,
+    uplinks: &UplinkAddresses,
+) -> Option<[(&'static str, Vec<String>); 2]> {
+    let fallback = uplinks.tun_masquerade_source?;
+    if uplinks
+        .masquerade_sources
+        .values()
+        .all(|source| *source == fallback)
+    {
+        return None;
+    }
+    let other_devices = format!("oifname != \"{device}\" accept");
+    let mut translate = vec![
+        "type nat hook postrouting priority 97; policy accept;".to_owned(),
+        other_devices.clone(),
+    ];
+    // In reverse order, a subnet precedes the network that contains it.
+    translate.extend(
+        uplinks
+            .masquerade_sources
+            .iter()
+            .rev()
+            .map(|(destination, source)| {
+                format!("ip daddr {destination} ip saddr @translated_on_tun snat ip to {source}")
+            }),
+    );
+    let learn = vec![
+        "type filter hook postrouting priority 101; policy accept;".to_owned(),
+        other_devices,
+        format!(
+            "meta mark 0 ct status & (snat | confirmed) == snat ip saddr {fallback} ct original ip saddr != @translated_on_tun \
+                 update @translated_on_tun {{ ct original ip saddr }} counter name clear_outbound drop"
+        ),
+    ];
+    Some([
+        ("masquerade_source", translate),
+        ("masquerade_learn", learn),
+    ])
 }
 
 /// Builds nftables rules that set a firewall mark on NATed packets to protected destinations.

@@ -106,7 +106,9 @@ impl Firewall {
         let mut stage = PolicyCheckStage::Only;
         if has_nat {
             stage = PolicyCheckStage::AfterNat;
-            for (chain_name, rules) in nat_forwarding::build_chains(plan, &self.device, self.mark) {
+            for (chain_name, rules) in
+                nat_forwarding::build_chains(plan, &self.device, self.mark, &self.uplinks)
+            {
                 add_chain(chain_name, &rules);
             }
             for (chain_name, direction) in [
@@ -223,7 +225,7 @@ impl Firewall {
         rules.push(format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"));
         rules.push("meta l4proto igmp accept".to_owned());
         if self.operator.is_none() {
-            rules.extend(host_rules::DHCP_REQUEST_RULES.map(str::to_owned));
+            rules.extend(host_rules::build_dhcp_request_rules(&self.uplinks));
         }
         if plan.closed {
             // Let protected flows enter the TUN device even while failing closed. They belong to

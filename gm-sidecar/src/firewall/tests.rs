@@ -18,6 +18,7 @@ pub(super) fn test_firewall() -> Firewall {
         operator: Some("10.96.0.9:9443".parse().expect("address")),
         restrict_mark_to_ports: None,
         host_has_nat: false,
+        uplinks: Default::default(),
     }
 }
 

@@ -17,6 +17,8 @@ pub(super) struct EgressRoute {
     pub(super) unprotected: bool,
     /// Source address that the kernel chooses for this route, if the interface is protected.
     pub(super) source: Option<IpAddr>,
+    /// Source address that masquerading chooses, which ignores the `src` of the route.
+    pub(super) masquerade_source: Option<IpAddr>,
 }
 
 /// Map from destination prefix to a flag that is true if the egress interface is unprotected.
@@ -78,6 +80,7 @@ mod tests {
             .iter()
             .map(|(text, metric, unprotected)| EgressRoute {
                 source: None,
+                masquerade_source: None,
                 network: network(text),
                 metric: *metric,
                 unprotected: *unprotected,

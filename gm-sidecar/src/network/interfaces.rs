@@ -7,6 +7,7 @@ use super::{
     NetworkError, RoutingInputs, RoutingManager, StackedInterface, interface_address,
     stacked_interfaces,
 };
+use crate::firewall::UplinkAddresses;
 
 /// Smallest route MTU that sizes the TUN device. Below it, the device would have less than the 1280
 /// bytes that IPv6 needs, so path MTU discovery handles such routes.
@@ -91,10 +92,10 @@ impl RoutingManager {
     }
 
     /// Returns the addresses of the protected interfaces, as of the last routing update.
-    pub fn protected_interface_addresses(&self) -> &[IpAddr] {
+    pub fn uplink_addresses(&self) -> Option<&UplinkAddresses> {
         self.applied_inputs
             .as_ref()
-            .map_or(&[], |inputs| &inputs.host.addresses)
+            .map(|inputs| &inputs.host.uplinks)
     }
 
     /// Returns whether the host forwarded packets at the last routing update.

@@ -23,7 +23,7 @@ use super::egress_map::EgressMap;
 use super::host_routes::HostRule;
 pub(super) use super::host_routes::MAIN_TABLE_ID;
 use crate::firewall::{
-    MEMBER_TRAFFIC_MARK, fragment_mark, needs_fragment_marking, snat_traffic_mark,
+    MEMBER_TRAFFIC_MARK, UplinkAddresses, fragment_mark, needs_fragment_marking, snat_traffic_mark,
 };
 
 pub(super) const LOCAL_TABLE_ID: u32 = 255;
@@ -92,6 +92,7 @@ pub(super) struct NextHop {
 /// Snapshot of the host's addresses and routing configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct HostNetwork {
+    pub(super) uplinks: UplinkAddresses,
     /// Usable addresses on protected interfaces, best first, excluding link-local addresses.
     pub(super) addresses: Vec<IpAddr>,
     /// Local addresses that are link-local or on unprotected interfaces.

@@ -15,10 +15,13 @@ use super::routing_plan::{Route, RouteKind};
 const MAX_PREFIXES: usize = 1024;
 
 /// Maps destination prefixes to source addresses. Omits a prefix if its parent has the same source.
-pub(super) fn index_by_destination(routes: &[EgressRoute]) -> BTreeMap<IpNet, IpAddr> {
+pub(super) fn index_by_destination(
+    routes: &[EgressRoute],
+    source_of: fn(&EgressRoute) -> Option<IpAddr>,
+) -> BTreeMap<IpNet, IpAddr> {
     let mut routes: Vec<_> = routes
         .iter()
-        .filter_map(|route| Some((route.network, route.metric, route.source?)))
+        .filter_map(|route| Some((route.network, route.metric, source_of(route)?)))
         .collect();
     routes.sort_unstable();
     routes.dedup_by_key(|(network, ..)| *network);

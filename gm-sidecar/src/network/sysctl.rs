@@ -7,7 +7,7 @@ use gm_core::ip::Family;
 
 /// Strict `rp_filter` mode (RFC 3704 §2.2): the route to a packet's source must use the ingress
 /// interface.
-const RP_FILTER_STRICT: i32 = 1;
+pub(super) const RP_FILTER_STRICT: i32 = 1;
 /// Loose `rp_filter` mode: any route to a packet's source is sufficient.
 pub(super) const RP_FILTER_LOOSE: i32 = 2;
 
@@ -26,13 +26,13 @@ pub(super) fn is_ipv6_disabled(device: &str) -> bool {
     read_sysctl_int(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6")) != Some(0)
 }
 
-/// Returns the device's `rp_filter` value if the effective mode is strict. The effective mode is
-/// the maximum of the device's value and the `all` value.
-pub(super) fn rp_filter_if_strict(device: &str) -> Option<i32> {
+/// Returns the device's own `rp_filter` value and its effective mode, which is the maximum of that
+/// value and the `all` value.
+pub(super) fn rp_filter(device: &str) -> Option<(i32, i32)> {
     let read = |name: &str| read_sysctl_int(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
     let own = read(device)?;
     let host = read("all").unwrap_or(0);
-    (own.max(host) == RP_FILTER_STRICT).then_some(own)
+    Some((own, own.max(host)))
 }
 
 fn read_sysctl_int(path: &str) -> Option<i32> {

@@ -59,8 +59,6 @@ pub(super) struct PolicyEnforcer {
     /// Whether the last verification of the firewall or NAT rules failed. If so, `verify_firewall`
     /// runs a full check next time.
     unverified: bool,
-    /// The addresses of the protected interfaces.
-    addresses: Vec<IpAddr>,
     /// Accumulated packet counts from rulesets that have been replaced.
     previous_counts: BTreeMap<String, u64>,
     /// Packet counts of the installed ruleset, as last read.
@@ -98,7 +96,6 @@ impl PolicyEnforcer {
             firewall_stale: false,
             restore_count: 0,
             unverified: false,
-            addresses: Vec::new(),
             previous_counts: BTreeMap::new(),
             current_counts: BTreeMap::new(),
             unmatched: BTreeSet::new(),
@@ -382,11 +379,14 @@ impl PolicyEnforcer {
                 }
             }
         }
-        if self.routes_applied && self.addresses != network.protected_interface_addresses() {
-            self.addresses = network.protected_interface_addresses().to_vec();
-            // If the host uses NAT, schedule a firewall reinstall. The host's addresses changed, so
-            // the firewall must forget the NAT addresses that it learned.
-            self.firewall_stale |= self.firewall.host_has_nat;
+        if let Some(uplinks) = network.uplink_addresses()
+            && self.firewall.uplinks != *uplinks
+        {
+            let before = self.firewall.build_ruleset(&self.desired_plan);
+            self.firewall.uplinks.clone_from(uplinks);
+            // A reinstall also makes the firewall forget the NAT addresses that it learned.
+            self.firewall_stale |= self.firewall.host_has_nat
+                || self.firewall.build_ruleset(&self.desired_plan) != before;
         }
         self.multicast.sync_memberships();
     }

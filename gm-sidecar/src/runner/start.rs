@@ -68,6 +68,7 @@ pub async fn install_initial_firewall(
         operator: None,
         restrict_mark_to_ports: None,
         host_has_nat: false,
+        uplinks: Default::default(),
     };
     let plan =
         TrafficPlan::for_unregistered_member(closed, config.flows_allowed_before_registration());

@@ -132,11 +132,13 @@ default_in_other_table() {
     if [ "$1" = add ]; then default_routes del 0 metric 100; else default_routes add 0 metric 100; fi
 }
 
+# Both next hops are on one link. Otherwise masquerading would pick a random address, also without a member.
 routing_daemon() {
+    ip -n "$CORE" address "$1" 10.21.0.254/24 dev uplink1
     ip address "$1" 10.23.0.2/32 dev lo
     ip route "$1" blackhole 10.22.0.0/15 proto bgp
     seq -f "route $1 10.64.%g.0/24 via 10.21.0.1 proto bgp metric 20" 0 200 | ip -batch -
-    [ "$1" = del ] || ip route add 10.1.2.0/24 proto bgp src 10.23.0.2 nexthop via 10.20.0.1 nexthop via 10.21.0.1
+    [ "$1" = del ] || ip route add 10.1.2.0/24 proto bgp src 10.23.0.2 nexthop via 10.21.0.1 nexthop via 10.21.0.254
 }
 
 # A remote subnet inside the protected range, which only table 52 routes.

@@ -8,7 +8,7 @@ use gm_core::ip::Family;
 use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::AddressMessage;
+use rtnetlink::packet_route::address::{AddressMessage, AddressScope};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
@@ -16,6 +16,7 @@ use super::routing::{destination_of, has_preference_in_range, is_getvpn_rule, ta
 use super::{
     LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_dump, to_ip_address, to_network_error,
 };
+use crate::firewall::UplinkAddresses;
 use crate::network::NetworkError;
 use crate::network::egress_map::{EgressMap, EgressRoute};
 use crate::network::host_routes::{HostRoutes, HostRule};
@@ -40,6 +41,12 @@ impl RtnetlinkClient {
     ) -> Result<(HostNetwork, usize), NetworkError> {
         let indices = self.interface_indices(interfaces).await?;
         let found = collect_dump(self.handle.address().get().execute(), "show addresses").await?;
+        let global = found.iter().filter(|it| {
+            it.header.family == AddressFamily::Inet && it.header.scope == AddressScope::Universe
+        });
+        let tun_masquerade_source = global
+            .min_by_key(|it| it.header.index)
+            .and_then(local_address);
         let (addresses, other_addresses) = usable_addresses(found)
             .into_iter()
             .partition::<Vec<_>, _>(|(index, address)| {
@@ -85,6 +92,13 @@ impl RtnetlinkClient {
         unprotected.sort_unstable();
         unprotected.dedup();
         let host = HostNetwork {
+            uplinks: UplinkAddresses {
+                subnets: addresses.iter().map(|(_, subnet)| *subnet).collect(),
+                masquerade_sources: index_by_destination(&egress_routes, |route| {
+                    route.masquerade_source
+                }),
+                tun_masquerade_source,
+            },
             addresses: without_indices(addresses),
             other_addresses: without_indices(other_addresses),
             unprotected_networks: unprotected,
@@ -94,7 +108,7 @@ impl RtnetlinkClient {
                 .any(|rule| has_preference_in_range(rule, &later)),
             has_full_tunnel: routing.has_full_tunnel(),
             overriding_rules: routing.overriding_rules(preferences.end),
-            sources: index_by_destination(&egress_routes),
+            sources: index_by_destination(&egress_routes, |route| route.source),
             egress: EgressMap::new(egress_routes),
             ..HostNetwork::default()
         };
@@ -206,6 +220,9 @@ fn classify_route(
         network,
         metric,
         unprotected,
+        masquerade_source: on_device
+            .map(|(_, address)| address.addr())
+            .filter(|it| it.is_ipv4() && !unprotected),
         source: source
             .or(on_device.map(|(_, address)| address.addr()))
             .filter(|_| !unprotected),

@@ -4,6 +4,7 @@ use futures::StreamExt;
 use libc::{ENODEV, ENOENT};
 use rtnetlink::LinkUnspec;
 use rtnetlink::packet_core::{DefaultNla, Emitable, NLA_F_NESTED};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressScope};
 use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkMessage,
 };
@@ -134,6 +135,25 @@ impl RtnetlinkClient {
         let result = self.handle.link().set(message).execute().await;
         check_netlink_result(result, &[], || {
             format!("relax the reverse-path check of device {device}")
+        })
+    }
+
+    /// Gives the device an address that the kernel never chooses as the source of a packet.
+    pub(in crate::network) async fn add_loopback_address(
+        &self,
+        device: u32,
+    ) -> Result<(), NetworkError> {
+        let mut request = self
+            .handle
+            .address()
+            .add(device, [127, 0, 0, 71].into(), 32);
+        let message = request.message_mut();
+        message.header.scope = AddressScope::Host;
+        message
+            .attributes
+            .retain(|it| !matches!(it, AddressAttribute::Broadcast(_)));
+        check_netlink_result(request.execute().await, &[libc::EEXIST], || {
+            format!("add an address to device {device}")
         })
     }
 

@@ -169,6 +169,7 @@ fn gateway_intercepts_esp_for_hosts_behind_it() {
     host.forwarding_families = vec![Family::V4];
     host.egress = EgressMap::new(vec![EgressRoute {
         source: None,
+        masquerade_source: None,
         network: network("10.7.0.0/16"),
         metric: 0,
         unprotected: true,
