@@ -173,6 +173,7 @@ fn classify_error(error: RunError) -> ExitError {
             | NetworkError::NoInterface(_)
             | NetworkError::Stacked { .. }
             | NetworkError::Unused(_)
+            | NetworkError::LoopingRoute(_)
             | NetworkError::OverridingRule { .. }
             | NetworkError::EncryptingTunnel { .. }
             | NetworkError::NoAddress { .. },

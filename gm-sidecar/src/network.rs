@@ -170,7 +170,7 @@ impl RoutingManager {
         plan: &TrafficPlan,
         tun_index: u32,
     ) -> Result<(), NetworkError> {
-        let (mut host, installed_count) = self.read_host_network().await?;
+        let (mut host, installed_count) = self.read_host_network(tun_index).await?;
         let is_between_members = plan.member_to_member_group_ids().next().is_some();
         if is_between_members || host.has_full_tunnel {
             host.main_routes = self.kernel.main_routes().await?;
@@ -213,7 +213,7 @@ impl RoutingManager {
     /// Blocks protected traffic (fail-close) using only routes. This is the fallback if the
     /// firewall cannot be installed. Needs no TUN device.
     pub async fn block_with_routes(&mut self, plan: &TrafficPlan) -> Result<(), NetworkError> {
-        let (host, _) = self.read_host_network().await?;
+        let (host, _) = self.read_host_network(NO_DEVICE_INDEX).await?;
         let inputs = RoutingInputs {
             plan: plan.clone(),
             host,
@@ -322,7 +322,7 @@ impl RoutingManager {
         self.needs_reinstall = false;
         self.update_incomplete = false;
         if self.installed_count.is_none() {
-            let installed_count = self.read_host_network().await?.1;
+            let installed_count = self.read_host_network(tun_index).await?.1;
             let complete = self
                 .expected_rule_and_route_counts()
                 .contains(&installed_count);
@@ -374,11 +374,14 @@ impl RoutingManager {
     }
 
     /// Reads the host's network state and counts our installed rules and routes.
-    async fn read_host_network(&self) -> Result<(HostNetwork, usize), NetworkError> {
+    async fn read_host_network(
+        &self,
+        tun_index: u32,
+    ) -> Result<(HostNetwork, usize), NetworkError> {
         let preferences = self.preference..self.end_preference();
         let (mut host, count) = self
             .kernel
-            .read_host_network(&self.params.interfaces, preferences)
+            .read_host_network(&self.params.interfaces, preferences, tun_index)
             .await?;
         if self.kernel.is_multihomed(&self.params.tun).await? {
             host.forwarding_families = vec![Family::V4, Family::V6];

@@ -12,9 +12,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::rig::Rig;
 use e2e::sim::Rng;
-use e2e::wire::CapturedPacket;
+use testbed::capture::Packet;
 use testbed::{control, node_control};
 
+use crate::gdoi_routers::start_capture;
 use crate::support::host::run_on_node;
 use flows::Flow;
 use host::{FEATURES, GeneratedHost, OUTSIDE, PEER, ip};
@@ -22,6 +23,13 @@ use host::{FEATURES, GeneratedHost, OUTSIDE, PEER, ip};
 const FLOW_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time that the member gets to start, or to follow a change of the host.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Features that the member must refuse, with the first step at which adding them has that effect,
+/// and a part of the message.
+const REFUSED: [(&str, usize, &str); 2] = [
+    ("route_without_device", 1, "`dev INTERFACE`"),
+    ("early_source_rule", 0, "routing rule 100"),
+];
 
 /// The result of each flow, in the order of [`GeneratedHost::flows`].
 type Outcomes = Vec<Result<Option<IpAddr>>>;
@@ -36,9 +44,9 @@ fn seeds() -> Range<u64> {
 fn generate(seed: u64) -> [Vec<&'static str>; 2] {
     let mut rng = Rng::new(seed, 0);
     [300, 250].map(|per_mille| {
-        // The member refuses the early rule, which leaves nothing to compare, so keep it rare.
+        // A refusal leaves nothing to compare, so keep it rare.
         let mut choose = |feature| {
-            rng.chance_per_mille(if feature == "early_source_rule" {
+            rng.chance_per_mille(if REFUSED.iter().any(|it| it.0 == feature) {
                 50
             } else {
                 per_mille
@@ -77,7 +85,7 @@ fn run_without_member(rig: &Rig, seed: u64) -> [Outcomes; 2] {
 fn run_with_member(rig: &mut Rig, seed: u64, baseline: &[Outcomes]) -> Result<usize> {
     let mut host = GeneratedHost::new(rig);
     rig.lab.node_mut("m-1")?.namespace.clone_from(&host.netns.0);
-    let recording = rig.record()?;
+    let capture = start_capture(rig);
     let mut compared = 0;
     for (step, (features, expected)) in generate(seed).into_iter().zip(baseline).enumerate() {
         features
@@ -86,33 +94,59 @@ fn run_with_member(rig: &mut Rig, seed: u64, baseline: &[Outcomes]) -> Result<us
         if step == 0 {
             rig.start("m-1")?;
         }
-        compared += compare(rig, &host, expected).with_context(|| format!("step {step}"))?;
+        let refusal = REFUSED.iter().find(|(feature, first_step, _)| {
+            host.features.contains_key(feature)
+                && generate(seed)[*first_step..=step]
+                    .concat()
+                    .contains(feature)
+        });
+        compared += compare(rig, &host, expected, refusal.map(|it| it.2))
+            .with_context(|| format!("step {step}"))?;
     }
-    let packets = recording.finish()?;
-    let leak = packets
-        .iter()
-        .find(|packet| is_protected(packet) && !packet.esp);
-    ensure!(leak.is_none(), "unencrypted: {leak:?}");
+    let (frames, dropped) = capture.finish()?;
+    ensure!(dropped == 0, "the capture missed {dropped} packets");
+    let packets = Vec::from_iter(
+        frames
+            .iter()
+            .filter_map(|frame| Packet::parse(frame))
+            .filter(is_protected),
+    );
     ensure!(
-        compared == 0 || packets.iter().any(is_protected),
+        compared == 0 || !packets.is_empty(),
         "the capture has no protected packet"
     );
+    for packet in packets {
+        // Only the first fragment of an ESP packet has a port.
+        let has_esp_port = packet.later_fragment || matches!(packet.ports(), Some((_, 4500)));
+        let has_plaintext = packet.payload.ends_with(&flows::PAYLOAD[..8]);
+        ensure!(
+            has_esp_port && !has_plaintext,
+            "unencrypted: protocol {} from {} to {}",
+            packet.protocol,
+            packet.source,
+            packet.destination
+        );
+    }
     Ok(compared)
 }
 
-fn compare(rig: &Rig, host: &GeneratedHost, expected: &Outcomes) -> Result<usize> {
-    let must_refuse = host.features.contains_key("early_source_rule");
+fn compare(
+    rig: &Rig,
+    host: &GeneratedHost,
+    expected: &Outcomes,
+    refusal: Option<&str>,
+) -> Result<usize> {
     Rig::wait_for("the member's readiness", TIMEOUT, || {
         match control::check_ready(rig.lab.node("m-1")?) {
-            Ok(()) => ensure!(!must_refuse, "the member is ready"),
-            Err(reason) => ensure!(must_refuse && reason.contains("routing rule 100"), reason),
+            Ok(()) => ensure!(refusal.is_none(), "the member is ready"),
+            Err(reason) => ensure!(refusal.is_some_and(|it| reason.contains(it)), reason),
         }
         Ok(Some(()))
     })?;
     let flows = host.flows();
     // Send every flow, because one that fails must not leak either.
     let outcomes = send_all(&flows);
-    if must_refuse {
+    if refusal.is_some() {
         return Ok(0);
     }
     for ((flow, outcome), expected) in flows.iter().zip(outcomes).zip(expected) {
@@ -134,7 +168,7 @@ fn compare(rig: &Rig, host: &GeneratedHost, expected: &Outcomes) -> Result<usize
 
 /// Returns whether the packet is between the peer and a protected address of the host or its guests.
 /// Flows to [`OUTSIDE`] need no check, because nothing there could decrypt them.
-fn is_protected(packet: &CapturedPacket) -> bool {
+fn is_protected(packet: &Packet<'_>) -> bool {
     let ends = [packet.source, packet.destination];
     ends.iter().any(|end| PEER.map(ip).contains(end))
         && ends.iter().any(|end| match end {

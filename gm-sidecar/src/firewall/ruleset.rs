@@ -70,6 +70,9 @@ impl Firewall {
                 "\tset {UNMATCHED_SOURCE_NAME_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_SAMPLES}; flags dynamic; }}"
             );
         }
+        if self.operator.is_none() {
+            text.push_str("\tcounter routing_loop { }\n");
+        }
         text.push_str(&plaintext_sources::format_set_declarations(plan));
         // Omit the NAT chains while failing closed. That state allows only the locally configured
         // plaintext flows, which use pre-NAT addresses.
@@ -215,10 +218,14 @@ impl Firewall {
                 format!("!= {}", format_interface_set(&all))
             }
         };
-        let mut rules = vec![
-            format_filter_hook("postrouting", priority),
-            format!("oifname {exempt} accept"),
-        ];
+        let mut rules = vec![format_filter_hook("postrouting", priority)];
+        if self.operator.is_none() {
+            rules.push(format!(
+                "meta mark {:#x} oifname \"{}\" counter name routing_loop drop",
+                self.mark, self.device
+            ));
+        }
+        rules.push(format!("oifname {exempt} accept"));
         let own = self.build_own_traffic_matches().into_iter();
         rules
             .extend(own.map(|conditions| format!("meta mark {:#x} {conditions}accept", self.mark)));

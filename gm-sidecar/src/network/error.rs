@@ -44,6 +44,10 @@ pub enum NetworkError {
         destination: ipnet::IpNet,
         end: u32,
     },
+    #[error(
+        "the host's route to {0} leads into the member's TUN device; add it again with `dev INTERFACE`"
+    )]
+    LoopingRoute(ipnet::IpNet),
     /// `localInterface` has no address of the key server's IP version.
     #[error(
         "localInterface: `{interface}` has no address of the same IP version as {remote}; add an \

@@ -112,6 +112,9 @@ impl RoutingManager {
         if host.addresses.is_empty() && !host.has_protected_route {
             return Err(NetworkError::Unused(self.params.interfaces.join(", ")));
         }
+        if let Some(destination) = host.looping_route {
+            return Err(NetworkError::LoopingRoute(destination));
+        }
         let mut rules = host.overriding_rules.iter();
         match rules.find(|rule| {
             plan.outbound_rules()

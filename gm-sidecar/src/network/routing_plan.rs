@@ -93,6 +93,8 @@ pub(super) struct NextHop {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct HostNetwork {
     pub(super) uplinks: UplinkAddresses,
+    /// Destination of a route of the host whose gateway is on the TUN device.
+    pub(super) looping_route: Option<IpNet>,
     /// Usable addresses on protected interfaces, best first, excluding link-local addresses.
     pub(super) addresses: Vec<IpAddr>,
     /// Local addresses that are link-local or on unprotected interfaces.

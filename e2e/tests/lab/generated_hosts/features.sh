@@ -27,7 +27,7 @@ base() {
 
 default_routes() { # ACTION UPLINK OPTION VALUE
     ip route "$1" default via "10.2$2.0.1" "$3" "$4"
-    ip route "$1" default via "fd00:12$2::1" "$3" "$4"
+    ip route "$1" default via "fd00:12$2::1" dev "eth$2" "$3" "$4"
 }
 
 guest() { # ACTION BRIDGE FIRST_THREE_BYTES
@@ -124,6 +124,9 @@ early_source_rule() {
     default_routes "$1" 1 table 100
     ip rule "$1" pref 100 from 10.21.0.2 lookup 100
 }
+
+# While a member runs, the kernel resolves this gateway to the member's device.
+route_without_device() { ip route "$1" default via fd00:120::1 table 300; }
 
 default_in_other_table() {
     default_routes "$1" 0 table 201

@@ -8,7 +8,7 @@ use e2e::rig::Rig;
 use super::flows::{Flow, Protocol};
 use crate::support::host::Host;
 
-pub(super) const FEATURES: [&str; 19] = [
+pub(super) const FEATURES: [&str; 20] = [
     "docker",
     "podman",
     "libvirt",
@@ -28,6 +28,7 @@ pub(super) const FEATURES: [&str; 19] = [
     "stateful_firewall",
     "strict_rp_filter",
     "firewalld",
+    "route_without_device",
 ];
 
 /// Addresses of the router that no rule of the group covers.

@@ -38,6 +38,7 @@ impl RtnetlinkClient {
         &self,
         interfaces: &[String],
         preferences: Range<u32>,
+        tun_index: u32,
     ) -> Result<(HostNetwork, usize), NetworkError> {
         let indices = self.interface_indices(interfaces).await?;
         let found = collect_dump(self.handle.address().get().execute(), "show addresses").await?;
@@ -64,6 +65,7 @@ impl RtnetlinkClient {
             .into_iter()
             .partition(is_getvpn_rule);
         let mut ours = own_rules.len();
+        let mut looping_route = None;
         let mut routing = HostRoutes {
             rules: other_rules.iter().filter_map(parse_rule).collect(),
             ..HostRoutes::default()
@@ -73,6 +75,14 @@ impl RtnetlinkClient {
                 if route.header.protocol == ROUTE_PROTOCOL {
                     ours += 1;
                 } else if table_of(&route) != LOCAL_TABLE_ID {
+                    // Without `dev`, the kernel finds the device of an IPv6 gateway through our rules.
+                    let has_gateway = route
+                        .attributes
+                        .iter()
+                        .any(|it| matches!(it, RouteAttribute::Gateway(_)));
+                    if has_gateway && route.attributes.contains(&RouteAttribute::Oif(tun_index)) {
+                        looping_route = destination_of(&route);
+                    }
                     let table = routing.tables.entry(table_of(&route)).or_default();
                     table.extend(classify_route(&route, &indices, &addresses));
                 }
@@ -92,6 +102,7 @@ impl RtnetlinkClient {
         unprotected.sort_unstable();
         unprotected.dedup();
         let host = HostNetwork {
+            looping_route,
             uplinks: UplinkAddresses {
                 subnets: addresses.iter().map(|(_, subnet)| *subnet).collect(),
                 masquerade_sources: index_by_destination(&egress_routes, |route| {
