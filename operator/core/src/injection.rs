@@ -1,7 +1,7 @@
 //! Sidecar injection for the mutating admission webhook.
 //!
 //! [`decide_injection`] takes the raw pod JSON and the namespace's getvpn resources. It produces
-//! only JSON Patch `add` operations, which preserves unknown fields. The patch is deterministic. A
+//! a JSON Patch, which preserves unknown fields. The patch is deterministic. A
 //! sidecar that the pod already has is only moved to the front.
 
 mod conflict;
@@ -28,7 +28,7 @@ use crate::{fingerprint, labels, namespace_protection};
 pub use conflict::{MembershipConflict, find_conflict};
 pub use memberships::{PodMemberships, resolve_memberships};
 pub use node_placement::{build_group_join_patch, build_group_leave_patch};
-pub use patch::AddOperation;
+pub use patch::PatchOperation;
 pub use resources::{default_sidecar_resources, find_quota_conflict};
 pub use sidecar::{
     InjectionTemplate, OperatorIdentity, SidecarDefect, TunDeviceSource, find_sidecar_defect,
@@ -137,7 +137,7 @@ pub enum InjectionDecision {
         notice: InjectionFailure,
         /// A patch that labels the pod as uninjectable. The GroupMember status counts pods with
         /// that label.
-        patch: Vec<AddOperation>,
+        patch: Vec<PatchOperation>,
     },
     /// The pod is denied admission.
     Reject(InjectionFailure),
@@ -147,7 +147,7 @@ pub enum InjectionDecision {
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodMutation {
     /// JSON Patch operations, applied in order.
-    pub patch: Vec<AddOperation>,
+    pub patch: Vec<PatchOperation>,
     /// Names of the GroupMembers that the pod belongs to.
     pub members: Vec<String>,
     /// Admission warnings for the user, each at most 120 characters long.
@@ -363,7 +363,7 @@ pub fn decide_injection(
 
 /// Returns `InjectionDecision::Inject` with `patch`, or `InjectionDecision::AlreadyInjected` if the
 /// patch is empty.
-fn decision_from_patch(patch: Vec<AddOperation>, members: &[&GroupMember]) -> InjectionDecision {
+fn decision_from_patch(patch: Vec<PatchOperation>, members: &[&GroupMember]) -> InjectionDecision {
     if patch.is_empty() {
         return InjectionDecision::AlreadyInjected;
     }

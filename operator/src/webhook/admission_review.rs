@@ -7,8 +7,8 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// Maximum number of JSON values to keep when parsing an AdmissionReview. Even the largest pod that
-/// etcd accepts stays below this limit.
+/// Maximum number of JSON values to keep when parsing an AdmissionReview. This is enough for a pod
+/// with 4,000 container ports.
 const MAX_JSON_VALUES: usize = 20_000;
 
 /// A mask that selects which parts of a JSON value to keep.
@@ -85,6 +85,7 @@ const CONTAINER_MASK: FieldMask = FieldMask::Fields(&[
             ("limits", FieldMask::Entries),
         ]),
     ),
+    ("ports", FieldMask::Elements(&FieldMask::Entries)),
     ("volumeMounts", FieldMask::Elements(&NAME_ONLY_MASK)),
 ]);
 
@@ -137,8 +138,11 @@ impl<'de> DeserializeSeed<'de> for FieldMaskVisitor<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         let remaining = self.remaining.get().checked_sub(1);
-        let remaining = remaining
-            .ok_or_else(|| D::Error::custom("the AdmissionReview has too many JSON values"))?;
+        let remaining = remaining.ok_or_else(|| {
+            D::Error::custom(format!(
+                "the AdmissionReview has too many JSON values; the limit is {MAX_JSON_VALUES}"
+            ))
+        })?;
         self.remaining.set(remaining);
         deserializer.deserialize_any(self)
     }

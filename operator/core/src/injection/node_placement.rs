@@ -10,7 +10,7 @@ use crds::v1alpha1::{GroupMember, MemberPlacement};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
 
-use super::patch::{self, AddOperation};
+use super::patch::{self, PatchOperation};
 use super::{
     InjectionDecision, InjectionTemplate, ResourceIndex, decide_injection,
     format_injection_annotation, sidecar,
@@ -116,7 +116,7 @@ pub(super) fn build_patch(
     pod: &Value,
     members: &[&GroupMember],
     template: &InjectionTemplate,
-) -> Vec<AddOperation> {
+) -> Vec<PatchOperation> {
     let [labels, annotations] = build_labels_and_annotations(members, &template.version);
     let node_selector = [(NODE_LABEL.to_owned(), READY.to_owned())];
     let mut patch = patch::move_init_container_to_front(pod, WAIT_CONTAINER);

@@ -1,4 +1,4 @@
-//! Builds the JSON Patch (RFC 6902) that injects a pod, using only `add` operations.
+//! Builds the JSON Patch (RFC 6902) that injects a pod.
 
 use crds::v1alpha1::GroupMember;
 use serde::Serialize;
@@ -8,19 +8,26 @@ use super::{InjectionTemplate, ResourceIndex, format_injection_annotation, sidec
 use crate::labels;
 use crate::pod_selection::group_member_name;
 
-/// A JSON Patch `add` operation. It inserts `value` before the array element at `path`, or sets the
-/// object field at `path`.
+/// A JSON Patch operation. Locations are JSON Pointers (RFC 6901).
+///
+/// A patch must not copy values from the pod, because the webhook parses only some of its fields.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-#[serde(tag = "op", rename = "add")]
-pub struct AddOperation {
-    /// The target location, as a JSON Pointer (RFC 6901).
-    pub path: String,
-    pub value: Value,
+#[serde(tag = "op", rename_all = "lowercase")]
+pub enum PatchOperation {
+    /// Inserts `value` before the array element at `path`, or sets the object field at `path`.
+    Add {
+        path: String,
+        value: Value,
+    },
+    Move {
+        from: String,
+        path: String,
+    },
 }
 
-impl AddOperation {
-    fn new(path: impl Into<String>, value: impl Into<Value>) -> Self {
-        Self {
+impl PatchOperation {
+    fn add(path: impl Into<String>, value: impl Into<Value>) -> Self {
+        Self::Add {
             path: path.into(),
             value: value.into(),
         }
@@ -37,7 +44,7 @@ pub(super) fn build_patch(
     members: &[&GroupMember],
     catalog: &ResourceIndex<'_>,
     template: &InjectionTemplate,
-) -> Result<Vec<AddOperation>, String> {
+) -> Result<Vec<PatchOperation>, String> {
     if sidecar::has_sidecar_container(pod) {
         return Err(format!(
             "the pod already has a container `{}`, a name reserved for the sidecar; rename the container",
@@ -99,11 +106,15 @@ pub(super) fn build_patch(
 
 /// Returns the patch that makes the init container `name` the first one. Istio and Linkerd insert
 /// their containers at the front, after which the API server calls the webhook again.
-pub(super) fn move_init_container_to_front(pod: &Value, name: &str) -> Vec<AddOperation> {
-    let before = sidecar::array_at(pod, "/spec/initContainers");
-    let mut after = before.to_vec();
-    after.sort_by_key(|container| sidecar::name_field(container) != name);
-    Vec::from_iter((after != before).then(|| AddOperation::new("/spec/initContainers", after)))
+pub(super) fn move_init_container_to_front(pod: &Value, name: &str) -> Vec<PatchOperation> {
+    let mut containers = sidecar::array_at(pod, "/spec/initContainers").iter();
+    match containers.position(|container| sidecar::name_field(container) == name) {
+        None | Some(0) => Vec::new(),
+        Some(index) => vec![PatchOperation::Move {
+            from: format!("/spec/initContainers/{index}"),
+            path: "/spec/initContainers/0".to_owned(),
+        }],
+    }
 }
 
 /// Returns the labels for a member pod, given the names of the pod's GroupMembers.
@@ -146,7 +157,7 @@ fn safe_to_evict_annotation_value(pod: &Value, volumes: &[Value]) -> String {
 pub(super) fn build_uninjectable_label_patch(
     pod: &Value,
     members: &[&GroupMember],
-) -> Vec<AddOperation> {
+) -> Vec<PatchOperation> {
     let mut patch = Vec::new();
     let role = pod["metadata"]["labels"][labels::ROLE_LABEL].as_str();
     if role != Some(labels::ROLE_UNINJECTABLE) && !members.is_empty() {
@@ -165,47 +176,47 @@ fn has_value_at(pod: &Value, pointer: &str) -> bool {
 }
 
 pub(super) fn prepend_to_array(
-    patch: &mut Vec<AddOperation>,
+    patch: &mut Vec<PatchOperation>,
     pod: &Value,
     pointer: &str,
     value: Value,
 ) {
     patch.push(if has_value_at(pod, pointer) {
-        AddOperation::new(format!("{pointer}/0"), value)
+        PatchOperation::add(format!("{pointer}/0"), value)
     } else {
-        AddOperation::new(pointer, vec![value])
+        PatchOperation::add(pointer, vec![value])
     });
 }
 
 pub(super) fn append_to_array(
-    patch: &mut Vec<AddOperation>,
+    patch: &mut Vec<PatchOperation>,
     pod: &Value,
     pointer: &str,
     values: Vec<Value>,
 ) {
     if has_value_at(pod, pointer) {
-        let at_end = |value| AddOperation::new(format!("{pointer}/-"), value);
+        let at_end = |value| PatchOperation::add(format!("{pointer}/-"), value);
         patch.extend(values.into_iter().map(at_end));
     } else if !values.is_empty() {
-        patch.push(AddOperation::new(pointer, values));
+        patch.push(PatchOperation::add(pointer, values));
     }
 }
 
 pub(super) fn insert_map_entries(
-    patch: &mut Vec<AddOperation>,
+    patch: &mut Vec<PatchOperation>,
     pod: &Value,
     pointer: &str,
     entries: Vec<(String, String)>,
 ) {
     if has_value_at(pod, pointer) {
         for (key, value) in entries {
-            patch.push(AddOperation::new(
+            patch.push(PatchOperation::add(
                 format!("{pointer}/{}", escape_pointer_token(&key)),
                 value,
             ));
         }
     } else {
-        patch.push(AddOperation::new(pointer, Value::from_iter(entries)));
+        patch.push(PatchOperation::add(pointer, Value::from_iter(entries)));
     }
 }
 

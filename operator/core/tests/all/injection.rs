@@ -13,7 +13,7 @@ use crate::support::{association, group, load, member, permit};
 use crds::Manifests;
 use crds::v1alpha1::Resources;
 use operator_core::injection::{
-    AddOperation, InjectionDecision, InjectionTemplate, ResourceIndex, TunDeviceSource,
+    InjectionDecision, InjectionTemplate, PatchOperation, ResourceIndex, TunDeviceSource,
     decide_injection,
 };
 use serde_json::{Value, json};
@@ -90,7 +90,7 @@ pub(crate) fn decide_pod_with(
 }
 
 /// Applies `operations` to `pod` with an independent JSON Patch implementation.
-pub(crate) fn apply_patch(pod: &Value, operations: &[AddOperation]) -> Value {
+pub(crate) fn apply_patch(pod: &Value, operations: &[PatchOperation]) -> Value {
     let operations: json_patch::Patch =
         serde_json::from_value(json!(operations)).expect("a JSON patch");
     let mut pod = pod.clone();
@@ -99,7 +99,7 @@ pub(crate) fn apply_patch(pod: &Value, operations: &[AddOperation]) -> Value {
 }
 
 /// Returns the patch of an `Inject` decision. Panics on any other decision.
-pub(crate) fn expect_patch(decision: InjectionDecision) -> Vec<AddOperation> {
+pub(crate) fn expect_patch(decision: InjectionDecision) -> Vec<PatchOperation> {
     match decision {
         InjectionDecision::Inject(injection) => injection.patch,
         other => panic!("no injection: {other:?}"),

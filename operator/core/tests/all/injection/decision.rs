@@ -417,7 +417,7 @@ fn fail_open_warning_fits_length_limit() {
             .iter()
             .all(|warning| warning.len() <= 120)
     );
-    let environment = &injection.patch[0].value[0]["env"];
+    let environment = &json!(injection.patch)[0]["value"][0]["env"];
     assert!(
         environment.to_string().contains("\"value\":\"FailOpen\""),
         "{environment}"
