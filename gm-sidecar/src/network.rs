@@ -21,6 +21,7 @@ mod routing_plan;
 mod source_addresses;
 mod stacked_interfaces;
 mod sysctl;
+mod tun_addresses;
 mod tunnels;
 
 use std::collections::HashSet;
@@ -113,6 +114,8 @@ pub struct RoutingManager {
     taking_over: bool,
     /// Interface index and original value of each `rp_filter` setting that was relaxed.
     saved_rp_filters: Vec<(u32, i32)>,
+    /// Whether this is a pod whose NAT rules may redirect connections, as those of a mesh do.
+    pub(crate) pod_has_nat: bool,
 }
 
 impl RoutingManager {
@@ -153,6 +156,7 @@ impl RoutingManager {
             may_have_stale_routing: true,
             taking_over: false,
             saved_rp_filters: Vec::new(),
+            pod_has_nat: false,
         })
     }
 
@@ -195,7 +199,9 @@ impl RoutingManager {
         if !self.kernel.bring_up(tun_index).await? {
             return Err(NetworkError::DeviceGone(self.params.tun.clone()));
         }
-        self.relax_rp_filters(tun_index).await?;
+        self.relax_rp_filters().await?;
+        self.assign_tun_addresses(tun_index, &host.addresses)
+            .await?;
         let inputs = RoutingInputs {
             plan: plan.clone(),
             host,
@@ -472,12 +478,7 @@ impl RoutingManager {
     ///
     /// Strict mode would drop inbound ESP packets, because the route back to the sender points to
     /// the TUN device. It would also drop flows that are encrypted in only one direction.
-    async fn relax_rp_filters(&mut self, tun_index: u32) -> Result<(), NetworkError> {
-        // On a device without an address, loose mode is as strict as strict mode. That would drop
-        // decrypted packets whose replies reach the TUN device only by a firewall mark.
-        if let Some((_, 1..)) = sysctl::rp_filter(&self.params.tun) {
-            self.kernel.add_loopback_address(tun_index).await?;
-        }
+    async fn relax_rp_filters(&mut self) -> Result<(), NetworkError> {
         for device in self.params.interfaces.iter().chain([&self.params.tun]) {
             if let Some((previous, sysctl::RP_FILTER_STRICT)) = sysctl::rp_filter(device) {
                 let index = self.kernel.interface_index(device).await?;

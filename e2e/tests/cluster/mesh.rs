@@ -30,6 +30,34 @@ fn start_proxy(pod: &PodNetns, hook: &'static str) {
     processes::run(processes::build_netns_command(&pod.name, "nft").arg(rules)).expect("added");
 }
 
+/// Checks that the webhook reorders a mesh's init container, and refuses a reserved port.
+fn check_admission(namespace: &Namespace<'_>) {
+    let dry_run = |manifest: &str| -> anyhow::Result<serde_json::Value> {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, manifest)?;
+        let output = namespace.kubectl(&[
+            "create",
+            "--dry-run=server",
+            "-ojson",
+            "-f",
+            &file.path().to_string_lossy(),
+        ])?;
+        Ok(serde_json::from_str(&output)?)
+    };
+    let mut pod = dry_run(&member_pod("meshed", "wan", NODES[0], &["true"], "")).expect("admitted");
+    let sidecar = pod["spec"]["initContainers"][0].take();
+    pod["spec"]["initContainers"] = json!([{ "name": "istio-init", "image": "mesh" }, sidecar]);
+    let containers = dry_run(&pod.to_string()).expect("admitted")["spec"]["initContainers"].take();
+    assert_eq!(
+        [&containers[0]["image"], &containers[1]["image"]],
+        [&sidecar["image"], &json!("mesh")]
+    );
+
+    pod["spec"]["containers"][0]["ports"] = json!([{ "containerPort": 9446 }]);
+    let error = format!("{:#}", dry_run(&pod.to_string()).expect_err("refused"));
+    assert!(error.contains("PortConflict"), "{error}");
+}
+
 #[test]
 #[ignore = "needs a cluster"]
 fn mesh_proxy_sees_all_application_connections_and_none_of_the_member() {
@@ -47,6 +75,7 @@ fn mesh_proxy_sees_all_application_connections_and_none_of_the_member() {
             address,
         )
     });
+    check_admission(&namespace);
     let request = |address: IpAddr| {
         let mut stream = load::connect(&client.name, (address, 8080).into()).expect("connected");
         let mut response = String::new();

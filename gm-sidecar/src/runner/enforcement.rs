@@ -366,6 +366,7 @@ impl PolicyEnforcer {
     /// Routes protected traffic into the TUN device.
     pub(super) async fn set_routes(&mut self, plan: &TrafficPlan, network: &mut RoutingManager) {
         self.multicast.set_policy(plan);
+        network.pod_has_nat = self.firewall.host_has_nat && self.firewall.operator.is_some();
         let applied = network.install_routing(plan, self.tun).await;
         self.routes_applied = applied.is_ok();
         match applied {

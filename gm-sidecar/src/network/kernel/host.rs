@@ -41,7 +41,9 @@ impl RtnetlinkClient {
         tun_index: u32,
     ) -> Result<(HostNetwork, usize), NetworkError> {
         let indices = self.interface_indices(interfaces).await?;
-        let found = collect_dump(self.handle.address().get().execute(), "show addresses").await?;
+        let mut found =
+            collect_dump(self.handle.address().get().execute(), "show addresses").await?;
+        found.retain(|address| address.header.index != tun_index);
         let global = found.iter().filter(|it| {
             it.header.family == AddressFamily::Inet && it.header.scope == AddressScope::Universe
         });

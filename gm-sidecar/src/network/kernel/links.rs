@@ -1,10 +1,12 @@
 //! Queries and configures network interfaces over rtnetlink.
 
+use std::net::IpAddr;
+
 use futures::StreamExt;
 use libc::{ENODEV, ENOENT};
 use rtnetlink::LinkUnspec;
 use rtnetlink::packet_core::{DefaultNla, Emitable, NLA_F_NESTED};
-use rtnetlink::packet_route::address::{AddressAttribute, AddressScope};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressScope};
 use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkMessage,
 };
@@ -138,23 +140,47 @@ impl RtnetlinkClient {
         })
     }
 
-    /// Gives the device an address that the kernel never chooses as the source of a packet.
-    pub(in crate::network) async fn add_loopback_address(
+    /// Adds an address without a route to the device, unless the device has it.
+    pub(in crate::network) async fn add_host_address(
         &self,
         device: u32,
+        address: IpAddr,
     ) -> Result<(), NetworkError> {
-        let mut request = self
-            .handle
-            .address()
-            .add(device, [127, 0, 0, 71].into(), 32);
+        let result = self.host_address_request(device, address).execute().await;
+        check_netlink_result(result, &[libc::EEXIST], || {
+            format!("add {address} to device {device}")
+        })
+    }
+
+    pub(in crate::network) async fn delete_host_address(
+        &self,
+        device: u32,
+        address: IpAddr,
+    ) -> Result<(), NetworkError> {
+        let message = self
+            .host_address_request(device, address)
+            .message_mut()
+            .clone();
+        let result = self.handle.address().del(message).execute().await;
+        check_netlink_result(result, &[libc::EADDRNOTAVAIL], || {
+            format!("delete {address} from device {device}")
+        })
+    }
+
+    fn host_address_request(&self, device: u32, address: IpAddr) -> rtnetlink::AddressAddRequest {
+        let mut request =
+            self.handle
+                .address()
+                .add(device, address, ipnet::IpNet::from(address).prefix_len());
         let message = request.message_mut();
         message.header.scope = AddressScope::Host;
         message
             .attributes
             .retain(|it| !matches!(it, AddressAttribute::Broadcast(_)));
-        check_netlink_result(request.execute().await, &[libc::EEXIST], || {
-            format!("add an address to device {device}")
-        })
+        message
+            .attributes
+            .push(AddressAttribute::Flags(AddressFlags::Noprefixroute));
+        request
     }
 
     /// Deletes the device `name` if it exists and is a TUN device.
