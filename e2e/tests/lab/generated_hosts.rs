@@ -20,6 +20,8 @@ use crate::support::host::run_on_node;
 use flows::Flow;
 use host::{FEATURES, GeneratedHost, OUTSIDE, PEER, ip};
 
+/// The hosts take turns with these identities, because key servers limit how often each registers.
+const MEMBERS: [&str; 4] = ["m-1", "m-3", "m-4", "m-5"];
 const FLOW_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time that the member gets to start, or to follow a change of the host.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,9 +84,12 @@ fn run_without_member(rig: &Rig, seed: u64) -> [Outcomes; 2] {
 }
 
 /// Returns the number of flows that were compared.
-fn run_with_member(rig: &mut Rig, seed: u64, baseline: &[Outcomes]) -> Result<usize> {
+fn run_with_member(rig: &mut Rig, member: &str, seed: u64, baseline: &[Outcomes]) -> Result<usize> {
     let mut host = GeneratedHost::new(rig);
-    rig.lab.node_mut("m-1")?.namespace.clone_from(&host.netns.0);
+    rig.lab
+        .node_mut(member)?
+        .namespace
+        .clone_from(&host.netns.0);
     let capture = start_capture(rig);
     let mut compared = 0;
     for (step, (features, expected)) in generate(seed).into_iter().zip(baseline).enumerate() {
@@ -92,7 +97,7 @@ fn run_with_member(rig: &mut Rig, seed: u64, baseline: &[Outcomes]) -> Result<us
             .into_iter()
             .for_each(|feature| host.toggle(feature));
         if step == 0 {
-            rig.start("m-1")?;
+            rig.start(member)?;
         }
         let refusal = REFUSED.iter().find(|(feature, first_step, _)| {
             host.features.contains_key(feature)
@@ -100,7 +105,7 @@ fn run_with_member(rig: &mut Rig, seed: u64, baseline: &[Outcomes]) -> Result<us
                     .concat()
                     .contains(feature)
         });
-        compared += compare(rig, &host, expected, refusal.map(|it| it.2))
+        compared += compare(rig, member, &host, expected, refusal.map(|it| it.2))
             .with_context(|| format!("step {step}"))?;
     }
     let (frames, dropped) = capture.finish()?;
@@ -132,12 +137,13 @@ fn run_with_member(rig: &mut Rig, seed: u64, baseline: &[Outcomes]) -> Result<us
 
 fn compare(
     rig: &Rig,
+    member: &str,
     host: &GeneratedHost,
     expected: &Outcomes,
     refusal: Option<&str>,
 ) -> Result<usize> {
     Rig::wait_for("the member's readiness", TIMEOUT, || {
-        match control::check_ready(rig.lab.node("m-1")?) {
+        match control::check_ready(rig.lab.node(member)?) {
             Ok(()) => ensure!(refusal.is_none(), "the member is ready"),
             Err(reason) => ensure!(refusal.is_some_and(|it| reason.contains(it)), reason),
         }
@@ -183,7 +189,7 @@ fn flows_that_work_without_a_member_work_with_it() {
     let mut rig = Rig::up_from_yaml(
         include_str!("generated_hosts/lab.yaml"),
         "t-generated",
-        Some(2),
+        Some(5),
     )
     .expect("a lab");
     for member in rig.members() {
@@ -196,11 +202,14 @@ fn flows_that_work_without_a_member_work_with_it() {
         )
         .expect("cleaned up");
     }
-    let path = &rig.lab.node("m-1").expect("a member").configuration;
-    let mut config: serde_json::Value =
-        serde_saphyr::from_str(&std::fs::read_to_string(path).expect("readable")).expect("YAML");
-    config["interfaces"] = ["eth0", "eth1"].into();
-    std::fs::write(path, config.to_string()).expect("written");
+    for member in MEMBERS {
+        let path = &rig.lab.node(member).expect("a member").configuration;
+        let mut config: serde_json::Value =
+            serde_saphyr::from_str(&std::fs::read_to_string(path).expect("readable"))
+                .expect("YAML");
+        config["interfaces"] = ["eth0", "eth1"].into();
+        std::fs::write(path, config.to_string()).expect("written");
+    }
     for address in OUTSIDE {
         run_on_node(&rig, "core", &format!("ip address add {address} dev lo"));
     }
@@ -208,15 +217,15 @@ fn flows_that_work_without_a_member_work_with_it() {
     let baselines = Vec::from_iter(seeds().map(|seed| run_without_member(&rig, seed)));
     rig.heal("m-2").expect("registered");
     let (mut compared, mut violations) = (0, 0);
-    for (seed, baseline) in seeds().zip(&baselines) {
-        match run_with_member(&mut rig, seed, baseline) {
+    for ((seed, baseline), member) in seeds().zip(&baselines).zip(MEMBERS.iter().cycle()) {
+        match run_with_member(&mut rig, member, seed, baseline) {
             Ok(count) => compared += count,
             Err(error) => {
                 violations += 1;
                 println!("seed {seed}, {:?}: {error:#}", generate(seed));
             }
         }
-        rig.kill("m-1").expect("stopped");
+        rig.kill(member).expect("stopped");
     }
     let total = baselines.iter().flatten().flatten().count();
     println!(

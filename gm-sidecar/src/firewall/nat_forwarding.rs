@@ -6,7 +6,8 @@
 //! Later packets from that source get a firewall mark, which routes them like this host's own
 //! packets. They are source-NATed to the recorded address as they enter the TUN device.
 //!
-//! Replies on a DNATed connection get the firewall mark immediately.
+//! Replies on a DNATed connection, and connections that are already source-NATed, get the firewall
+//! mark immediately. An old connection therefore never records an outdated address.
 
 use std::collections::BTreeSet;
 
@@ -76,9 +77,11 @@ pub(super) fn build_chains(
         ));
     }
     drops.push("drop".to_owned());
-    routes.push(format!(
-        "meta mark 0 ct direction reply ct status dnat jump {NAT_MARKING_CHAIN}"
-    ));
+    for translated in ["reply ct status dnat", "original ct status snat"] {
+        routes.push(format!(
+            "meta mark 0 ct direction {translated} jump {NAT_MARKING_CHAIN}"
+        ));
+    }
     let mut chains = vec![
         (POST_NAT_DROP_CHAIN, drops),
         (NAT_MARKING_CHAIN, build_marking_rules(plan, mark)),
@@ -151,7 +154,10 @@ fn build_marking_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
         let destination = format!("{ip} daddr {}", format_range(&selector.destination));
         covered.insert(format!("{ip} saddr {source} {destination} return"));
         let set = format!("{destination} meta mark set {mark:#x} return");
-        marked.insert(format!("ct direction original {set}"));
+        marked.insert(format!("ct direction original ct status & snat == 0 {set}"));
+        marked.insert(format!(
+            "ct direction original ct reply {ip} daddr {source} {set}"
+        ));
         marked.insert(format!(
             "ct direction reply ct original {ip} daddr {source} {set}"
         ));
