@@ -56,7 +56,7 @@ impl ClusterCapture {
             captures.push(LiveCapture::start(&namespace, (), move |(), frame| {
                 // Search for the canary before taking the lock, to avoid blocking the other capture
                 // threads.
-                let canary = frame.bytes.windows(CANARY.len()).any(|part| part == CANARY);
+                let canary = testbed::capture::contains_subslice(frame.bytes, CANARY);
                 let packet = Packet::parse(frame.bytes).filter(|it| it.source.is_ipv4());
                 lock(&classifier).count(canary, packet);
                 Ok(())

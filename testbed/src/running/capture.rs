@@ -9,7 +9,7 @@ mod frame;
 mod live_capture;
 mod offload;
 
-pub use audit::{AuditReport, PlaintextFlow, TrafficAuditor};
+pub use audit::{AuditReport, PlaintextFlow, TrafficAuditor, contains_subslice};
 pub use classify::{PacketClassifier, PacketKind};
 pub use file::PcapngWriter;
 pub use frame::{Packet, protocol};

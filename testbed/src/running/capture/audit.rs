@@ -151,10 +151,18 @@ impl TrafficAuditor {
     }
 }
 
-fn contains_subslice(haystack: &[u8], needle: &[u8]) -> bool {
-    haystack
-        .windows(needle.len().max(1))
-        .any(|window| window == needle)
+/// Returns whether `haystack` contains `needle`, which must not be empty.
+pub fn contains_subslice(mut haystack: &[u8], needle: &[u8]) -> bool {
+    let Some((first, rest)) = needle.split_first() else {
+        return false;
+    };
+    // These searches are precompiled in the standard library, so they are fast in debug builds too.
+    while haystack.contains(first) && std::io::BufRead::skip_until(&mut haystack, *first).is_ok() {
+        if haystack.starts_with(rest) {
+            return true;
+        }
+    }
+    false
 }
 
 #[cfg(test)]

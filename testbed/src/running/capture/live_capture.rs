@@ -2,14 +2,14 @@
 
 use std::io::{PipeReader, PipeWriter};
 use std::os::fd::{AsFd, AsRawFd};
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{LinkAddr, recvfrom};
-use socket2::Socket;
+use socket2::{SockFilter, Socket};
 
 use super::super::packet_socket::{self, MAX_FRAME_LEN, PACKET_OUTGOING};
 use super::super::socket_option;
@@ -37,6 +37,7 @@ pub struct Frame<'a> {
 pub struct LiveCapture<J> {
     thread: JoinHandle<Result<(J, u64), LabError>>,
     stop: PipeWriter,
+    socket: Arc<Socket>,
 }
 
 impl<J: Send + 'static> LiveCapture<J> {
@@ -59,20 +60,25 @@ impl<J: Send + 'static> LiveCapture<J> {
                 namespace::enter(&namespace)?;
                 let socket = packet_socket::open(RECEIVE_BUFFER_BYTES)
                     .map_err(LabError::wrap_syscall_error("capture packets"))?;
-                let _ = ready.send(());
+                let socket = Arc::new(socket);
+                let _ = ready.send(Arc::clone(&socket));
                 run_capture_loop(&socket, &stopped, state, on_frame)
             })
             .map_err(LabError::wrap_syscall_error(
                 "start the packet capture thread",
             ))?;
-        if started.recv().is_err() {
+        let Ok(socket) = started.recv() else {
             return Err(join_capture_thread(thread).err().unwrap_or_else(|| {
                 LabError::Environment(
                     "the packet capture thread exited before opening its socket".to_owned(),
                 )
             }));
-        }
-        Ok(Self { thread, stop })
+        };
+        Ok(Self {
+            thread,
+            stop,
+            socket,
+        })
     }
 
     /// Processes all queued packets, then stops the capture.
@@ -80,6 +86,11 @@ impl<J: Send + 'static> LiveCapture<J> {
     /// Returns the caller's state and the number of packets that the kernel dropped. Fails if the
     /// capture thread failed.
     pub fn finish(self) -> Result<(J, u64), LabError> {
+        // Reject further packets. On a busy machine, the queue might otherwise never become empty.
+        let reject_all = SockFilter::new(libc::BPF_RET as u16, 0, 0, 0);
+        self.socket
+            .attach_filter(&[reject_all])
+            .map_err(LabError::wrap_syscall_error("stop the packet capture"))?;
         drop(self.stop);
         join_capture_thread(self.thread)
     }
