@@ -53,7 +53,7 @@ pub(crate) enum Request {
     /// pod's network namespace.
     ///
     /// `pod` is the pod's UID. The response is the result of
-    /// [`crate::open_connections::add_inherited_socket`].
+    /// [`crate::open_connections::take_over_node_nat`].
     AdoptConnections {
         pod: String,
         services: BTreeSet<SocketAddr>,

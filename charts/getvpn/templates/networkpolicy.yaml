@@ -14,7 +14,9 @@ spec:
     - Ingress
     - Egress
   egress:
-    - {}
+    - ports:
+        - protocol: TCP
+        - protocol: UDP
   ingress:
     # Allow any source for the webhook, because no selector matches the API server's address.
     - ports:
