@@ -208,7 +208,7 @@ impl Initiator {
     /// Returns whether this member is behind a NAT.
     ///
     /// Behind a NAT, the caller must send NAT keepalives (RFC 3948 §2.3) to keep receiving unicast
-    /// rekeys. [`Self::addresses`] returns the addresses to use.
+    /// rekeys. [`Self::socket_addresses`] returns the addresses to use.
     pub fn is_behind_nat(&self) -> bool {
         self.nat.local_behind_nat
     }

@@ -140,7 +140,7 @@ pub enum AuditEvent {
         error: crate::error::PlanError,
     },
     /// A group needs a signing key. The caller must generate the key and pass it to
-    /// [`KeyServer::handle_generated_signing_key`](crate::server::KeyServer::handle_signing_key).
+    /// [`KeyServer::handle_generated_signing_key`](crate::server::KeyServer::handle_generated_signing_key).
     SigningKeyNeeded {
         group_id: u32,
         group: String,

@@ -1,7 +1,7 @@
 //! Converts custom resources into a validated group policy, without any I/O.
 //!
-//! [`namespace::validate`] runs the cross-object checks that admission rules cannot express, and
-//! accepts or rejects each object. [`group::validate`] does the same for one group and the
+//! [`namespace::validate_resources`] runs the cross-object checks that admission rules cannot express, and
+//! accepts or rejects each object. [`group::validate_with_associations`] does the same for one group and the
 //! SecurityAssociations that reference it. [`policy::build`] converts the accepted objects into the
 //! policy for the key servers. [`member_configuration`] converts a GroupMember into a member's
 //! configuration. [`injection`] injects the member into a pod.

@@ -1,4 +1,4 @@
-//! Builds the [`Report`] that a pod sends to the operator. It lists unencrypted flows seen by the
+//! Builds the [`TrafficReport`] that a pod sends to the operator. It lists unencrypted flows seen by the
 //! kernel and unanswered connectivity probes.
 
 use std::collections::{BTreeMap, BTreeSet};
