@@ -5,13 +5,12 @@ use std::fmt::Write as _;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use futures::{StreamExt, TryStreamExt};
+use anyhow::Result;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{WatchEvent, WatchParams};
-use kube::{Api, ResourceExt};
+use kube::Api;
 
 use crate::cluster::{Cluster, NODES, Namespace, group_manifest, member_pod};
+use crate::waiting::wait_for;
 
 const TIMEOUT: Duration = Duration::from_secs(280);
 const SINGLE_STARTS: u32 = 7;
@@ -74,27 +73,24 @@ spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels
 /// Creates pods, and returns the seconds until all of them are ready.
 fn start_pods(namespace: &Namespace<'_>, kind: &str, numbers: Range<u32>) -> Result<f64> {
     let started = Instant::now();
-    let mut pending = BTreeSet::from_iter(numbers.map(|number| format!("{kind}-{number}")));
-    for (name, node) in pending.iter().zip(NODES.iter().cycle()) {
+    let names = BTreeSet::from_iter(numbers.map(|number| format!("{kind}-{number}")));
+    for (name, node) in names.iter().zip(NODES.iter().cycle()) {
         namespace.apply(&member_pod(name, kind, node, &["sleep", "86400"], ""))?;
     }
-    namespace.cluster.with_client(async |client| {
-        let pods = Api::<Pod>::namespaced(client.clone(), &namespace.name);
-        let mut events = pods.watch(&WatchParams::default(), "0").await?.boxed();
-        while !pending.is_empty() {
-            let event = events
-                .try_next()
-                .await?
-                .context("timed out waiting for the pods")?;
-            if let WatchEvent::Added(pod) | WatchEvent::Modified(pod) = event {
-                let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
-                if conditions.any(|it| it.type_ == "Ready" && it.status == "True") {
-                    pending.remove(&pod.name_any());
-                }
-            }
-        }
-        Ok(started.elapsed().as_secs_f64())
-    })
+    for name in &names {
+        wait_for(name, TIMEOUT, Duration::from_millis(50), || {
+            let pod = namespace.cluster.with_client(async |client| {
+                Api::<Pod>::namespaced(client.clone(), &namespace.name)
+                    .get(name)
+                    .await
+            })?;
+            let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+            Ok(conditions
+                .any(|it| it.type_ == "Ready" && it.status == "True")
+                .then_some(()))
+        })?;
+    }
+    Ok(started.elapsed().as_secs_f64())
 }
 
 /// Returns the CPU usage of the whole machine in milliseconds per second.
