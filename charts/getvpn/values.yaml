@@ -173,8 +173,8 @@ nodeAgent:
   priorityClassName: ""
   # SELinux options of the agents. Nodes that enforce SELinux need `{type: spc_t}`, or `{type: super_t}` on Bottlerocket.
   seLinuxOptions: {}
-  # Resource requests and limits. All members on a node run in the agent's container, and each idle member needs about
-  # 2.5 MiB.
+  # Resource requests and limits. All members on a node run in the agent's container. docs/benchmarks.md lists
+  # the memory that each one needs.
   resources:
     requests:
       cpu: 50m

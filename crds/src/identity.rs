@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Type of an IKE identity (RFC 7296 §3.5), as spelled in configuration files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum IdentityKind {
     /// ID_FQDN: a host name.
     #[serde(rename = "FQDN")]
@@ -51,6 +52,7 @@ pub const READERS: &str = "CN=*,OU=readers,O=getvpn";
 
 /// An IKE identity, or an identity pattern if the value contains `*`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct IdentityPattern {
     /// Identity type. Identities of different types never match.
@@ -87,6 +89,7 @@ impl fmt::Display for IdentityPattern {
 
 /// PEM files for certificate authentication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CertificateFiles {
     /// The local certificate, followed by intermediate CA certificates.

@@ -13,6 +13,7 @@ use crate::is_default;
 
 /// Key server configuration file. Relative paths are resolved against the file's directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct KeyServerConfig {
     /// Name of this key server, unique in its cluster. Read from the environment if absent.
@@ -46,6 +47,7 @@ pub struct KeyServerConfig {
 
 /// Addresses and ports of the IKE listener for member registrations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct IkeConfig {
     /// Local addresses to listen on. Read from the environment if absent.
@@ -61,6 +63,7 @@ pub struct IkeConfig {
 
 /// Member authentication settings. At least one method must be configured.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Authentication {
     /// File with one pre-shared key per member.
@@ -88,6 +91,7 @@ pub enum ExpiredMembers {
 
 /// Settings for the Raft cluster of key servers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CooperativeConfig {
     /// Listen address for Raft peers.
@@ -103,6 +107,7 @@ pub struct CooperativeConfig {
 
 /// Files for TLS between key servers (PEM).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct PeerTls {
     /// This key server's certificate.
@@ -115,6 +120,7 @@ pub struct PeerTls {
 
 /// An initial member of the Raft cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MemberConfig {
     /// Name of the key server.
@@ -129,6 +135,7 @@ pub struct MemberConfig {
 
 /// The admin endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AdminConfig {
     /// Listen address of the admin API.
@@ -152,6 +159,7 @@ pub struct AdminConfig {
 
 /// Files for TLS with administrators (PEM).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AdminTls {
     /// Server certificate of the admin API.
@@ -164,6 +172,7 @@ pub struct AdminTls {
 
 /// HTTP endpoint for health probes and Prometheus metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MetricsConfig {
     /// Listen address (plain HTTP).
@@ -185,6 +194,7 @@ pub const LONGEST_CONNECTION: u64 = MAX_CONNECTION_LIFETIME_SECONDS;
 
 /// Raft timeouts and intervals.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct TimingConfig {
     /// Interval between the Raft leader's heartbeats.

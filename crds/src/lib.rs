@@ -38,6 +38,7 @@ pub mod pod;
 pub mod policy;
 pub mod services;
 pub mod signer;
+pub mod text;
 
 #[cfg(feature = "resources")]
 pub mod api_status;

@@ -22,6 +22,7 @@ pub use flow::{FlowEntry, Ports, Protocol};
 
 /// Complete configuration of a group member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MemberConfig {
     /// Name of this member: 1–63 letters, digits, `-` or `_`. The member also uses it to name the
@@ -39,7 +40,8 @@ pub struct MemberConfig {
     /// Path of the control socket; `/run/getvpn/<name>.sock` when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub control_socket: Option<PathBuf>,
-    /// HTTP endpoint for health probes and Prometheus metrics.
+    /// HTTP endpoint for health probes and Prometheus metrics; `127.0.0.1:9446` when absent, if that
+    /// port is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<MetricsConfig>,
     /// IKE identity that this member presents to key servers. Not used for GDOI with a pre-shared
@@ -74,10 +76,12 @@ pub struct MemberConfig {
     pub network: NetworkConfig,
     /// Kubernetes Services that the member DNATs before encryption.
     #[serde(default, skip_serializing_if = "Services::is_empty")]
+    #[cfg_attr(feature = "resources", schemars(with = "serde_json::Value"))]
     pub services: Services,
     /// NetworkPolicy rules that the member enforces on traffic inside ESP. Absent if enforcement is
     /// disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "resources", schemars(with = "Option<serde_json::Value>"))]
     pub network_policies: Option<NetworkPolicies>,
     /// The groups to join, in order of precedence.
     pub groups: Vec<GroupConfig>,
@@ -85,6 +89,7 @@ pub struct MemberConfig {
 
 /// HTTP endpoint for health probes and metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct MetricsConfig {
     /// Listen address and port.
@@ -93,6 +98,7 @@ pub struct MetricsConfig {
 
 /// An IKE identity (RFC 7296 §3.5).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct IdentityConfig {
     /// Identity type.
@@ -104,6 +110,7 @@ pub struct IdentityConfig {
 
 /// Kind of an identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum IdentityKind {
     /// Fully qualified domain name.
     #[serde(rename = "FQDN")]
@@ -156,6 +163,7 @@ pub enum LocalBypass {
 
 /// The member's UDP ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct IkeConfig {
     /// Local port for registrations and unicast rekeys; 0 lets the kernel choose.
@@ -171,6 +179,7 @@ impl Default for IkeConfig {
 /// The fwmark, routing table ID and `ip rule` priority that a member uses. Change these values if
 /// they conflict with other software.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NetworkConfig {
     /// The fwmark that the member sets on its own sockets. Packets with this fwmark skip the
@@ -197,6 +206,7 @@ impl Default for NetworkConfig {
 
 /// A member's configuration for one group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct GroupConfig {
     /// The group identification number.
@@ -322,6 +332,7 @@ pub enum MemberDirection {
 
 /// Credentials for authenticating to the key servers. Exactly one field must be set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AuthenticationConfig {
     /// File with the pre-shared key as at least 32 hexadecimal digits.

@@ -51,6 +51,7 @@ pub const ACCEPT_UNENCRYPTED: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new
 /// The policy of a group: the traffic to protect, and the settings for key generation and
 /// distribution.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct GroupPolicy {
     /// Name of the group: a DNS-1035 label of at most 49 characters.
@@ -91,6 +92,7 @@ pub struct GroupPolicy {
 
 /// Whether a group's members encrypt outbound traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum Direction {
     /// Members send and receive encrypted traffic.
     #[default]
@@ -101,16 +103,19 @@ pub enum Direction {
 
 /// Access control for registration, applied after authentication.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct Authorization {
     /// Allowed identity patterns. If empty, every authenticated identity is allowed.
     pub identities: Vec<IdentityPattern>,
     /// Networks from which members may register. If empty, any address is allowed.
+    #[cfg_attr(feature = "resources", schemars(with = "Vec<String>"))]
     pub addresses: Vec<IpNet>,
 }
 
 /// Settings for rekey timing, signing and delivery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RekeyPolicy {
     /// Unicast to each member, or multicast to a group address.
@@ -155,6 +160,7 @@ impl Default for RekeyPolicy {
 
 /// Transport for delivering rekeys to members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all_fields = "camelCase", deny_unknown_fields)]
 pub enum RekeyTransport {
     /// Rekeys are sent to each member's registered address and acknowledged.
@@ -178,6 +184,7 @@ pub enum RekeyTransport {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum SignatureAlgorithm {
     /// RSASSA-PSS with SHA-256 and a key of 3072 bits.
     #[default]
@@ -188,6 +195,7 @@ pub enum SignatureAlgorithm {
 
 /// One security association of a group: rules, algorithm, lifetime, anti-replay.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SecurityAssociationPolicy {
     /// Name of the security association, unique in the group.
@@ -215,6 +223,7 @@ pub struct SecurityAssociationPolicy {
 
 /// ESP algorithm of a security association.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum EspEncryption {
     /// AES-256-GCM with a 16-byte tag.
     #[default]
@@ -235,6 +244,7 @@ pub enum EspEncryption {
 
 /// Anti-replay mode of a security association.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all_fields = "camelCase", deny_unknown_fields)]
 pub enum AntiReplay {
     /// No replay protection.
@@ -253,6 +263,7 @@ pub enum AntiReplay {
 
 /// Encapsulation of ESP packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum Encapsulation {
     /// UDP-encapsulated ESP on port 4500 (RFC 3948).
     #[default]
@@ -263,6 +274,7 @@ pub enum Encapsulation {
 
 /// One rule of a security association.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Rule {
     /// Name of the rule, unique in the security association.
@@ -273,8 +285,10 @@ pub struct Rule {
     #[serde(default)]
     pub protocol: Option<u8>,
     /// Source network.
+    #[cfg_attr(feature = "resources", schemars(with = "String"))]
     pub source: IpNet,
     /// Destination network, of the same address family.
+    #[cfg_attr(feature = "resources", schemars(with = "String"))]
     pub destination: IpNet,
     /// Inclusive source port ranges; empty matches any port. Valid only with TCP or UDP.
     #[serde(default)]

@@ -33,7 +33,9 @@ use crate::exchange::datagram::{NAT_TRAVERSAL_PORT, add_non_esp_marker, strip_no
 use crate::exchange::key_schedule::Role;
 use crate::exchange::message_id::{MessageIdCounter, ReceiveWindow};
 use crate::exchange::reassembly::ReassemblyBuffer;
-use crate::exchange::retransmit::{OutstandingRequest, PendingExchange, RetransmitAction};
+use crate::exchange::retransmit::{
+    OutstandingRequest, PendingExchange, RetransmissionPolicy, RetransmitAction,
+};
 use crate::wire::payload::PayloadChain;
 use crate::wire::{
     ExchangeType, Flags, GroupSecurityAssociation, Header, IkeSpi, Message, Payload, PayloadType,
@@ -164,6 +166,11 @@ impl Initiator {
         } else {
             self.handle_request(&mut cx, &message, bytes);
         }
+    }
+
+    /// Sets the retransmission policy for the pending request and for later ones.
+    pub fn set_retransmission_policy(&mut self, policy: RetransmissionPolicy) {
+        self.config.retransmission = policy;
     }
 
     /// Handles the retransmission and reassembly timers that have expired at `now`.

@@ -122,6 +122,9 @@ pub struct ProbeArguments {
     /// Control socket of the member
     #[arg(long, value_name = "PATH", default_value_os_t = default_socket())]
     pub socket: PathBuf,
+    /// Configuration file of the member, instead of --socket
+    #[arg(long, value_name = "FILE", conflicts_with = "socket")]
+    pub config: Option<PathBuf>,
 }
 
 /// Returns the default path of the control socket inside a pod.

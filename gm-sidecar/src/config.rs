@@ -59,7 +59,7 @@ impl ConfigError {
     pub(crate) fn new(path: &Path, problem: impl ToString) -> Self {
         Self {
             path: path.to_owned(),
-            problem: problem.to_string(),
+            problem: crds::text::to_single_line(&problem.to_string()),
         }
     }
 }

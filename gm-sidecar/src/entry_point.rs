@@ -17,8 +17,8 @@ use runtime::{exit, hardening, logging, standard_output, traces};
 use tokio::sync::mpsc;
 
 use crate::cli::{
-    Cli, Command, MemberArgs, OutputFormat, ReachabilityArguments, ReregisterArguments,
-    RunArguments, StatusArguments,
+    Cli, Command, MemberArgs, OutputFormat, ProbeArguments, ReachabilityArguments,
+    ReregisterArguments, RunArguments, StatusArguments,
 };
 use crate::config::{Config, FailureMode};
 use crate::control::{client, status_text};
@@ -43,6 +43,16 @@ impl ExitError {
     }
 }
 
+fn run_probe(arguments: ProbeArguments) -> Result<(), ExitError> {
+    let socket = match arguments.config {
+        Some(path) => Config::load(&path)
+            .map_err(ExitError::usage_error)?
+            .control_socket(),
+        None => arguments.socket,
+    };
+    probe::run(arguments.probe, &socket).map_err(ExitError::runtime_error)
+}
+
 /// Runs `gm-sidecar` with the process's arguments.
 ///
 /// This entry point lives in the library crate, which avoids compiling code again for the binary
@@ -64,9 +74,7 @@ pub fn main() -> ExitCode {
         Some(Command::Status(arguments)) => print_status(&arguments),
         Some(Command::Reregister(arguments)) => run_reregister(&arguments),
         Some(Command::Pod) => run_pod(),
-        Some(Command::Probe(arguments)) => {
-            probe::run(arguments.probe, &arguments.socket).map_err(ExitError::runtime_error)
-        }
+        Some(Command::Probe(arguments)) => run_probe(arguments),
         Some(Command::Reach(arguments)) => run_reachability_probe(arguments),
         Some(Command::NodeAgent(arguments)) if arguments.check => {
             readiness::probe_agent().map_err(ExitError::runtime_error)

@@ -25,7 +25,7 @@ pub struct Arguments {
 pub enum Command {
     /// Run the key server (default)
     Run,
-    /// Validate the configuration and the files and certificates it references, without changing
+    /// Validate the configuration, the files that it references and the store, without changing
     /// anything
     Check,
 }

@@ -15,6 +15,7 @@ pub use crds::identity::CertificateFiles;
 use crds::identity::IdentityPattern;
 pub use crds::key_server_config::{Authentication, ExpiredMembers, MetricsConfig};
 use crds::key_server_config::{KeyServerConfig, default_certificate_renew_before};
+use crds::text::to_single_line;
 use runtime::tls::TlsFiles;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
@@ -117,7 +118,7 @@ pub enum ConfigError {
         cause: String,
     },
     /// The file is not valid YAML or does not match the schema.
-    #[error("{}{position}: {message}", path.display())]
+    #[error("{}{position}: {}", path.display(), to_single_line(message))]
     Syntax {
         path: PathBuf,
         /// Position of the error, formatted as `:line:column`. Empty if unknown.
@@ -125,7 +126,7 @@ pub enum ConfigError {
         message: String,
     },
     /// A field has an invalid value.
-    #[error("{}: {field}: {message}", path.display())]
+    #[error("{}: {}: {}", path.display(), to_single_line(field), to_single_line(message))]
     Field {
         path: PathBuf,
         /// Full path of the field, such as `ike.port`.

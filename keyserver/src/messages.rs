@@ -379,6 +379,23 @@ runtime::messages! {
         cisco: "`COOP_CONFIG_MISMATCH`",
         kubernetes: "condition `KeyServersAvailable` of the group",
     }
+    MAJORITY_LOST {
+        code: "majority_lost",
+        severity: Error,
+        text: "a majority of the key servers has lost its data, so no primary can be elected; run `kubectl getvpn recover GROUP`, or \
+               `kubectl-getvpn site recover` outside of Kubernetes",
+        advice: "Keep the data of this key server, and [recover the others from it](../how-to/backup-and-restore.md#recover-from-one-key-server).",
+        cisco: "",
+        kubernetes: "",
+    }
+    RECOVERY_STARTED {
+        code: "recovery_started",
+        severity: Warning,
+        text: "an administrator requested a recovery; restarting as the only voter",
+        advice: "The key server replaces all keys and adds the other key servers. [Check the latest evictions](../how-to/backup-and-restore.md#after-a-restore).",
+        cisco: "",
+        kubernetes: "",
+    }
     WAITING_FOR_CLUSTER {
         code: "not_cooperating",
         severity: Info,

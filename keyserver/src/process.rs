@@ -98,6 +98,8 @@ pub enum StopReason {
     Diverged,
     /// The virtual machine was restored from a memory snapshot. The process must restart.
     MachineRestored,
+    /// This key server became the only voter, to recover the cluster. The process must restart.
+    Recovery,
 }
 
 /// Runs the key server with the configuration at `path` until it has to stop or fails.
@@ -219,6 +221,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
 
     let store = consensus.handle.store.clone();
     let mut diverged = consensus.handle.diverged.subscribe();
+    let mut recovery = consensus.handle.recovery.subscribe();
     let outcome = tokio::select! {
         biased;
         () = generation.changed() => {
@@ -230,6 +233,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         }
         result = wait_for_shutdown(failure, &consensus, shutdown) => result.map(|()| StopReason::Signal),
         _ = diverged.changed() => Ok(StopReason::Diverged),
+        _ = recovery.changed() => Ok(StopReason::Recovery),
         result = &mut runner_task => Err(ProcessError::Runner(match result {
             Ok(()) => "no error was reported".to_owned(),
             Err(error) => error.to_string(),
@@ -252,6 +256,13 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     if let Some(evictions) = evictions {
         log_event!(&messages::LOG_DIVERGED, evictions = evictions.len());
         store.discard_log(&evictions).await?;
+    }
+    let membership = recovery.borrow().clone();
+    if let (Ok(StopReason::Recovery), Some(membership)) = (&outcome, membership) {
+        log_event!(&messages::RECOVERY_STARTED);
+        store
+            .force_membership(membership, runtime::clock::since_epoch().as_secs())
+            .await?;
     }
     tracing::info!("key server stopped");
     outcome

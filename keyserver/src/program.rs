@@ -75,7 +75,7 @@ fn run(path: &std::path::Path) -> Result<(), ProcessError> {
         })?;
     match executor.block_on(process::run(path))? {
         StopReason::Signal => Ok(()),
-        StopReason::Diverged | StopReason::MachineRestored => {
+        StopReason::Diverged | StopReason::MachineRestored | StopReason::Recovery => {
             drop(executor);
             let error = reexec_process();
             Err(ProcessError::Stopped(format!(

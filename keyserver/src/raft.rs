@@ -13,6 +13,7 @@ mod listener;
 mod membership;
 mod membership_changes;
 mod proposal;
+mod recovery;
 mod rejected_peers;
 mod removal;
 mod role;
@@ -31,6 +32,7 @@ pub use membership_changes::{
     next_removal_step,
 };
 pub use proposal::ProposeError;
+pub use recovery::RecoveryError;
 pub use rejected_peers::{RejectedKeyServer, RejectedKeyServers};
 pub use removal::RemovalError;
 pub use role::Role;

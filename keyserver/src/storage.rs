@@ -15,6 +15,7 @@ mod sealing;
 mod store;
 mod writer;
 
+pub use database::verify_store;
 pub use error::StorageError;
 pub use format::{FORMAT_VERSION, NodeIdentity};
 pub use sealing::{DecryptError, SealingKey, SealingKeyId};

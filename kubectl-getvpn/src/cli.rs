@@ -3,6 +3,7 @@
 pub mod cisco;
 mod cluster;
 pub mod completion;
+mod site;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -10,9 +11,10 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 pub use self::cluster::{
-    ClusterCommand, ListArgs, MemberCommand, NamespaceArgs, ProtectArgs, RsaCommand,
+    ClusterCommand, ListArgs, LogsArgs, MemberCommand, NamespaceArgs, ProtectArgs, RsaCommand,
 };
 use self::completion::CompletionTarget;
+pub use self::site::{SiteArgs, SiteCommand};
 pub use crate::cluster::arguments::ClusterArguments;
 pub use crate::cluster::table::OutputFormat;
 use crate::explain::PacketQuery;
@@ -71,6 +73,8 @@ impl PacketArgs {
 pub enum Command {
     #[command(flatten)]
     Cluster(ClusterCommand),
+    /// Set up and manage key servers and gateways without Kubernetes
+    Site(SiteArgs),
     /// Convert the GET VPN configuration of other products to getvpn resources
     #[command(subcommand)]
     Import(ImportCommand),

@@ -1,10 +1,12 @@
 //! Dispatches the parsed command line to its subcommand.
 
+mod admin;
 mod cluster;
 mod import;
 #[cfg(target_os = "linux")]
 mod lab;
 mod rekey_progress;
+mod site;
 
 use std::process::ExitCode;
 
@@ -55,10 +57,20 @@ impl CommandError {
     }
 }
 
+fn build_runtime() -> Result<tokio::runtime::Runtime, CommandError> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| {
+            CommandError::usage_error(format!("cannot start the async runtime: {error}"))
+        })
+}
+
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, CommandError> {
     let output = arguments.cluster.output;
     match arguments.command {
         Command::Cluster(command) => cluster::run(&arguments.cluster, command),
+        Command::Site(site) => build_runtime()?.block_on(site::run(site, output)),
         #[cfg(target_os = "linux")]
         Command::Lab(command) => Ok(lab::run(command, output)?),
         #[cfg(not(target_os = "linux"))]

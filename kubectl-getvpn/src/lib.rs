@@ -13,3 +13,4 @@ mod explain;
 pub mod import;
 mod private_file;
 pub mod program;
+mod site;

@@ -1,6 +1,6 @@
 //! The mutating admission webhook, which injects the sidecar into new pods.
 
-mod admission_review;
+pub mod admission_review;
 mod uncached_reader;
 
 use std::sync::Arc;

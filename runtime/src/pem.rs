@@ -12,6 +12,7 @@ use rustls_pki_types::pem::{PemObject, SectionKind};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use zeroize::Zeroizing;
 
+use crate::standard_output::shell_quote;
 use crate::text;
 use block::PemBlock;
 use der_detection::DerKind;
@@ -46,8 +47,7 @@ pub fn read_revocation_lists(
 }
 
 fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, PemError> {
-    let bytes = std::fs::read(path).map_err(|error| PemError(error.to_string()))?;
-    Ok(Zeroizing::new(bytes))
+    text::read_bytes(path).map_err(|error| PemError(error.to_string()))
 }
 
 /// Parses all certificates in `bytes`. Fails with a [`PemError`] if there are none or if any is
@@ -58,6 +58,7 @@ pub fn parse_certificates(
     bytes: &[u8],
     file: &str,
 ) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let file = &shell_quote(file);
     if let Some(der_kind) = DerKind::from_der(bytes) {
         return Err(PemError(der_kind.certificate_error_message(file)));
     }
@@ -100,6 +101,7 @@ pub fn parse_revocation_lists(
 ///
 /// `file` is the file name, used only in error messages.
 pub fn parse_private_key(bytes: &[u8], file: &str) -> Result<PrivateKeyDer<'static>, PemError> {
+    let file = &shell_quote(file);
     if let Some(der_kind) = DerKind::from_der(bytes) {
         return Err(PemError(der_kind.private_key_error_message(file)));
     }

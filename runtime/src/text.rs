@@ -1,10 +1,14 @@
 //! Decodes user-written text files, which may have a byte-order mark (BOM), UTF-16 or Latin-1
 //! encoding, and any line endings.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 
 use zeroize::Zeroizing;
+
+/// Maximum size of any file that a user supplies.
+const MAX_FILE_BYTES: usize = 16 << 20;
 
 /// An error caused by an unsupported or ambiguous text encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,8 +34,41 @@ pub enum TextError {
 /// Reads a file and decodes it with [`decode`]. A [`TextError`] is returned as
 /// [`io::ErrorKind::InvalidData`].
 pub fn read(path: &Path) -> io::Result<Zeroizing<String>> {
-    let bytes = Zeroizing::new(std::fs::read(path)?);
-    decode(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    read_from(File::open(path)?)
+}
+
+/// Like [`read`], but for any reader, such as standard input.
+pub fn read_from(reader: impl Read) -> io::Result<Zeroizing<String>> {
+    decode(&read_limited(reader)?)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+/// Reads a file without decoding it. Fails if the file is larger than 16 MiB.
+pub fn read_bytes(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
+    read_limited(File::open(path)?)
+}
+
+fn read_limited(mut reader: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
+    let mut bytes = Zeroizing::new(Vec::new());
+    while bytes.len() <= MAX_FILE_BYTES {
+        // Copy into a larger buffer, because reallocation could leave a secret in freed memory.
+        let capacity = (bytes.len() * 4).clamp(8 << 10, MAX_FILE_BYTES + 1);
+        let mut larger = Zeroizing::new(Vec::with_capacity(capacity + 1));
+        larger.extend_from_slice(&bytes);
+        bytes = larger;
+        reader
+            .by_ref()
+            .take((capacity - bytes.len()) as u64)
+            .read_to_end(&mut bytes)?;
+        if bytes.len() < capacity {
+            return Ok(bytes);
+        }
+    }
+    let message = format!(
+        "file is larger than {} MiB; split it or check the path",
+        MAX_FILE_BYTES >> 20
+    );
+    Err(io::Error::new(io::ErrorKind::FileTooLarge, message))
 }
 
 /// Decodes a UTF-8 or UTF-16 file, such as YAML, and normalizes line endings to `\n`.
@@ -147,17 +184,17 @@ fn decode_utf8(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
 ///
 /// The `#` must be outside quotes. It must also begin the line or follow whitespace.
 fn find_comment_start(line: &[u8]) -> usize {
-    let starts_comment = |at: usize| {
-        let before = line.get(..at).unwrap_or_default();
-        let quotes = |quote| before.iter().filter(|byte| **byte == quote).count();
-        before.last().is_none_or(u8::is_ascii_whitespace)
-            && quotes(b'"').is_multiple_of(2)
-            && quotes(b'\'').is_multiple_of(2)
-    };
-    let mut hash_positions = (0..line.len()).filter(|at| line.get(*at) == Some(&b'#'));
-    hash_positions
-        .find(|at| starts_comment(*at))
-        .unwrap_or(line.len())
+    let (mut in_single, mut in_double, mut after_space) = (false, false, true);
+    for (offset, byte) in line.iter().enumerate() {
+        match byte {
+            b'#' if after_space && !in_single && !in_double => return offset,
+            b'\'' if !in_double => in_single = !in_single,
+            b'"' if !in_single => in_double = !in_double,
+            _ => {}
+        }
+        after_space = byte.is_ascii_whitespace();
+    }
+    line.len()
 }
 
 fn decode_latin1(bytes: &[u8]) -> Zeroizing<String> {
@@ -244,5 +281,13 @@ mod tests {
         }
         let truncated = decode(b"\xff\xfen\0a");
         assert_eq!(truncated, Err(TextError::InvalidUtf16));
+    }
+
+    #[test]
+    fn input_above_the_size_limit_is_rejected() {
+        let largest = read_limited(io::repeat(b'a').take(MAX_FILE_BYTES as u64));
+        assert_eq!(largest.expect("within the limit").len(), MAX_FILE_BYTES);
+        let error = read_limited(io::repeat(b'a')).expect_err("endless");
+        assert!(error.to_string().contains("16 MiB"), "{error}");
     }
 }

@@ -4,7 +4,11 @@ use std::fmt;
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{Error, UserMessageFormatter};
+
+/// Maximum number of YAML nodes in a file. This is enough for 100,000 pre-shared keys.
+const MAX_NODES: usize = 1_000_000;
 
 /// An error from parsing a YAML document.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +32,17 @@ impl From<Error> for YamlError {
         let position = error.location();
         Self {
             position: position.map(|location| (location.line(), location.column())),
-            message: error.render_with_formatter(&UserMessageFormatter),
+            message: match error {
+                Error::Budget {
+                    breach: BudgetBreach::Nodes { .. },
+                    ..
+                } => format!("the file has more than {MAX_NODES} keys and values; remove entries"),
+                Error::Budget {
+                    breach: BudgetBreach::Depth { .. },
+                    ..
+                } => "values are nested more than 64 levels deep".to_owned(),
+                _ => error.render_with_formatter(&UserMessageFormatter),
+            },
         }
     }
 }
@@ -38,8 +52,11 @@ impl From<Error> for YamlError {
 /// A field without a value is treated as absent, as in the Kubernetes API. Non-breaking spaces,
 /// common in text pasted from web pages and word processors, are treated as ordinary spaces.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
-    serde_saphyr::from_str(text)
-        .or_else(|error| parse_lenient(text).ok_or(error))
+    serde_saphyr::from_str_with_options(text, parser_options())
+        .or_else(|error| match error.without_snippet() {
+            Error::Budget { .. } => Err(error),
+            _ => parse_lenient(text).ok_or(error),
+        })
         .map_err(|error| match text.trim() {
             "" => YamlError {
                 position: None,
@@ -49,10 +66,17 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, YamlError> {
         })
 }
 
+fn parser_options() -> serde_saphyr::Options {
+    serde_saphyr::options! {
+        budget: serde_saphyr::budget! { max_nodes: MAX_NODES, max_events: 4 * MAX_NODES },
+    }
+}
+
 /// Parses YAML after replacing non-breaking spaces, and ignores null fields. This is the fallback
 /// when strict parsing fails.
 fn parse_lenient<T: DeserializeOwned>(text: &str) -> Option<T> {
-    let mut value = serde_saphyr::from_str(&text.replace('\u{a0}', " ")).ok()?;
+    let mut value =
+        serde_saphyr::from_str_with_options(&text.replace('\u{a0}', " "), parser_options()).ok()?;
     remove_null_fields(&mut value);
     serde_json::from_value(value).ok()
 }

@@ -2,12 +2,11 @@
 //! non-getvpn kinds are skipped.
 
 use std::collections::HashSet;
-use std::fs::File;
-use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use crds::Manifests;
 use crds::load::begins_document;
+use crds::text::{join_errors, to_single_line};
 use runtime::text;
 use serde_json::Value;
 use zeroize::Zeroizing;
@@ -17,8 +16,6 @@ use super::error::LabError;
 /// The kinds of getvpn's custom resources. Manifests of these kinds are always validated, even with
 /// a misspelled `apiVersion`.
 const GETVPN_KINDS: [&str; 3] = ["GetVpnGroup", "SecurityAssociation", "GroupMember"];
-/// Maximum size of a manifest file. A typical resource takes a few hundred bytes.
-const MAX_FILE_BYTES: u64 = 16 << 20;
 /// File extensions that are read from a directory, as in kubectl.
 const MANIFEST_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
@@ -57,7 +54,8 @@ pub(super) fn read(files: &[PathBuf]) -> Result<LoadedManifests, LabError> {
             Err(errors) => messages.push(errors.to_string()),
         }
     }
-    messages.extend(find_duplicate_objects(&loaded.manifests));
+    let duplicates = find_duplicate_objects(&loaded.manifests);
+    messages.extend((!duplicates.is_empty()).then(|| join_errors(&duplicates, "\n")));
     if messages.is_empty() {
         Ok(loaded)
     } else {
@@ -73,7 +71,7 @@ fn read_files(files: &[PathBuf]) -> Result<Vec<(String, Zeroizing<String>)>, Lab
     let mut texts = Vec::new();
     for path in files {
         if path == Path::new("-") {
-            let text = read_text(std::io::stdin())
+            let text = text::read_from(std::io::stdin())
                 .map_err(|error| read_error(Path::new("standard input"), error))?;
             texts.push(("standard input".to_owned(), text));
             continue;
@@ -94,31 +92,11 @@ fn read_files(files: &[PathBuf]) -> Result<Vec<(String, Zeroizing<String>)>, Lab
             paths.sort();
         }
         for path in paths {
-            let text = File::open(&path)
-                .and_then(read_text)
-                .map_err(|error| read_error(&path, error))?;
+            let text = text::read(&path).map_err(|error| read_error(&path, error))?;
             texts.push((path.display().to_string(), text));
         }
     }
     Ok(texts)
-}
-
-fn read_text(reader: impl Read) -> std::io::Result<Zeroizing<String>> {
-    let bytes = Zeroizing::new(read_with_size_limit(reader)?);
-    text::decode(&bytes).map_err(|error| std::io::Error::new(ErrorKind::InvalidData, error))
-}
-
-/// Reads a whole input file, stopping as soon as it exceeds the size limit.
-///
-/// Fails on an I/O error or if the file is too large.
-pub fn read_with_size_limit(reader: impl Read) -> std::io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    reader.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        let message = format!("file is larger than {} MiB; split it", MAX_FILE_BYTES >> 20);
-        return Err(std::io::Error::new(ErrorKind::FileTooLarge, message));
-    }
-    Ok(bytes)
 }
 
 /// Replaces non-getvpn documents with blank lines, so that errors keep their line numbers. Returns
@@ -130,7 +108,7 @@ fn blank_unrelated_documents(text: &str) -> (String, Vec<String>) {
     for document in lines.chunk_by(|_, next| !begins_document(next)) {
         match describe_non_getvpn_object(&document.join("\n")) {
             Some(object) => {
-                skipped.push(object);
+                skipped.push(to_single_line(&object));
                 kept.extend(document.iter().map(|_| ""));
             }
             None => kept.extend(document),

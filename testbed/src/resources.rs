@@ -53,7 +53,7 @@ impl ValidatedManifests {
             .map(|rejection| format!("{names}: {rejection}"))
             .collect();
         if !errors.is_empty() {
-            return Err(LabError::Usage(errors.join("\n")));
+            return Err(LabError::Usage(crds::text::join_errors(&errors, "\n")));
         }
         let accepted = validation
             .groups

@@ -8,6 +8,7 @@ mod cluster;
 mod conformance;
 mod debian;
 mod demo;
+mod fuzz;
 mod generate;
 mod images;
 mod instructions;
@@ -69,6 +70,8 @@ enum Command {
     TestUpgrade(upgrade::Arguments),
     /// Test members on Debian's stock kernel under QEMU, and against that kernel's ESP
     TestKernel(kernel::Arguments),
+    /// Fuzz the parsers with libFuzzer
+    Fuzz(fuzz::Arguments),
     /// Download the RustSec database and fail if a dependency has an advisory
     Advisories,
     /// Start, inspect or stop a real Kubernetes cluster on this machine
@@ -107,6 +110,7 @@ fn main() -> ExitCode {
         Command::Test(arguments) => tests::run(&arguments),
         Command::TestUpgrade(arguments) => upgrade::run(&arguments),
         Command::TestKernel(arguments) => kernel::run(&arguments),
+        Command::Fuzz(arguments) => fuzz::run(&arguments),
         Command::Advisories => licences::check_advisories(),
         Command::Cluster(action) => cluster::run(&action),
         Command::Images(arguments) => images::run(&arguments),

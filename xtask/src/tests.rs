@@ -20,7 +20,7 @@ use crate::{
 // These nextest filtersets cover every test except those of `cargo xtask test-upgrade` and
 // `cargo xtask test-kernel`.
 const DOCS_FILTER: &str = "binary_id(e2e::pages)";
-const SIMULATION_FILTER: &str = "binary_id(e2e::worlds)";
+const SIMULATION_FILTER: &str = "binary_id(simulation::worlds)";
 const CHART_FILTER: &str = "binary_id(e2e::chart)";
 const LAB_FILTER: &str = "binary_id(e2e::lab) - test(/^(alone|stock_kernel)::/)";
 const LAB_EXCLUSIVE_FILTER: &str = "binary_id(e2e::lab) & test(/^alone::/)";
@@ -29,7 +29,7 @@ const CLUSTER_FILTER: &str = "binary_id(e2e::cluster) - test(/^(upgrade|producti
 /// of earlier tests.
 const CLUSTER_EXCLUSIVE_FILTER: &str = "binary_id(e2e::cluster) & (test(/^(disruption|node_failures|uninstallation)::/) \
     | test(/key_servers_come_go|the_operator_used_every_right/))";
-const UNIT_FILTER: &str = "not binary_id(/^e2e::(pages|worlds|chart|lab|cluster)$/)";
+const UNIT_FILTER: &str = "not binary_id(/^(e2e|simulation)::(pages|worlds|chart|lab|cluster)$/)";
 
 /// CEL validation unit tests, which are rerun against a real API server to confirm the same
 /// results.

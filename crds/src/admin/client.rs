@@ -20,8 +20,9 @@ pub use self::error::ClientError;
 use crate::admin::error::{ErrorBody, ErrorCode};
 use crate::admin::path;
 use crate::admin::request::{
-    AdmitRequest, DepartedRequest, EvictRequest, EvictTogetherRequest, RekeyAccepted, RekeyRequest,
-    SigningKeyExport, SigningKeyExportRequest, SigningKeyImportRequest, SigningKeyRotationRequest,
+    AdmitRequest, DepartedRequest, EvictRequest, EvictTogetherRequest, RecoverRequest,
+    RekeyAccepted, RekeyRequest, SigningKeyExport, SigningKeyExportRequest,
+    SigningKeyImportRequest, SigningKeyRotationRequest,
 };
 use crate::admin::status::{
     EvictedIdentity, GroupStatus, MemberRow, ServerStatus, SigningKeyStatus,
@@ -271,6 +272,15 @@ impl Client {
         request: &SigningKeyImportRequest,
     ) -> Result<SigningKeyStatus, ClientError> {
         self.send_request(Method::POST, &path::signing_key_import(name), request)
+            .await
+    }
+
+    /// Makes the key server restart as the only voter, after the majority has lost its data.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with [`ErrorCode::BadRequest`] if a quorum may still exist.
+    pub async fn recover(&self, request: &RecoverRequest) -> Result<(), ClientError> {
+        self.send_request(Method::POST, path::RECOVER, request)
             .await
     }
 

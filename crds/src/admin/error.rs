@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// Body of every response with a status of 400 or above.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ErrorBody {
     /// Stable, machine-readable error code.
@@ -17,6 +18,7 @@ pub struct ErrorBody {
 
 /// Stable error codes of the admin API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum ErrorCode {
     /// 409: only the primary handles this request; retry at the address in `primary`.
     NotPrimary,

@@ -6,6 +6,9 @@ pub const STATUS: &str = "/v1/status";
 /// Path of the `POST` endpoint that transfers Raft leadership to another key server.
 pub const STEP_DOWN: &str = "/v1/step-down";
 
+/// `POST` [`RecoverRequest`](crate::admin::request::RecoverRequest).
+pub const RECOVER: &str = "/v1/recover";
+
 /// Returns the path of a Raft peer. `DELETE` removes that key server from the cluster.
 ///
 /// Only the primary (Raft leader) handles this endpoint. To remove itself, the primary transfers

@@ -2,8 +2,18 @@
 
 use serde::{Deserialize, Serialize};
 
+/// A request to recover the Raft cluster from the key server that receives it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+pub struct RecoverRequest {
+    /// Whether key servers that do not respond count as lost.
+    pub force: bool,
+}
+
 /// Body of `POST …/rekey`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RekeyRequest {
     /// Whether to replace all traffic keys. If true, the rekey deletes every old key, including
@@ -17,6 +27,7 @@ pub struct RekeyRequest {
 /// Response to a rekey or eviction request. The change is committed, but delivery to members may
 /// still be in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RekeyAccepted {
     /// Generation number of the group's keys after the rekey.
@@ -27,6 +38,7 @@ pub struct RekeyAccepted {
 
 /// Body of `POST …/evict`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct EvictRequest {
     /// The member's identity as shown in the member list, or its registration ID in hexadecimal.
@@ -36,6 +48,7 @@ pub struct EvictRequest {
 /// Body of `POST …/evict-together`. The request evicts one member and rekeys the group. The members
 /// in `others` do not receive the new keys either.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct EvictTogetherRequest {
     /// The member to evict: its identity, or its registration ID in hexadecimal.
@@ -53,6 +66,7 @@ impl EvictTogetherRequest {
 
 /// Body of `POST …/admit`, which allows an evicted identity to register again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AdmitRequest {
     /// The evicted identity, as it appeared in the member list.
@@ -62,6 +76,7 @@ pub struct AdmitRequest {
 /// Body of `POST …/departed`. Lists members that exited without deregistering. These members can
 /// register again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct DepartedRequest {
     /// Registration IDs of the terminated members, as shown in the member list. Unknown IDs are
@@ -72,6 +87,7 @@ pub struct DepartedRequest {
 /// Body of `POST …/signing-key/export`. The passphrase travels only inside the mutual TLS
 /// connection.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SigningKeyExportRequest {
     /// Passphrase that encrypts the exported PKCS#8 file; at least 12 characters.
@@ -80,6 +96,7 @@ pub struct SigningKeyExportRequest {
 
 /// Response to a signing key export.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SigningKeyExport {
     /// Label of the key.
@@ -93,6 +110,7 @@ pub struct SigningKeyExport {
 /// Body of `POST …/signing-key/rotate`, which generates a new signing key. Members receive the new
 /// public key in a rekey message. The old key signs that message.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct SigningKeyRotationRequest {
     /// Label of the new key, 1 to 64 characters. Must differ from the current key's label. Defaults
@@ -102,6 +120,7 @@ pub struct SigningKeyRotationRequest {
 
 /// Body of `POST …/signing-key/import`.
 #[derive(Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct SigningKeyImportRequest {
     /// Label of the key; 1 to 64 characters.

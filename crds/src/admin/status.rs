@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Role of a key server in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum ServerRole {
     /// The Raft leader. Generates keys and sends rekeys.
     Primary,
@@ -19,6 +20,7 @@ pub enum ServerRole {
 
 /// Response to `GET /v1/status`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct ServerStatus {
     /// Name of this key server.
@@ -61,6 +63,7 @@ pub struct ServerStatus {
 
 /// Disk usage of a key server's data volume. The key server exits if the volume fills up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeStatus {
     /// Bytes available to the key server.
@@ -73,6 +76,7 @@ pub struct VolumeStatus {
 
 /// Status of a Raft peer, as seen by the responding key server.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct PeerStatus {
     /// Name of the peer.
@@ -105,6 +109,7 @@ pub struct PeerStatus {
 
 /// An identity that was evicted from a group and is barred from registering.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedIdentity {
     /// The evicted member's IKE identity, as shown in the member list.
@@ -116,6 +121,7 @@ pub struct EvictedIdentity {
 
 /// A key server that was rejected as a Raft peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct RefusedPeer {
     /// Name of the peer.
@@ -129,6 +135,7 @@ pub struct RefusedPeer {
 
 /// State of one group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct GroupStatus {
     /// Name of the group.
@@ -196,6 +203,7 @@ pub struct GroupStatus {
 
 /// Status of a group that admits GDOI members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct GdoiStatus {
     /// Number of registered members that use GDOI.
@@ -206,6 +214,7 @@ pub struct GdoiStatus {
 
 /// Metadata of a TEK (Data-Security SA), without key material.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct TrafficKeyStatus {
     /// Name of the security association that the key belongs to.
@@ -226,6 +235,7 @@ pub struct TrafficKeyStatus {
 
 /// Lifecycle state of a TEK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum TrafficKeyState {
     /// Senders encrypt with this key.
     Current,
@@ -237,6 +247,7 @@ pub enum TrafficKeyState {
 
 /// Metadata of the Rekey SA (KEK), without key material.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct RekeySaStatus {
     /// SPI in hexadecimal, 32 digits.
@@ -249,6 +260,7 @@ pub struct RekeySaStatus {
 
 /// Delivery status of the most recent rekey.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct LastRekeyStatus {
     /// Stable, machine-readable reason for the rekey.
@@ -268,6 +280,7 @@ pub struct LastRekeyStatus {
 
 /// Number of rekeys since the group was created, by cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct RekeyCounts {
     /// Number of scheduled TEK rotations.
@@ -286,6 +299,7 @@ pub struct RekeyCounts {
 
 /// Public metadata of the key that signs rekeys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct SigningKeyStatus {
     /// Label of the key.
@@ -298,6 +312,7 @@ pub struct SigningKeyStatus {
 
 /// An entry in the member list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct MemberRow {
     /// The member's IKE identity with a type prefix, for example `FQDN:m-1.member.getvpn`.
@@ -332,6 +347,7 @@ pub struct MemberRow {
 /// Liveness of a member, inferred from rekey acknowledgements. Multicast rekeys are not
 /// acknowledged, so they leave the liveness unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum MemberActivity {
     /// The member acknowledged the last rekey, or no rekey has occurred since it registered.
     Active,

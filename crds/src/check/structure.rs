@@ -1,7 +1,7 @@
 //! Structural schema validation: types, required and unknown fields, bounds and list uniqueness.
 //!
 //! This module supports only the JSON Schema keywords that getvpn's CRDs use. The tests in
-//! `tests/schema.rs` fail if a CRD uses an unsupported keyword.
+//! `tests/all/schema.rs` fail if a CRD uses an unsupported keyword.
 
 use std::collections::BTreeSet;
 

@@ -11,6 +11,7 @@ use serde_saphyr::{Error, Location, Spanned, UserMessageFormatter};
 
 use super::error::{LoadError, LoadErrors, Problem};
 use crate::generate::to_exact_integer;
+use crate::text::to_single_line;
 
 /// Maximum number of YAML documents per file.
 const MAX_DOCUMENTS: usize = 10_000;
@@ -26,9 +27,35 @@ pub(super) struct Document {
     item: String,
     /// The parsed content.
     pub(super) value: Value,
-    /// Source line of every field in the document, indexed by field path. The empty path is the
-    /// document root.
-    lines: Rc<BTreeMap<String, u64>>,
+    lines: Rc<SourceLines>,
+}
+
+/// The source lines of a YAML node and its children.
+#[derive(Default)]
+struct SourceLines {
+    line: u64,
+    items: Vec<Self>,
+    fields: BTreeMap<String, Self>,
+}
+
+impl SourceLines {
+    /// Returns the line of the field at `path`, or of its nearest ancestor that exists.
+    fn find(&self, path: &str) -> u64 {
+        let child = match path.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            Some((index, rest)) => index
+                .parse()
+                .ok()
+                .and_then(|index: usize| Some((self.items.get(index)?, rest))),
+            None => {
+                // Try several lengths, because keys such as label names contain dots.
+                let path = path.strip_prefix('.').unwrap_or(path);
+                let ends = path.match_indices(['.', '[']).map(|(end, _)| end).take(16);
+                let mut splits = ends.chain([path.len()]).map(|end| path.split_at(end));
+                splits.find_map(|(key, rest)| Some((self.fields.get(key)?, rest)))
+            }
+        };
+        child.map_or(self.line, |(child, rest)| child.find(rest))
+    }
 }
 
 /// Parses all non-empty documents, expanding each `List` into its items.
@@ -36,6 +63,7 @@ pub(super) struct Document {
 /// # Errors
 /// If the text is not valid YAML or exceeds the size limits.
 pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, LoadErrors> {
+    let text = text.trim_start_matches('\u{feff}');
     let source: Vec<&str> = text.lines().collect();
     // Reject a file with too many documents before parsing it, because parsing such a file is slow.
     if let Some(line) = document_start_lines(&source).nth(MAX_DOCUMENTS) {
@@ -67,8 +95,7 @@ pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, L
         .into_iter()
         .enumerate()
         .flat_map(|(index, node)| {
-            let mut lines = BTreeMap::new();
-            let value = convert_yaml_to_json(node, String::new(), &source, &mut lines);
+            let (value, lines) = convert_yaml_to_json(node, text);
             let document = Document {
                 number: index + 1,
                 item: String::new(),
@@ -109,6 +136,12 @@ fn classify_parse_error(error: &Error, source: &str) -> Problem {
             breach: BudgetBreach::Nodes { .. },
             ..
         } => (MAX_NODES, "values"),
+        Error::Budget {
+            breach: BudgetBreach::Depth { .. },
+            ..
+        } => {
+            return Problem::Malformed("values are nested more than 64 levels deep".to_owned());
+        }
         other => {
             let mut cause = other.render_with_formatter(&UserMessageFormatter);
             // Add a hint to the error message if the line has a non-breaking space. YAML copied
@@ -152,33 +185,23 @@ impl Document {
             ("", path) | (path, "") => path.to_owned(),
             (item, field) => format!("{item}.{field}"),
         };
-        let text = |pointer| self.value.pointer(pointer).and_then(Value::as_str);
+        let text = |pointer| {
+            self.value
+                .pointer(pointer)
+                .and_then(Value::as_str)
+                .map(to_single_line)
+        };
         let object = text("/kind").map(|kind| match text("/metadata/name") {
             Some(name) => format!("{kind} {name}"),
-            None => kind.to_owned(),
+            None => kind,
         });
         LoadError {
             file: file.to_owned(),
-            line: self.line_of_field(&field),
+            line: Some(self.lines.find(&field)),
             document: Some(self.number),
             object,
             field,
             problem,
-        }
-    }
-
-    /// Returns the source line of `field`, or of its nearest ancestor that is present in the
-    /// document.
-    fn line_of_field(&self, field: &str) -> Option<u64> {
-        let mut path = field;
-        loop {
-            if let Some(line) = self.lines.get(path) {
-                return Some(*line);
-            }
-            if path.is_empty() {
-                return None;
-            }
-            path = path.rfind(['.', '[']).map_or("", |end| &path[..end]);
         }
     }
 }
@@ -190,13 +213,11 @@ enum YamlNode {
     Object(Vec<(Spanned<String>, Spanned<YamlNode>)>),
 }
 
-fn convert_yaml_to_json(
-    node: Spanned<YamlNode>,
-    path: String,
-    source: &[&str],
-    lines: &mut BTreeMap<String, u64>,
-) -> Value {
-    let line = node.referenced.line();
+fn convert_yaml_to_json(node: Spanned<YamlNode>, source: &str) -> (Value, SourceLines) {
+    let mut lines = SourceLines {
+        line: node.referenced.line(),
+        ..SourceLines::default()
+    };
     let value = match node.value {
         YamlNode::Scalar(value) => match value.as_f64().filter(|_| value.is_f64()) {
             // Convert whole-number floats such as `3600.0` and `3.6e3` to integers, as kubectl
@@ -206,47 +227,40 @@ fn convert_yaml_to_json(
             }
             _ => value,
         },
-        YamlNode::List(items) => items
-            .into_iter()
-            .enumerate()
-            .map(|(index, item)| {
-                convert_yaml_to_json(item, format!("{path}[{index}]"), source, lines)
-            })
-            .collect(),
-        YamlNode::Object(entries) => Value::Object(
-            entries
+        YamlNode::List(items) => {
+            let values;
+            (values, lines.items) = items
                 .into_iter()
-                .map(|(key, entry)| {
-                    let path = if path.is_empty() {
-                        key.value.clone()
-                    } else {
-                        format!("{path}.{}", key.value)
-                    };
-                    let value = convert_yaml_to_json(entry, path.clone(), source, lines);
-                    lines.insert(path, key.referenced.line());
-                    (key.value, value)
-                })
+                .map(|item| convert_yaml_to_json(item, source))
+                .unzip();
+            Value::Array(values)
+        }
+        YamlNode::Object(entries) => {
+            let mut object = Map::new();
+            for (key, entry) in entries {
+                let (value, mut child) = convert_yaml_to_json(entry, source);
+                child.line = key.referenced.line();
+                lines.fields.insert(key.value.clone(), child);
                 // Treat null fields as absent, as the API server does.
-                .filter(|(_, value)| !value.is_null())
-                .collect::<Map<_, _>>(),
-        ),
+                if !value.is_null() {
+                    object.insert(key.value, value);
+                }
+            }
+            Value::Object(object)
+        }
     };
-    lines.insert(path, line);
-    value
+    (value, lines)
 }
 
 /// Returns whether the number at `location` is written with a decimal point or an exponent.
 ///
 /// The parsed value cannot show this, because the YAML parser also returns a float for an integer
 /// with a leading `0`. kubectl reads such an integer as octal.
-fn is_float_literal(source: &[&str], location: Location) -> bool {
-    let to_index = |number: u64| usize::try_from(number).ok()?.checked_sub(1);
-    let line = to_index(location.line()).and_then(|line| source.get(line));
-    let (Some(line), Some(column)) = (line, to_index(location.column())) else {
-        return false;
-    };
-    line.chars()
-        .skip(column)
+fn is_float_literal(source: &str, location: Location) -> bool {
+    let offset = location.span().byte_offset();
+    let rest = offset.and_then(|offset| source.get(usize::try_from(offset).ok()?..));
+    rest.unwrap_or_default()
+        .chars()
         .take_while(|c| c.is_ascii_alphanumeric() || "+-._".contains(*c))
         .any(|c| matches!(c, '.' | 'e' | 'E'))
 }

@@ -7,7 +7,7 @@ use crate::{GROUP, VERSION};
 
 /// All errors found in a manifest file; never empty.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", .0.iter().map(LoadError::to_string).collect::<Vec<_>>().join("\n"))]
+#[error("{}", crate::text::join_errors(.0, "\n"))]
 pub struct LoadErrors(pub Vec<LoadError>);
 
 /// A single error in a manifest file, with its location.

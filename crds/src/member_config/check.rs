@@ -11,6 +11,8 @@ use super::{
 /// Largest valid group ID.
 const MAX_GROUP_ID: u32 = 2_147_483_647;
 
+/// Maximum number of groups that one member joins.
+const MAX_GROUPS: usize = 1_024;
 /// Supported numbers of data path queues.
 const VALID_QUEUE_COUNTS: [u8; 5] = [1, 2, 4, 8, 16];
 
@@ -94,6 +96,18 @@ impl MemberConfig {
                 "must list at least one group to join",
             ));
         }
+        if self.groups.len() > MAX_GROUPS {
+            return Err(InvalidField::new(
+                "groups",
+                format!(
+                    "must list at most {MAX_GROUPS} groups, not {}",
+                    self.groups.len()
+                ),
+            ));
+        }
+        let bypass = self.groups.iter().flat_map(|group| &group.bypass);
+        FlowEntry::check_total_size(bypass.chain(&self.allow_clear))
+            .map_err(|problem| InvalidField::new("allowClear and groups[].bypass", problem))?;
         for (index, group) in self.groups.iter().enumerate() {
             group.check(&format!("groups[{index}]"))?;
             if self.groups[..index]

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize, Serializer};
 /// A traffic selector for packets that are allowed in plaintext. The `source` field is the member's
 /// side of the flow.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct FlowEntry {
     /// Descriptive name, shown in logs.
@@ -19,18 +20,23 @@ pub struct FlowEntry {
     /// IP protocol: TCP, UDP, ICMP, ICMPv6, SCTP, ESP, AH, GRE, OSPF, PIM, IGMP, or a number from 1
     /// to 255.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "resources", schemars(with = "Option<String>"))]
     pub protocol: Option<Protocol>,
     /// Source network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "resources", schemars(with = "Option<String>"))]
     pub source: Option<IpNet>,
     /// Destination network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "resources", schemars(with = "Option<String>"))]
     pub destination: Option<IpNet>,
     /// Source ports, each `22` or `1000-2000`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "resources", schemars(with = "Vec<String>"))]
     pub source_ports: Vec<Ports>,
     /// Destination ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "resources", schemars(with = "Vec<String>"))]
     pub destination_ports: Vec<Ports>,
 }
 
@@ -149,6 +155,26 @@ impl Serialize for Ports {
 }
 
 impl FlowEntry {
+    /// Limits the number of firewall rules that `flows` expand to.
+    ///
+    /// # Errors
+    /// If the flows have more than 65,536 combinations of source and destination port ranges.
+    pub fn check_total_size<'a>(flows: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
+        const MAX_COMBINATIONS: usize = 65_536;
+        let sizes = flows.into_iter().map(|flow| {
+            flow.source_ports
+                .len()
+                .max(1)
+                .saturating_mul(flow.destination_ports.len().max(1))
+        });
+        match sizes.fold(0, usize::saturating_add) {
+            ..=MAX_COMBINATIONS => Ok(()),
+            count => Err(format!(
+                "have {count} combinations of source and destination ports, but the limit is {MAX_COMBINATIONS}; use port ranges"
+            )),
+        }
+    }
+
     /// Validates that the fields are consistent with each other.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use super::GroupPolicy;
 
 /// Rekey settings for GDOI members. A group admits GDOI members only if these settings are present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct GdoiPolicy {
     /// Hash algorithm of rekey signatures.

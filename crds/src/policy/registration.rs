@@ -16,6 +16,7 @@ const MAX_PROPOSALS: usize = 8;
 /// the strictest settings among all of its groups. The exception is `without_quorum`, which always
 /// comes from the member's own group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RegistrationPolicy {
     /// Handling of registrations while the key server has no quorum.
@@ -31,6 +32,7 @@ pub struct RegistrationPolicy {
     /// limit, the key server rejects new registrations.
     pub resource_threshold_percent: u8,
     /// Settings for GDOI members; absent if the group does not admit them.
+    #[cfg_attr(feature = "resources", schemars(with = "Option<GdoiPolicy>"))]
     #[serde(with = "human_readable_only", skip_serializing_if = "Option::is_none")]
     pub gdoi: Option<GdoiPolicy>,
 }
@@ -124,6 +126,7 @@ pub enum WithoutQuorum {
 
 /// A combination of IKE algorithms, displayed as `AES256GCM-SHA384-X25519MLKEM768` for example.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct IkeProposal {
     /// Cipher.
@@ -136,6 +139,7 @@ pub struct IkeProposal {
 
 /// Cipher of an IKE SA.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum IkeEncryption {
     /// AES-256-GCM with a 16-byte tag.
     #[default]
@@ -144,6 +148,7 @@ pub enum IkeEncryption {
 
 /// Pseudorandom function of an IKE SA.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum IkePrf {
     /// HMAC with SHA-256.
     Sha256,
@@ -156,6 +161,7 @@ pub enum IkePrf {
 
 /// Key exchange of an IKE SA.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum IkeKeyExchange {
     /// Hybrid of X25519 and ML-KEM-768 (RFC 9370).
     #[default]

@@ -1,10 +1,11 @@
-//! Generates the reference pages for events, metrics and command lines from their definitions in
-//! the code.
+//! Generates the reference pages for events, metrics, command lines, configuration files and the
+//! admin API from their definitions in the code.
 
 mod cisco;
 mod command_line;
 mod messages;
 mod metrics;
+mod schemas;
 
 use std::fs;
 use std::path::Path;
@@ -17,6 +18,9 @@ fn main() -> anyhow::Result<()> {
     fs::write(reference.join("metrics.md"), metrics::page()?)?;
     fs::write(reference.join("messages.md"), messages::page())?;
     fs::write(reference.join("cisco-commands.md"), cisco::page())?;
+    for (name, page) in schemas::pages() {
+        fs::write(reference.join(name), page)?;
+    }
     for (name, command) in command_line::binaries() {
         let page = command_line::page(command);
         fs::write(reference.join(format!("cli-{name}.md")), page)?;

@@ -10,6 +10,7 @@ mod gateway;
 mod injection;
 mod key_servers;
 mod load;
+mod manual;
 mod mesh;
 mod migration;
 mod multicast;

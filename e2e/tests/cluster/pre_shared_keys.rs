@@ -19,11 +19,9 @@ const SHELL_PRELUDE: &str = "kubectl() { \"$KUBECTL\" \"$@\"; }\nscp() { :; }\n"
 /// Returns the fenced `language` code blocks of a Markdown page, with `my-namespace` replaced by
 /// the test's namespace.
 pub(crate) fn code_blocks(page: &str, namespace: &Namespace<'_>, language: &str) -> Vec<String> {
-    let opening = format!("```{language}\n");
-    page.split(opening.as_str())
-        .skip(1)
-        .filter_map(|rest| rest.split_once("```"))
-        .map(|(block, _)| block.replace("my-namespace", &namespace.name))
+    e2e::manual::code_blocks(page, language)
+        .into_iter()
+        .map(|(_, block)| block.replace("my-namespace", &namespace.name))
         .collect()
 }
 

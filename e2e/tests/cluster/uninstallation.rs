@@ -49,23 +49,6 @@ pub(crate) fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn install(cluster: &Cluster) {
-    let chart = chart_path("getvpn");
-    let arguments = [
-        "upgrade",
-        "--install",
-        "getvpn",
-        &chart,
-        "--create-namespace",
-        "--set",
-        e2e_cluster::CHART_VALUES,
-        "--wait",
-        "--timeout",
-        "400s",
-    ];
-    helm(cluster, &arguments).expect("installed");
-}
-
 /// Lists getvpn's cluster-scoped objects, including the operator's namespace.
 fn cluster_leftovers(cluster: &Cluster) -> Vec<String> {
     let mut found = Vec::new();
@@ -241,7 +224,7 @@ fn assert_preexisting_pods_join(cluster: &Cluster, namespace: &Namespace<'_>) {
     }
     let addresses =
         ["left", "right"].map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
-    install(cluster);
+    crate::manual::follow_pages_from_installation_to_node_mode(cluster);
     let objects = group_manifest("late", 1) + "  placement: Node\n";
     namespace.apply(&objects).expect("applied");
     namespace

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::rig::Rig;
-use e2e::sim::Rng;
+use simulation::Rng;
 use testbed::capture::Packet;
 use testbed::{control, node_control};
 

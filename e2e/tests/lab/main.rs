@@ -14,6 +14,7 @@ mod interop_openssl;
 mod interop_strongswan;
 mod interop_strongswan_ikev1;
 mod key_server_load;
+mod manual;
 mod netns_authorization;
 mod netns_directions;
 mod netns_environment;

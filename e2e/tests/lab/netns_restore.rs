@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use crds::admin::request::RecoverRequest;
 use e2e::rig::{Rig, example_path};
 use tempfile::TempDir;
 use testbed::admin::LabAdminClient;
@@ -164,4 +165,58 @@ fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
     assert_cut_off(&rig, "m-3");
     let audit = watch.finish().expect("capture");
     assert!(audit.has_passed_audit(), "{audit:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn recovery_from_one_key_server_repeats_no_nonce_and_loses_no_packet() {
+    let mut rig = Rig::up(&example_path("quickstart.yaml"), "recover", Some(3)).expect("lab");
+    let watch = rig.start_audit().expect("capture");
+    rig.evict("m-3").expect("evicted");
+    assert_cut_off(&rig, "m-3");
+    let before = rig.active_spi("m-1").expect("status");
+    let streams = [("m-1", "m-2"), ("m-2", "m-1")]
+        .map(|(from, to)| rig.start_traffic(from, to, 200).expect("traffic"));
+    for name in ["ks-1", "ks-2"] {
+        rig.kill(name).expect("killed");
+        std::fs::remove_dir_all(volume_path(&rig, name)).expect("removed");
+    }
+    for name in ["ks-1", "ks-2"] {
+        rig.start(name).expect("started");
+    }
+    let log = &rig.lab.node("ks-0").expect("node").log;
+    Rig::wait_for("the survivor to report the loss", TIMEOUT, || {
+        Ok(std::fs::read_to_string(log)?
+            .contains("majority_lost")
+            .then_some(()))
+    })
+    .expect("reported");
+    // The client contacts ks-0 first.
+    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("admin");
+    admin
+        .call_group_primary(&rig.lab, &rig.group(), async |client| {
+            client.recover(&RecoverRequest::default()).await
+        })
+        .expect("accepted");
+    for name in KEY_SERVERS {
+        rig.heal(name).expect("serving");
+    }
+    for member in ["m-1", "m-2"] {
+        Rig::wait_for("new keys", 2 * TIMEOUT, || {
+            Ok((rig.active_spi(member)? != before).then_some(()))
+        })
+        .expect("replaced");
+    }
+    assert_still_evicted(&mut rig);
+    let reports = streams.map(|stream| stream.stop().expect("traffic"));
+    let audit = watch.finish().expect("capture");
+    println!("{audit:?}\n{reports:?}");
+    assert!(
+        audit.has_passed_audit() && audit.esp_in_udp > 0,
+        "{audit:?}"
+    );
+    assert!(
+        reports.iter().all(|it| it.sent > 0 && it.lost() == 0),
+        "{reports:?}"
+    );
 }

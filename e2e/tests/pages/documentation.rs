@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command as Program;
 
 use clap::{Command, CommandFactory};
+use e2e::manual::code_blocks;
 use e2e_exposition as exposition;
 
 pub(crate) fn repo_root() -> PathBuf {
@@ -53,31 +54,6 @@ pub(crate) fn relative_path(path: &Path) -> String {
         .unwrap_or(path)
         .display()
         .to_string()
-}
-
-/// Returns the fenced `language` code blocks, each with the number of its first line.
-fn code_blocks(text: &str, language: &str) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
-    let mut open: Option<(String, usize, String)> = None;
-    for (index, line) in text.lines().enumerate() {
-        let fence = line.trim_start().strip_prefix("```");
-        match (&mut open, fence) {
-            (None, Some(name)) => open = Some((name.trim().to_owned(), index + 2, String::new())),
-            (Some(_), Some(_)) => {
-                if let Some((name, first_line, body)) = open.take()
-                    && name == language
-                {
-                    found.push((first_line, body));
-                }
-            }
-            (Some((_, _, body)), None) => {
-                body.push_str(line);
-                body.push('\n');
-            }
-            (None, None) => {}
-        }
-    }
-    found
 }
 
 /// Returns Markdown text without its code blocks and inline code.

@@ -49,7 +49,7 @@ pub struct RekeyPosition {
     /// The SPI of the newest Rekey SA.
     spi: RekeySpi,
     /// The lowest acceptable Message ID, or `None` if the IDs are exhausted.
-    next_message_id: Option<u32>,
+    pub next_message_id: Option<u32>,
 }
 
 impl Receiver {

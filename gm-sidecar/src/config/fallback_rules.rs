@@ -28,7 +28,7 @@ impl FallbackRules {
     /// if the file has no valid member name.
     pub fn read(path: &Path) -> Option<Self> {
         // Use the readable parts of the file even if its encoding is invalid.
-        let bytes = std::fs::read(path).ok()?;
+        let bytes = runtime::text::read_bytes(path).ok()?;
         match runtime::text::decode(&bytes) {
             Ok(text) => Self::parse(&text),
             Err(_) => Self::parse(&runtime::text::decode_lenient(&bytes)),
@@ -50,17 +50,17 @@ impl FallbackRules {
         let mut plaintext = Vec::new();
         if deserialize_field(&fields, "localBypass") != Some(LocalBypass::Exclude) {
             let groups: Vec<GroupConfig> = deserialize_field(&fields, "groups").unwrap_or_default();
-            plaintext.extend(
-                groups
-                    .iter()
-                    .flat_map(|group| build_selectors(&group.bypass)),
-            );
+            plaintext.extend(groups.into_iter().flat_map(|group| group.bypass));
         }
         let allowed = fields
             .get("allowClear")
             .map(parse_flows)
             .unwrap_or_default();
-        plaintext.extend(build_selectors(&allowed));
+        plaintext.extend(allowed);
+        if FlowEntry::check_total_size(&plaintext).is_err() {
+            plaintext.clear();
+        }
+        let plaintext = build_selectors(&plaintext);
         let firewall = Firewall {
             member: name,
             interfaces: deserialize_field(&fields, "interfaces").unwrap_or_default(),

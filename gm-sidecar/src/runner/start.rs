@@ -243,14 +243,19 @@ pub async fn run(
             tracing::error!(%error, "the control socket failed");
         }
     });
-    if let Some(metrics) = &config.metrics {
-        let router = runtime::observability::router(health.clone(), registry);
-        serve_metrics(
-            metrics.listen,
-            router.merge(options.extra_routes),
-            &shutdown,
-        )
-        .await?;
+    let router =
+        runtime::observability::router(health.clone(), registry).merge(options.extra_routes);
+    let default = SocketAddr::from(([127, 0, 0, 1], crds::pod::METRICS_PORT));
+    let listen = config
+        .metrics
+        .as_ref()
+        .map_or(default, |metrics| metrics.listen);
+    match serve_metrics(listen, router, &shutdown).await {
+        // Another member on this host may have the default port.
+        Err(error) if config.metrics.is_none() => {
+            tracing::info!(%error, "not serving metrics and health checks")
+        }
+        result => result?,
     }
 
     let now = clock::now();

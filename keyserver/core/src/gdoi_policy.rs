@@ -167,9 +167,12 @@ impl GdoiPayloads {
 }
 
 /// Builds the policy and keys, without Sender-IDs, for a GDOI member that registers at `time`.
-/// Returns `None` if the group has no KEK yet.
+/// Returns `None` if the group has no KEK yet, or the keys of an SA have expired.
 pub fn build_registration_payloads(group: &Group, time: LogTime) -> Option<GdoiPayloads> {
     let (sa, signing_key) = (group.rekey_sa.as_ref()?, group.signing_key.as_ref()?);
+    if !group_policy::has_key_for_every_sa(&group.associations, time) {
+        return None;
+    }
     let policy = &group.policy;
     let mut payloads = GdoiPayloads::default();
     payloads.add_kek(policy, sa, signing_key, time)?;

@@ -51,7 +51,22 @@ pub fn current_and_staged_keys(
             }
         }
     }
+    // Members without an access list match packets against the SAs in this order.
+    keys.sort_by_key(|entry| entry.association.policy.order);
     keys
+}
+
+/// Returns whether every SA has a current or staged key.
+///
+/// GDOI and third-party members derive their rules from the keys that they receive. They would send
+/// the traffic of an SA without a key unencrypted.
+pub(crate) fn has_key_for_every_sa(associations: &GroupSaTable, time: LogTime) -> bool {
+    let mut chains = associations.required_key_chains().map(|slot| slot.chain);
+    chains.all(|chain| {
+        chain.is_some_and(|it| {
+            it.active_key(time).is_some() || it.upcoming_keys(time).next().is_some()
+        })
+    })
 }
 
 /// Builds the GSA policy of a traffic key at `time`.

@@ -204,6 +204,10 @@ pub fn build_registration_response(
         .members
         .get(registration_id)
         .filter(|member| member.epoch == group.epoch)?;
+    // Only third-party members do not acknowledge rekeys.
+    if !member.acknowledges && !group_policy::has_key_for_every_sa(&group.associations, time) {
+        return None;
+    }
     let rekey_sa = group.rekey_sa.as_ref()?;
     let signing_key = group.signing_key.as_ref()?;
     let algorithm = signing::algorithm_identifier(signing_key.algorithm);

@@ -1,11 +1,12 @@
-//! Admin API handlers that transfer Raft leadership and remove key servers from the cluster.
+//! Admin API handlers that transfer Raft leadership, remove key servers and recover the cluster.
 
 use std::time::Duration;
 
 use axum::extract::{Json, Path, State};
 use crds::admin::error::{ErrorBody, ErrorCode};
+use crds::admin::request::RecoverRequest;
 
-use super::response::{ApiError, ApiResult, build_api_error};
+use super::response::{ApiError, ApiResult, JsonBody, build_api_error, extract_body};
 use crate::raft::{RemovalError, Role};
 use crate::runner::RunnerHandle;
 
@@ -20,6 +21,18 @@ pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> ApiResult<(
         .await
         .ok_or_else(build_leadership_transfer_error)?;
     Ok(Json(()))
+}
+
+pub(super) async fn recover(
+    State(runner): State<RunnerHandle>,
+    request: JsonBody<RecoverRequest>,
+) -> ApiResult<()> {
+    let force = extract_body(request)?.force;
+    let raft = runner.call(|_, raft| raft.clone()).await?;
+    let requested = raft.request_recovery(force).await;
+    requested
+        .map(Json)
+        .map_err(|error| build_api_error(ErrorCode::BadRequest, error.to_string()))
 }
 
 pub(super) async fn remove_peer(

@@ -6,6 +6,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use crds::admin::error::{ErrorBody, ErrorCode};
 
+pub(super) const MAX_BODY_BYTES: usize = 4 << 20;
+
 /// An error response of the admin API.
 pub(super) struct ApiError(ErrorBody);
 
@@ -38,6 +40,24 @@ pub(super) type ApiResult<T> = Result<Json<T>, ApiError>;
 pub(super) type JsonBody<T> = Result<Json<T>, JsonRejection>;
 
 pub(super) fn extract_body<T>(body: JsonBody<T>) -> Result<T, ApiError> {
-    body.map(|Json(body)| body)
-        .map_err(|error| build_api_error(ErrorCode::BadRequest, error.body_text()))
+    body.map(|Json(body)| body).map_err(|error| {
+        let message = match error.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => format!(
+                "the request body exceeds the limit of {} MiB",
+                MAX_BODY_BYTES >> 20
+            ),
+            _ => crds::text::to_single_line(&error.body_text()),
+        };
+        build_api_error(ErrorCode::BadRequest, message)
+    })
+}
+
+/// Validates a client-supplied name before it is stored and replicated.
+pub(super) fn check_name(field: &str, name: &str, max_bytes: usize) -> Result<(), ApiError> {
+    if name.len() > max_bytes || name.contains(char::is_control) {
+        let message =
+            format!("{field}: must have at most {max_bytes} bytes and no control characters");
+        return Err(build_api_error(ErrorCode::BadRequest, message));
+    }
+    Ok(())
 }

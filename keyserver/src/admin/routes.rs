@@ -16,13 +16,16 @@ use crds::admin::status::{EvictedIdentity, GroupStatus, MemberRow, ServerStatus}
 use crds::policy::{GroupPolicy, ValidatedPolicy};
 use keyserver_core::server::{AdminRequest, AdminResponse, KeyServer};
 
-use super::response::{ApiError, ApiResult, JsonBody, build_api_error, extract_body};
+use super::response::{
+    ApiError, ApiResult, JsonBody, MAX_BODY_BYTES, build_api_error, check_name, extract_body,
+};
 use super::trail::{authorize_and_audit, with_audit_object};
 use super::{peers, signing_keys};
 use crate::config::AccessRules;
 use crate::runner::RunnerHandle;
 
-const MAX_BODY_BYTES: usize = 4 << 20;
+/// Maximum length of a member name. It fits the largest IKE identity in hexadecimal.
+const MAX_MEMBER_NAME_BYTES: usize = 2_100;
 
 /// Builds the admin API router. The access rules determine which clients are administrators. Only
 /// administrators may make changes or export keys.
@@ -32,6 +35,7 @@ pub fn build_router(runner: RunnerHandle, access: AccessRules) -> Router {
     Router::new()
         .route(path::STATUS, get(get_server_status))
         .route(path::STEP_DOWN, post(peers::step_down))
+        .route(path::RECOVER, post(peers::recover))
         .route(&path::peer(name), delete(peers::remove_peer))
         .route(path::GROUPS, get(list_groups))
         .route(&path::group(name), group_methods)
@@ -119,8 +123,10 @@ async fn put_group(
         return Err(build_api_error(ErrorCode::BadRequest, message));
     }
     let policy = ValidatedPolicy::try_from(policy).map_err(|errors| {
-        let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        build_api_error(ErrorCode::InvalidPolicy, errors.join("; "))
+        build_api_error(
+            ErrorCode::InvalidPolicy,
+            crds::text::join_errors(&errors, "; "),
+        )
     })?;
     runner
         .submit(AdminRequest::PutGroup(Box::new(policy)))
@@ -188,6 +194,7 @@ async fn evict_member(
     request: JsonBody<EvictRequest>,
 ) -> Result<Response, ApiError> {
     let member = extract_body(request)?.member;
+    check_name("member", &member, MAX_MEMBER_NAME_BYTES)?;
     let object = member.clone();
     let request = AdminRequest::Evict { group, member };
     Ok(with_audit_object(

@@ -13,10 +13,12 @@ use keyserver_core::server::AdminRequest;
 use keyserver_core::state::signing_key::{algorithm_name, fingerprint};
 use zeroize::Zeroizing;
 
-use super::response::{ApiError, ApiResult, JsonBody, build_api_error, extract_body};
+use super::response::{ApiError, ApiResult, JsonBody, build_api_error, check_name, extract_body};
 use super::trail::with_audit_object;
 use crate::runner::RunnerHandle;
 use crate::signing_key::{self, SigningKeyError, SigningKeyMaterial};
+
+const MAX_LABEL_BYTES: usize = 512;
 
 pub(super) async fn export_signing_key(
     State(runner): State<RunnerHandle>,
@@ -46,6 +48,7 @@ pub(super) async fn import_signing_key(
     request: JsonBody<SigningKeyImportRequest>,
 ) -> Result<Response, ApiError> {
     let request = extract_body(request)?;
+    check_name("label", &request.label, MAX_LABEL_BYTES)?;
     let suffix = if request.overwrite { ", overwrite" } else { "" };
     let object = format!("{}{suffix}", request.label);
     let (label, overwrite) = (request.label, request.overwrite);
@@ -65,6 +68,7 @@ pub(super) async fn rotate_signing_key(
 ) -> Result<Response, ApiError> {
     let label = extract_body(request)?.label;
     let object = label.clone().unwrap_or_default();
+    check_name("label", &object, MAX_LABEL_BYTES)?;
     Ok(with_audit_object(
         object,
         generate_and_install_key(&runner, group, label).await,

@@ -9,14 +9,14 @@ use super::credentials::Credentials;
 use crate::certificates::extract_host_name;
 use crate::config::{Config, EnvironmentSettings};
 use crate::ike;
-use crate::storage::SealingKey;
+use crate::storage::{SealingKey, StorageError, verify_store};
 use crate::volume::DiskSpace;
 
-/// Validates the configuration and credentials without side effects, and returns a human-readable
+/// Validates the configuration, credentials and store without side effects, and returns a human-readable
 /// summary. Fails on the first problem that would keep the key server from working.
 pub fn check_configuration(path: &Path) -> Result<String, ProcessError> {
     let config = Config::load(path, &EnvironmentSettings::from_env())?;
-    SealingKey::from_file(&config.sealing_key_file)?;
+    let sealing_key = SealingKey::from_file(&config.sealing_key_file)?;
     let credentials = Credentials::load(&config)?;
     let unix_time = clock::since_epoch().as_secs();
     let mut warnings = ike::check_certificate(&config, &credentials.ike.gikev2, unix_time)?;
@@ -38,6 +38,16 @@ pub fn check_configuration(path: &Path) -> Result<String, ProcessError> {
     if let Ok(space) = DiskSpace::for_directory(&config.data_directory) {
         summary.push_str(&format!("\ndataDirectory: {space}"));
     }
+    let store = match verify_store(&config.data_directory, sealing_key) {
+        Ok(Some(last)) => format!("intact, with a log up to entry {}", last.index()),
+        Ok(None) => "empty".to_owned(),
+        Err(StorageError::Locked { holder, .. }) => {
+            format!("not checked, because process {holder} is using it")
+        }
+        Err(error @ StorageError::Environment { .. }) => format!("not checked: {error}"),
+        Err(error) => return Err(error.into()),
+    };
+    summary.push_str(&format!("\nstore: {store}"));
     for warning in warnings {
         summary.push_str(&format!("\nwarning: {warning}"));
     }

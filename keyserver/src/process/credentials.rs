@@ -93,7 +93,8 @@ impl CredentialWatcher {
         if !self.watched.check_for_changes() && self.last_error.is_none() {
             return None;
         }
-        match load() {
+        // Parsing a large file must not delay Raft heartbeats.
+        match tokio::task::block_in_place(load) {
             Ok(reloaded) => {
                 self.last_error = None;
                 self.update_metrics(certificate_metrics);

@@ -28,7 +28,7 @@ pub(super) async fn watch_config(
         if !watched.check_for_changes() && last_error.is_none() {
             continue;
         }
-        match Config::load(&path, &environment) {
+        match tokio::task::block_in_place(|| Config::load(&path, &environment)) {
             Ok(config) => {
                 last_error = None;
                 send_if_changed(&renew_before, config.certificate_renew_before_seconds());

@@ -131,6 +131,7 @@ impl<A: Application> Consensus<A> {
             rejected_peers: Arc::default(),
             wait_reason: watch::Sender::new(None),
             diverged: watch::Sender::new(false),
+            recovery: watch::Sender::new(None),
             application,
             witnesses,
             join_requests: Arc::default(),

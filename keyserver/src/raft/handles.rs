@@ -15,7 +15,7 @@ use super::role::Role;
 use super::state_machine::Application;
 use super::transport::{LeaderContact, PeerPool};
 use crate::raft::state_machine::Raft;
-use crate::raft_types::{KeyServerNode, NodeId};
+use crate::raft_types::{KeyServerNode, Membership, NodeId};
 use crate::storage::Store;
 use tokio::sync::oneshot;
 
@@ -71,6 +71,8 @@ pub struct RaftHandle<A: Application> {
     /// Whether the local Raft log must be discarded, because a committed entry conflicts with the
     /// leader's log.
     pub diverged: watch::Sender<bool>,
+    /// The membership with which the process must restart, once a recovery has been requested.
+    pub recovery: watch::Sender<Option<Membership>>,
     pub(super) application: A,
     pub(super) witnesses: VoteTracker,
     pub(super) join_requests: Arc<JoinRequests>,

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, watch};
 use super::configured_servers::ConfiguredKeyServers;
 use super::handles::RaftHandle;
 use super::membership_changes::{self, ClusterView, MembershipStep, RemovalBlocker};
+use super::recovery::is_majority_lost;
 use super::removal::{RemovalError, RemovalRequest};
 use super::role::Role;
 use super::state_machine::Application;
@@ -24,6 +25,7 @@ use crate::messages;
 use crate::raft_types::{
     KeyServerNode, Membership, NodeId, RemovedNode, SigningKeyFingerprints, iter_removed_nodes,
 };
+use crate::shared::send_if_changed;
 
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const PEER_PROBE_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -179,6 +181,14 @@ impl<A: Application> MembershipManager<A> {
     async fn diagnose_missing_primary(&self) {
         let addresses = self.peer_addresses(false);
         let responses = self.probe_peers(&addresses).await;
+        let identities = Vec::from_iter(responses.iter().flatten().cloned());
+        if is_majority_lost(&self.membership(), &identities) {
+            let reason = Some(messages::MAJORITY_LOST.text.to_owned());
+            if send_if_changed(&self.handle.wait_reason, reason) {
+                log_event!(&messages::MAJORITY_LOST);
+            }
+            return;
+        }
         let mut silent = Vec::new();
         for (address, response) in addresses.iter().zip(responses) {
             match response {

@@ -15,6 +15,7 @@ mod stats;
 pub use connection::CallError;
 pub use frame::{
     AdvertisedNodeInfo, AppliedCommand, IdentityResponse, PeerRejection, ProposalFailure,
+    reencode_frame,
 };
 pub(crate) use frame::{PeerRequest, PeerResponse};
 pub use network::{Client, Network};

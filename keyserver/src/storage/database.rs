@@ -7,15 +7,16 @@ use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use zeroize::Zeroizing;
 
 use super::db_error::{
-    DbError, build_corruption_error, build_disk_error, build_file_setup_error,
-    build_unrecognized_file_error, run_db_operation,
+    DbError, build_corruption_error, build_disk_error, build_file_setup_error, run_db_operation,
 };
 use super::error::StorageError;
 use super::format::{
     self, HEADER_TABLE, LOG_TABLE, NodeIdentity, SNAPSHOT_DATA_RECORD, SNAPSHOT_META_RECORD,
     SNAPSHOT_TABLE, STATE_TABLE,
 };
-use super::init::{create_store_file, open_database, read_header, write_header};
+use super::init::{
+    create_redb_builder, create_store_file, open_copy, open_database, read_header, write_header,
+};
 use super::lock::DirectoryLock;
 use super::sealing::SealingKey;
 use crate::raft_layout;
@@ -68,7 +69,26 @@ pub(super) struct StoreFile {
     sealing_key: SealingKey,
     path: PathBuf,
     identity: NodeIdentity,
-    _lock: DirectoryLock,
+    _lock: Option<DirectoryLock>,
+}
+
+/// Verifies every record of the store in `directory` without modifying it. Returns the ID of the
+/// last log entry, or `None` if the store is empty or does not exist.
+pub fn verify_store(
+    directory: &Path,
+    sealing_key: SealingKey,
+) -> Result<Option<LogId>, StorageError> {
+    let path = directory.join(STORE_FILE_NAME);
+    if !path
+        .try_exists()
+        .map_err(|error| build_file_setup_error(&path, "look for the store", &error))?
+    {
+        return Ok(None);
+    }
+    let lock = DirectoryLock::try_acquire_existing(directory)?;
+    let database = open_database(&path, open_copy)?;
+    let (_, recovered) = StoreFile::from_database(database, path, sealing_key, lock)?;
+    Ok(recovered.last)
 }
 
 impl StoreFile {
@@ -86,11 +106,8 @@ impl StoreFile {
         if !exists.map_err(|error| build_disk_error(&path, "looking for the store", &error))? {
             create_store_file(directory, &path, &sealing_key)?;
         }
-        if std::fs::metadata(&path).is_ok_and(|data| data.len() == 0) {
-            return Err(build_unrecognized_file_error(&path, "the file is empty"));
-        }
-        let database = open_database(&path)?;
-        Self::from_database(database, path, sealing_key, lock)
+        let database = open_database(&path, |path| create_redb_builder().open(path))?;
+        Self::from_database(database, path, sealing_key, Some(lock))
     }
 
     /// Verifies the header and all records of an open `database`, and returns the store with its
@@ -99,7 +116,7 @@ impl StoreFile {
         database: Database,
         path: PathBuf,
         sealing_key: SealingKey,
-        lock: DirectoryLock,
+        lock: Option<DirectoryLock>,
     ) -> Result<(Self, RecoveredState), StorageError> {
         let header = read_header(&database, &path, &sealing_key)?;
         let file = Self {

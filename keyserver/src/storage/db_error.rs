@@ -99,6 +99,9 @@ pub(super) fn build_disk_error(
 
 fn convert_redb_error(path: &Path, action: &'static str, error: redb::Error) -> StorageError {
     match error {
+        redb::Error::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            build_corruption_error(path, "the file is truncated")
+        }
         redb::Error::Io(error) => build_disk_error(path, action, &error),
         redb::Error::Corrupted(what) => build_corruption_error(path, &what),
         redb::Error::TableDoesNotExist(table) => {

@@ -23,13 +23,13 @@ pub enum StorageError {
         holder: String,
     },
     /// The file is not a key server's store.
-    #[error("{}: {what}; the file is not a key server store and was left unchanged; move it away or correct dataDirectory", path.display())]
+    #[error("{}: {what}; the file is not a key server store and was left unchanged; correct dataDirectory, or, if the store is damaged, restart this key server with an empty dataDirectory", path.display())]
     Foreign {
         path: PathBuf,
         /// Description of the check that the file failed.
         what: String,
     },
-    #[error("{}: the store was written in format {found}, but this key server version supports formats up to {known}; run a newer version or restore a backup", path.display())]
+    #[error("{}: the store was written in format {found}, but this key server version supports formats up to {known}; run a newer version", path.display())]
     NewerFormat {
         path: PathBuf,
         /// Format version found in the file.
@@ -54,7 +54,7 @@ pub enum StorageError {
         offered: RaftClusterId,
     },
     /// The stored data is corrupt.
-    #[error("{}: the store is damaged: {what}; restart this key server with an empty dataDirectory to recover the state from the other key servers", path.display())]
+    #[error("{}: the store is damaged: {what}; restart this key server with an empty dataDirectory to recover the state from the other key servers; see docs/how-to/backup-and-restore.md", path.display())]
     Corrupt {
         path: PathBuf,
         /// Description of the failed integrity check.

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use redb::{Database, ReadableDatabase, TableError};
+use redb::{Database, ReadableDatabase, StorageBackend, TableError};
 
 use super::db_error::{
     DbError, build_corruption_error, build_disk_error, build_file_setup_error,
@@ -72,24 +72,36 @@ pub(super) fn create_redb_builder() -> redb::Builder {
     builder
 }
 
-pub(super) fn open_database(path: &Path) -> Result<Database, StorageError> {
+/// Opens a copy of the file in memory. redb writes to any file that it opens after a crash.
+pub(super) fn open_copy(path: &Path) -> Result<Database, redb::DatabaseError> {
+    let bytes = std::fs::read(path)?;
+    let copy = redb::backends::InMemoryBackend::new();
+    copy.set_len(bytes.len() as u64)?;
+    copy.write(0, &bytes)?;
+    create_redb_builder().create_with_backend(copy)
+}
+
+/// Opens an existing database with `open`, and classifies any failure.
+pub(super) fn open_database(
+    path: &Path,
+    open: impl FnOnce(&Path) -> Result<Database, redb::DatabaseError>,
+) -> Result<Database, StorageError> {
+    if std::fs::metadata(path).is_ok_and(|data| data.len() == 0) {
+        return Err(build_unrecognized_file_error(path, "the file is empty"));
+    }
     run_db_operation(path, "opening the store", || {
-        create_redb_builder()
-            .open(path)
-            .map_err(|error| match error {
-                redb::DatabaseError::Storage(redb::StorageError::Io(error))
-                    if error.kind() == io::ErrorKind::InvalidData =>
-                {
-                    build_unrecognized_file_error(path, &error.to_string()).into()
-                }
-                redb::DatabaseError::DatabaseAlreadyOpen => {
-                    DbError::Storage(StorageError::Locked {
-                        path: path.to_owned(),
-                        holder: "(unknown)".to_owned(),
-                    })
-                }
-                other => other.into(),
-            })
+        open(path).map_err(|error| match error {
+            redb::DatabaseError::Storage(redb::StorageError::Io(error))
+                if error.kind() == io::ErrorKind::InvalidData =>
+            {
+                build_unrecognized_file_error(path, &error.to_string()).into()
+            }
+            redb::DatabaseError::DatabaseAlreadyOpen => DbError::Storage(StorageError::Locked {
+                path: path.to_owned(),
+                holder: "(unknown)".to_owned(),
+            }),
+            other => other.into(),
+        })
     })
 }
 

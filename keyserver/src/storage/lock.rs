@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::db_error::build_file_setup_error;
 use super::error::StorageError;
@@ -27,22 +27,7 @@ impl DirectoryLock {
             .write(true)
             .open(&path)
             .map_err(|error| build_file_setup_error(&path, "open the lock file", &error))?;
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                let mut holder = String::new();
-                // Ignore read errors, because the holder's PID is only used in the error message.
-                let _ = file.read_to_string(&mut holder);
-                let holder = match holder.trim() {
-                    "" => "(unknown)".to_owned(),
-                    holder => holder.to_owned(),
-                };
-                return Err(StorageError::Locked { path, holder });
-            }
-            Err(TryLockError::Error(error)) => {
-                return Err(build_file_setup_error(&path, "lock the file", &error));
-            }
-        }
+        lock_file(&mut file, path)?;
         // Write this process's PID to the lock file, so that other processes can name the lock
         // holder. Ignore write errors. If the disk is full, the database reports that more clearly.
         let _ = file
@@ -50,6 +35,35 @@ impl DirectoryLock {
             .and_then(|()| file.set_len(0))
             .and_then(|()| writeln!(file, "{}", std::process::id()));
         Ok(Self { file })
+    }
+
+    /// Locks `directory` without writing to it. Returns `None` if it has no readable lock file.
+    pub(super) fn try_acquire_existing(directory: &Path) -> Result<Option<Self>, StorageError> {
+        let path = directory.join(LOCK_FILE_NAME);
+        let Ok(mut file) = File::open(&path) else {
+            return Ok(None);
+        };
+        lock_file(&mut file, path)?;
+        Ok(Some(Self { file }))
+    }
+}
+
+fn lock_file(file: &mut File, path: PathBuf) -> Result<(), StorageError> {
+    match file.try_lock() {
+        Ok(()) => Ok(()),
+        Err(TryLockError::WouldBlock) => {
+            let mut holder = String::new();
+            // Ignore read errors, because the holder's PID is only used in the error message.
+            let _ = file.read_to_string(&mut holder);
+            let holder = match holder.trim() {
+                "" => "(unknown)".to_owned(),
+                holder => holder.to_owned(),
+            };
+            Err(StorageError::Locked { path, holder })
+        }
+        Err(TryLockError::Error(error)) => {
+            Err(build_file_setup_error(&path, "lock the file", &error))
+        }
     }
 }
 

@@ -23,7 +23,8 @@ use super::sealing::SealingKey;
 use super::writer::{self, WriteCompletion, WriterRequest};
 use crate::raft_layout;
 use crate::raft_types::{
-    Entry, LogId, NodeId, RaftClusterId, SnapshotBytes, SnapshotMeta, Types, Vote,
+    CommittedLeaderId, Entry, LogId, Membership, NodeId, RaftClusterId, SnapshotBytes,
+    SnapshotMeta, Types, Vote,
 };
 
 /// A cloneable handle to the open store. The file is closed when the last clone is dropped.
@@ -195,6 +196,36 @@ impl Store {
             self.encode_evictions_record(evictions)?,
         ];
         self.write(changes).await
+    }
+
+    /// Appends `membership` to the log without a quorum, in a term of at least `min_term`.
+    ///
+    /// Stop Raft before calling this, and reopen the store afterwards.
+    pub(crate) async fn force_membership(
+        &self,
+        membership: Membership,
+        min_term: u64,
+    ) -> Result<(), StorageError> {
+        let next_term = self
+            .vote()
+            .map_or(0, |vote| vote.leader_id.term.saturating_add(1));
+        let (term, node_id) = (min_term.max(next_term), self.node_id());
+        let index = self.last_log_id().map_or(0, |last| last.index() + 1);
+        let entry = Entry {
+            log_id: LogId::new(CommittedLeaderId { term, node_id }, index),
+            payload: openraft::EntryPayload::Membership(membership),
+        };
+        self.write(vec![
+            StoreChange::State {
+                name: VOTE_RECORD,
+                record: raft_layout::encode(&Vote::new(term, node_id)),
+            },
+            StoreChange::Entry {
+                index,
+                record: raft_layout::encode(&entry),
+            },
+        ])
+        .await
     }
 
     /// Returns the member evictions that were saved when the Raft log was discarded. They are read

@@ -144,7 +144,7 @@ fn open(disk: &RecordingDisk, directory: &Path) -> Result<Store, StorageError> {
             .create_with_backend(disk.clone())
             .map_err(Into::into)
     })?;
-    let (file, recovered) = StoreFile::from_database(database, path, sealing_key(), lock)?;
+    let (file, recovered) = StoreFile::from_database(database, path, sealing_key(), Some(lock))?;
     Store::from_file(file, recovered)
 }
 

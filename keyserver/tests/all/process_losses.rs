@@ -10,7 +10,7 @@ use crate::support::cluster::{TEST_TIMEOUT, TestCa};
 use crate::support::member::Member;
 use crate::support::process::{Processes, policy, wait_for_keys};
 use crds::admin::client::{Client, ClientError};
-use crds::admin::request::SigningKeyRotationRequest;
+use crds::admin::request::{EvictRequest, RecoverRequest, SigningKeyRotationRequest};
 use crds::admin::status::{MemberRow, PeerStatus};
 use crds::policy::{GroupPolicy, SignatureAlgorithm};
 use futures::future::join_all;
@@ -295,5 +295,101 @@ async fn signing_key_rotation_rejects_untrusted_client_and_reaches_offline_peer(
             "ks-2 did not receive the new signing key"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test]
+async fn recovery_requires_proof_or_force_and_keeps_evictions_and_signing_key() {
+    let mut servers = Processes::prepare(3).start_all().await;
+    let (all, survivor) = (servers.client(&[0, 1, 2]), servers.client(&[2]));
+    all.put_group(&ed25519_policy()).await.expect("accepted");
+    let before = wait_for_keys(&survivor, "voice").await;
+    let refusal = async |force| {
+        survivor
+            .recover(&RecoverRequest { force })
+            .await
+            .expect_err("refused")
+            .to_string()
+    };
+    assert!(refusal(true).await.contains("need no recovery"));
+
+    // With two key servers left, the eviction is committed only once the survivor has stored it.
+    servers.stop(1, Signal::SIGKILL);
+    servers.wait_for_primary(&[0, 2]).await;
+    let member = "FQDN:stolen".to_owned();
+    all.evict("voice", &EvictRequest { member })
+        .await
+        .expect("evicted");
+    servers.stop(0, Signal::SIGKILL);
+    servers.wait_for_log(2, "quorum_lost").await;
+    assert!(refusal(false).await.contains("--force"));
+
+    survivor
+        .recover(&RecoverRequest { force: true })
+        .await
+        .expect("accepted");
+    servers.wait_for_log(2, "keys_reset").await;
+    // One key server returns empty and the other with its old data. Both must follow the survivor.
+    std::fs::remove_dir_all(servers.data_directory(0)).expect("removed");
+    servers.start(0);
+    servers.start(1);
+    for name in ["ks-0", "ks-1"] {
+        wait_for_peer(&survivor, name, "votes again", |peer| peer.voter).await;
+    }
+    let after = wait_for_keys(&survivor, "voice").await;
+    assert_eq!(after.signing_key, before.signing_key);
+    assert!(after.epoch > before.epoch);
+    assert_eq!(survivor.evicted("voice").await.expect("listed").len(), 1);
+}
+
+#[tokio::test]
+async fn check_verifies_the_store_without_modifying_it() {
+    let mut servers = Processes::prepare(1).start_all().await;
+    let (status, output) = servers.run_to_exit(0, &["check"]);
+    assert!(
+        status.success() && output.contains("store: not checked"),
+        "{output}"
+    );
+    servers.stop(0, Signal::SIGKILL);
+    let path = servers.data_directory(0).join("keyserver.redb");
+    let intact = std::fs::read(&path).expect("the store");
+    let (status, output) = servers.run_to_exit(0, &["check"]);
+    assert!(
+        status.success() && output.contains("store: intact"),
+        "{output}"
+    );
+    assert!(std::fs::read(&path).expect("the store") == intact);
+    for damaged in [&[][..], &intact[..4096], &vec![0; intact.len()]] {
+        std::fs::write(&path, damaged).expect("written");
+        let (status, output) = servers.run_to_exit(0, &["check"]);
+        assert!(
+            !status.success() && output.contains("empty dataDirectory"),
+            "{output}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn running_key_server_survives_oversized_files_and_requests() {
+    let servers = Processes::prepare(1).start_all().await;
+    let client = servers.client(&[0]);
+    client.put_group(&ed25519_policy()).await.expect("accepted");
+    let config = std::fs::File::create(servers.config_path(0)).expect("created");
+    config.set_len(4 << 30).expect("a sparse file");
+    servers.wait_for_log(0, "larger than 16 MiB").await;
+    wait_for_keys(&client, "voice").await;
+    for name in ["a".repeat(1 << 20), "a\nb".to_owned()] {
+        let member = format!("FQDN:{name}");
+        let error = client
+            .evict("voice", &EvictRequest { member })
+            .await
+            .expect_err("refused");
+        assert!(error.to_string().contains("at most 2100 bytes"), "{error}");
+        let request = SigningKeyRotationRequest { label: Some(name) };
+        let error = client
+            .rotate_signing_key("voice", &request)
+            .await
+            .expect_err("refused");
+        assert!(error.to_string().contains("at most 512 bytes"), "{error}");
     }
 }

@@ -20,6 +20,31 @@ pub struct ListArgs {
     /// Watch for changes until interrupted
     #[arg(short, long)]
     pub watch: bool,
+    /// Label selector for the groups, such as team=a
+    #[arg(short = 'l', long, conflicts_with = "group")]
+    pub selector: Option<String>,
+    /// Do not print the column headings
+    #[arg(long)]
+    pub no_headers: bool,
+}
+
+/// The arguments of `logs`.
+#[derive(Args, Debug)]
+pub struct LogsArgs {
+    /// Group or member pod. Accepts NAME, `getvpngroup/NAME`, `pod/NAME` or `deployment/NAME`
+    pub name: String,
+    /// Number of lines to show per pod, or -1 for all. The default is 40, or all with --since
+    #[arg(long, allow_negative_numbers = true)]
+    pub tail: Option<i64>,
+    /// Stream the logs until interrupted
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Show only lines that are newer than this, such as 30s or 5m
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub since: Option<Duration>,
+    /// Show the logs of the previous container instance
+    #[arg(short, long)]
+    pub previous: bool,
 }
 
 /// Arguments shared by `protect` and `unprotect`.
@@ -123,15 +148,11 @@ pub enum ClusterCommand {
     /// List registered members, as `show crypto gdoi ks members` does
     #[command(visible_aliases = ["gm", "member-list"])]
     Members {
-        /// Group name; all groups by default
-        #[arg(value_parser = object_reference::parse_group)]
-        group: Option<String>,
+        #[command(flatten)]
+        listing: ListArgs,
         /// List evicted members instead
         #[arg(long)]
         evicted: bool,
-        /// Watch for changes until interrupted
-        #[arg(short, long)]
-        watch: bool,
     },
     /// List traffic SAs without key material, as `show crypto gdoi ks policy` does
     #[command(visible_alias = "tek")]
@@ -175,6 +196,17 @@ pub enum ClusterCommand {
         group: String,
         /// Member identity, as listed by `members --evicted`
         member: String,
+    },
+    /// Recover a group's key servers from one survivor, after the majority has lost its volumes. Keeps
+    /// the policy, evictions and signing key, and replaces all other keys
+    #[command(after_help = "Example:\n  kubectl getvpn recover wan")]
+    Recover {
+        /// Group name
+        #[arg(value_parser = object_reference::parse_group)]
+        group: String,
+        /// Treat key servers that do not respond as lost. Make sure that they are stopped
+        #[arg(long)]
+        force: bool,
     },
     /// Make a member register again with all its groups, like Cisco's `clear crypto gdoi`. With
     /// `--group`, re-register every pod of a group
@@ -237,14 +269,7 @@ pub enum ClusterCommand {
     /// Show the recent logs of a member or of a group's key servers.
     ///
     /// The reference page "Events and messages" explains the message codes.
-    Logs {
-        /// Group, or pod with a sidecar. Accepts NAME, `getvpngroup/NAME`, `pod/NAME` or
-        /// `deployment/NAME`
-        name: String,
-        /// Number of lines to show per pod
-        #[arg(long, default_value_t = 40)]
-        tail: i64,
-    },
+    Logs(LogsArgs),
     /// Manage the key that signs a group's rekeys
     #[command(subcommand)]
     Rsa(RsaCommand),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::table::OutputFormat;
+use super::table::{OutputFormat, OutputFormatParser};
 
 /// kubectl-compatible flags that select the cluster and namespace.
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -29,8 +29,8 @@ pub struct ClusterArguments {
     /// Timeout for API server requests, such as 10s or 2m; 0 for no limit. The default is 30s
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub request_timeout: Option<Duration>,
-    /// Output format
-    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    /// Output format. `jsonpath=TEMPLATE` and `custom-columns=HEADING:JSONPATH,...` also work as in kubectl
+    #[arg(short, long, global = true, value_parser = OutputFormatParser, default_value = "table")]
     pub output: OutputFormat,
 }
 

@@ -38,6 +38,8 @@ pub struct Connection {
     pub namespace: String,
     /// Whether list requests cover all namespaces.
     pub all_namespaces: bool,
+    /// Label selector that restricts lists of groups.
+    pub group_selector: Option<String>,
 }
 
 impl Connection {
@@ -77,6 +79,7 @@ impl Connection {
             server,
             namespace,
             all_namespaces: args.all_namespaces,
+            group_selector: None,
         })
     }
 

@@ -239,6 +239,7 @@ mod tests {
         });
         let url = format!("http://{address}").parse().expect("a URL");
         Connection {
+            group_selector: None,
             client: Client::try_from(Config::new(url)).expect("a client"),
             server: address.to_string(),
             namespace: "shop".to_owned(),

@@ -28,7 +28,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 struct KeyServerClient {
     name: String,
     client: Client,
-    _forward: PortForward,
+    _forward: Option<PortForward>,
 }
 
 /// Admin clients for a group's running key servers. The primary named in the group's status comes
@@ -73,7 +73,7 @@ impl KeyServerClients {
             peers.push(KeyServerClient {
                 name,
                 client,
-                _forward: forward,
+                _forward: Some(forward),
             });
         }
         peers.sort_by_key(|peer| (Some(&peer.name) != primary, peer.name.clone()));
@@ -87,6 +87,39 @@ impl KeyServerClients {
             group: group_name,
             peers,
         })
+    }
+
+    /// Uses named clients that reach the key servers directly. Errors refer to them as those of `owner`.
+    pub fn from_clients(owner: String, clients: impl Iterator<Item = (String, Client)>) -> Self {
+        let peers = clients.map(|(name, client)| KeyServerClient {
+            name,
+            client,
+            _forward: None,
+        });
+        Self {
+            group: owner,
+            peers: peers.collect(),
+        }
+    }
+
+    pub fn error(&self, message: &str) -> ClusterError {
+        ClusterError::KeyServers {
+            group: self.group.clone(),
+            message: message.to_owned(),
+        }
+    }
+
+    /// Sends a request to the named key server.
+    pub async fn request_to<T>(
+        &self,
+        name: &str,
+        request: impl AsyncFn(&Client) -> Result<T, ClientError>,
+    ) -> Result<T, ClusterError> {
+        let response = match self.peers.iter().find(|peer| peer.name == name) {
+            Some(peer) => request(&peer.client).await,
+            None => Err(ClientError::NoAddress),
+        };
+        response.map_err(|error| ClusterError::from_admin_error(&self.group, &error))
     }
 
     /// Queries all key servers and returns each server's name with its status or error.
@@ -258,6 +291,7 @@ mod tests {
         };
         let router: Router = Router::new().fallback(response);
         Connection {
+            group_selector: None,
             client: kube::Client::new(router, "shop"),
             server: String::new(),
             namespace: "shop".to_owned(),

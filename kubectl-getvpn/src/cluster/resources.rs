@@ -3,6 +3,7 @@
 mod key_server_list;
 
 use crds::admin::client::{Client, ClientError};
+use crds::admin::status::MemberRow;
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
@@ -102,7 +103,11 @@ pub async fn list_groups(
 ) -> Result<Vec<GetVpnGroup>, ClusterError> {
     match name {
         Some(name) => Ok(vec![get_group(connection, name).await?]),
-        None => connection.list(None, "list groups").await,
+        None => {
+            connection
+                .list(connection.group_selector.as_deref(), "list groups")
+                .await
+        }
     }
 }
 
@@ -220,13 +225,14 @@ pub async fn fetch_member_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
-    let now_unix_ms = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
     let query = async |client: &Client, group: &str| client.members(group).await;
-    fetch_rows_from_key_servers(connection, name, query, |row, member| {
-        let registered = now_unix_ms.saturating_sub(member.registered_unix_ms);
-        row["registeredFor"] = format_duration(registered).into();
-    })
-    .await
+    fetch_rows_from_key_servers(connection, name, query, add_registration_age).await
+}
+
+pub(crate) fn add_registration_age(row: &mut Value, member: &MemberRow) {
+    let now_unix_ms = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
+    row["registeredFor"] =
+        format_duration(now_unix_ms.saturating_sub(member.registered_unix_ms)).into();
 }
 
 /// Returns one row per evicted member.

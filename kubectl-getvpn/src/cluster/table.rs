@@ -2,10 +2,14 @@
 
 use std::io::Write as _;
 
+use clap::ValueEnum as _;
+use clap::builder::{PossibleValue, TypedValueParser};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
 use serde_json::Value;
 use tabwriter::TabWriter;
+
+use super::json_path::{Query, Template};
 
 /// Output format selected with `-o`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -21,6 +25,57 @@ pub enum OutputFormat {
     Yaml,
     /// Names only; for list commands
     Name,
+    #[value(skip)]
+    JsonPath(&'static Template),
+    /// A table with these headings and values.
+    #[value(skip)]
+    CustomColumns(&'static [(String, Query)]),
+}
+
+/// Parser for `-o`, which also accepts the formats that have an argument.
+#[derive(Clone)]
+pub(crate) struct OutputFormatParser;
+
+impl TypedValueParser for OutputFormatParser {
+    type Value = OutputFormat;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        argument: Option<&clap::Arg>,
+        value: &std::ffi::OsStr,
+    ) -> Result<OutputFormat, clap::Error> {
+        parse_output_format.parse_ref(command, argument, value)
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(
+            OutputFormat::value_variants()
+                .iter()
+                .filter_map(OutputFormat::to_possible_value),
+        ))
+    }
+}
+
+/// Parses the value of `-o`. Templates are leaked, because they are needed until the process exits.
+fn parse_output_format(text: &str) -> Result<OutputFormat, String> {
+    let parse_column = |column: &str| {
+        let (heading, query) = column
+            .split_once(':')
+            .ok_or("each column must be HEADING:JSONPATH")?;
+        Ok((
+            heading.to_owned(),
+            Query::parse(query.trim_matches(['{', '}']))?,
+        ))
+    };
+    match text.split_once('=') {
+   Some(("jsonpath", template)) => Ok(OutputFormat::JsonPath(Box::leak(Box::new(Template::parse(template)?)))),
+   Some(("custom-columns", columns)) => {
+     let columns = columns.split(',').map(parse_column).collect::<Result<Vec<_>, String>>()?;
+     Ok(OutputFormat::CustomColumns(columns.leak()))
+   }
+   _ => OutputFormat::from_str(text, true).map_err(|_| "must be table, wide, json, yaml, name, jsonpath=TEMPLATE or custom-columns=HEADING:JSONPATH,...".to_owned()),
+ }
 }
 
 impl OutputFormat {
@@ -28,15 +83,36 @@ impl OutputFormat {
         matches!(self, Self::Table | Self::Wide)
     }
 
-    /// Returns whether the format is JSON or YAML, which include every field.
+    /// Returns whether the format is based on the complete object instead of the default table.
     pub const fn is_structured(self) -> bool {
-        matches!(self, Self::Json | Self::Yaml)
+        !matches!(self, Self::Table | Self::Wide | Self::Name)
     }
 }
 
-/// Serializes `value` as JSON if `output` is JSON, and as YAML otherwise.
+/// Serializes `value` in a structured format. Other formats produce YAML.
 pub fn render_structured(output: OutputFormat, value: &impl Serialize) -> String {
+    // Templates find the elements of any list under `items`, as with kubectl.
+    let as_object = || match serde_json::to_value(value).unwrap_or_default() {
+        Value::Array(items) => serde_json::json!({ "items": items }),
+        object => object,
+    };
     match output {
+        OutputFormat::JsonPath(template) => template.render(&as_object()),
+        OutputFormat::CustomColumns(columns) => {
+            let object = as_object();
+            let rows = object["items"]
+                .as_array()
+                .map_or(std::slice::from_ref(&object), Vec::as_slice);
+            let cell = |row, query: &Query| match query.format(row, ",").as_str() {
+                "" => "<none>".to_owned(),
+                text => crds::text::to_single_line(text),
+            };
+            let rows = rows
+                .iter()
+                .map(|row| columns.iter().map(|(_, query)| cell(row, query)).collect());
+            let headings = columns.iter().map(|(heading, _)| heading.clone()).collect();
+            align_columns(std::iter::once(headings).chain(rows))
+        }
         OutputFormat::Json => format!("{:#}\n", serde_json::to_value(value).unwrap_or_default()),
         _ => serde_saphyr::to_string(value).unwrap_or_default(),
     }
@@ -85,7 +161,10 @@ pub fn with_namespace_column(columns: &[Column]) -> Vec<Column> {
 /// Renders `objects` in the given format. JSON and YAML ignore `columns` and include every field.
 pub fn render(output: OutputFormat, objects: &[Value], columns: &[Column]) -> String {
     match output {
-        OutputFormat::Json | OutputFormat::Yaml => render_structured(output, &objects),
+        OutputFormat::Json
+        | OutputFormat::Yaml
+        | OutputFormat::JsonPath(_)
+        | OutputFormat::CustomColumns(_) => render_structured(output, &objects),
         OutputFormat::Name => objects.iter().filter_map(format_name_line).collect(),
         OutputFormat::Table | OutputFormat::Wide => {
             let shown: Vec<&Column> = columns

@@ -18,7 +18,7 @@ mod status;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
-use crds::admin::request::{AdmitRequest, EvictRequest, RekeyAccepted, RekeyRequest};
+use crds::admin::request::RekeyRequest;
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use operator_core::group_sharing::{GroupKey, is_cross_namespace};
@@ -28,11 +28,8 @@ use operator_core::names;
 
 pub(crate) use self::completion::fetch_completion_names;
 use self::list::ListKind;
-use super::CommandError;
-use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
-use crate::cli::{
-    ClusterArguments, ClusterCommand, ListArgs, MemberCommand, OutputFormat, PacketArgs,
-};
+use super::{CommandError, admin, build_runtime};
+use crate::cli::{ClusterArguments, ClusterCommand, MemberCommand, OutputFormat, PacketArgs};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::{KeyServerClients, key_server_owner_name};
@@ -43,12 +40,6 @@ use crate::cluster::{certificate, gateway_config, object_reference, resources};
 pub(super) struct ClusterSession {
     pub(super) connection: Connection,
     pub(super) output: OutputFormat,
-}
-
-fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
 }
 
 pub(crate) fn run(
@@ -73,9 +64,7 @@ fn with_session(
     arguments: &ClusterArguments,
     command: impl AsyncFnOnce(&ClusterSession) -> Result<ExitCode, CommandError>,
 ) -> Result<ExitCode, CommandError> {
-    let executor = build_runtime().map_err(|error| {
-        CommandError::usage_error(format!("cannot start the async runtime: {error}"))
-    })?;
+    let executor = build_runtime()?;
     executor.block_on(async {
         let session = ClusterSession {
             connection: Connection::open(arguments).await?,
@@ -108,17 +97,13 @@ impl ClusterSession {
                 self.list(ListKind::Groups { array }, listing).await
             }
             ClusterCommand::Keyservers(listing) => self.list(ListKind::KeyServers, listing).await,
-            ClusterCommand::Members {
-                group,
-                evicted,
-                watch,
-            } => {
+            ClusterCommand::Members { listing, evicted } => {
                 let list = if evicted {
                     ListKind::Evicted
                 } else {
                     ListKind::Members
                 };
-                self.list(list, ListArgs { group, watch }).await
+                self.list(list, listing).await
             }
             ClusterCommand::Sa(listing) => self.list(ListKind::Keys, listing).await,
             ClusterCommand::Rekey {
@@ -131,10 +116,25 @@ impl ClusterSession {
                     replace,
                     key_encryption_key,
                 };
-                self.rekey(&group, &request, dry_run).await
+                admin::rekey(
+                    &self.connect_to_key_servers(&group).await?,
+                    &group,
+                    &request,
+                    dry_run,
+                )
+                .await
             }
-            ClusterCommand::Evict { group, member } => self.evict_member(&group, member).await,
-            ClusterCommand::Admit { group, member } => self.readmit_member(&group, member).await,
+            ClusterCommand::Evict { group, member } => {
+                admin::evict_member(&self.connect_to_key_servers(&group).await?, &group, member)
+                    .await
+            }
+            ClusterCommand::Admit { group, member } => {
+                admin::readmit_member(&self.connect_to_key_servers(&group).await?, &group, member)
+                    .await
+            }
+            ClusterCommand::Recover { group, force } => {
+                admin::recover(&self.connect_to_key_servers(&group).await?, force).await
+            }
             ClusterCommand::Reregister {
                 pod,
                 group,
@@ -163,7 +163,7 @@ impl ClusterSession {
                 self.write_support_bundle(&file, operator_namespace.as_deref())
                     .await
             }
-            ClusterCommand::Logs { name, tail } => self.show_logs(&name, tail).await,
+            ClusterCommand::Logs(args) => self.show_logs(&args).await,
             ClusterCommand::Rsa(command) => self.run_signing_key_command(command).await,
             ClusterCommand::Member(MemberCommand::Config { name }) => {
                 self.print_member_config(&name).await
@@ -247,81 +247,6 @@ impl ClusterSession {
         KeyServerClients::connect(&self.connection, &group).await
     }
 
-    async fn rekey(
-        &self,
-        group: &str,
-        request: &RekeyRequest,
-        dry_run: bool,
-    ) -> Result<ExitCode, CommandError> {
-        let servers = self.connect_to_key_servers(group).await?;
-        if dry_run {
-            let status = servers
-                .request(async |client| client.group(group).await)
-                .await?;
-            let effect = if request.replace {
-                "all traffic keys would be replaced and the old ones deleted"
-            } else {
-                "the staged traffic keys would become current"
-            };
-            try_println!(
-                "{effect}; the rekey would go to {} members of {group} (generation {} now). Nothing was changed.",
-                status.members,
-                status.generation
-            );
-            return Ok(ExitCode::SUCCESS);
-        }
-        let accepted = servers
-            .request(async |client| client.rekey(group, request).await)
-            .await?;
-        try_println!(
-            "rekey of {group} is committed (generation {}); it goes to {} members",
-            accepted.generation,
-            accepted.members
-        );
-        wait_for_rekey_acks(&servers, group, accepted).await
-    }
-
-    async fn evict_member(&self, group: &str, member: String) -> Result<ExitCode, CommandError> {
-        let request = EvictRequest { member };
-        let servers = self.connect_to_key_servers(group).await?;
-        let evicted = servers.request(async |client| client.evict(group, &request).await);
-        let accepted = match evicted.await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                let listed = servers.request(async |client| client.members(group).await);
-                let listed = listed.await.unwrap_or_default();
-                let known = listed.iter().map(|it| it.identity.as_str());
-                return Err(
-                    object_reference::add_typo_suggestion(error, &request.member, known).into(),
-                );
-            }
-        };
-        try_println!(
-            "{} is evicted from {group}; {} members get new keys",
-            request.member,
-            accepted.members
-        );
-        wait_for_rekey_acks(&servers, group, accepted).await
-    }
-
-    async fn readmit_member(&self, group: &str, member: String) -> Result<ExitCode, CommandError> {
-        let request = AdmitRequest { member };
-        let servers = self.connect_to_key_servers(group).await?;
-        let admitted = servers
-            .request(async |client| client.admit(group, &request).await)
-            .await;
-        if let Err(error) = admitted {
-            let listed = servers.request(async |client| client.evicted(group).await);
-            let listed = listed.await.unwrap_or_default();
-            let known = listed.iter().map(|it| it.identity.as_str());
-            return Err(
-                object_reference::add_typo_suggestion(error, &request.member, known).into(),
-            );
-        }
-        try_println!("{} may register with {group} again", request.member);
-        Ok(ExitCode::SUCCESS)
-    }
-
     /// Returns the key server addresses that gateways and VMs use for registration. `owner` is the
     /// name of the group that owns the key servers.
     async fn registration_addresses(&self, owner: &str) -> Result<Vec<SocketAddr>, ClusterError> {
@@ -369,25 +294,4 @@ impl ClusterSession {
         try_print!("{}", render_structured(self.output, &file));
         Ok(ExitCode::SUCCESS)
     }
-}
-
-/// Waits for members to acknowledge a rekey, and prints how many did.
-async fn wait_for_rekey_acks(
-    servers: &KeyServerClients,
-    group: &str,
-    accepted: RekeyAccepted,
-) -> Result<ExitCode, CommandError> {
-    let started = servers
-        .request(async |client| RekeyProgress::start_tracking(client, group, &accepted).await);
-    let mut delivery = started.await?;
-    while delivery.is_waiting_for_acks() {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        // Collect the rekey acknowledgement counts. Skip key servers that do not respond.
-        for (_, status) in servers.fetch_statuses().await {
-            status
-                .iter()
-                .for_each(|status| delivery.update_from_status(status));
-        }
-    }
-    Ok(delivery.print_result()?)
 }

@@ -1,14 +1,12 @@
 //! The `import cisco-ios` command. Writes resources to stdout, notes to stderr, and keys to
 //! separate files.
 
-use std::fs::File;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use runtime::{entropy, text};
 use testbed::error::LabError;
-use testbed::manifests::read_with_size_limit;
 use zeroize::Zeroizing;
 
 use crate::import::cisco_ios::{self, ImportOutput, IosConfigFile, MigrationAddresses, Router};
@@ -26,8 +24,7 @@ pub(super) fn run(
 ) -> Result<ExitCode, LabError> {
     let (mut names, mut texts) = (Vec::new(), Vec::new());
     for file in files {
-        let read = File::open(file).and_then(read_with_size_limit);
-        let bytes = read.map_err(LabError::wrap_file_error("read", file))?;
+        let bytes = text::read_bytes(file).map_err(LabError::wrap_file_error("read", file))?;
         names.push(file.display().to_string());
         texts.push(text::decode_lenient(&bytes));
     }

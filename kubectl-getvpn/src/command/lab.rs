@@ -151,7 +151,7 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             try_println!(
                 "the nodes are running, but the key servers have lost their data for {}. Recreate it with `kubectl getvpn lab apply -f {}`",
                 lost.join(", "),
-                lab.source.display()
+                runtime::standard_output::shell_quote(&lab.source)
             );
             Ok(exit_code_for_checks(false))
         }

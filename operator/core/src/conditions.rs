@@ -14,6 +14,8 @@ pub const CONDITION_STALLED: &str = "Stalled";
 pub const CONDITION_PAUSED: &str = "Paused";
 /// Condition type: the object's migration is complete.
 pub const CONDITION_MIGRATED: &str = "Migrated";
+/// Condition type of a group that uses GDOI, which is weaker than G-IKEv2.
+pub const CONDITION_SECURITY_REDUCED: &str = "SecurityReduced";
 /// Condition reason: a migration failed. Used in the [`CONDITION_STALLED`] and
 /// [`CONDITION_MIGRATED`] conditions.
 pub const REASON_MIGRATION_FAILED: &str = "MigrationFailed";

@@ -109,7 +109,7 @@ const NAME_ONLY_MASK: FieldMask = FieldMask::Fields(&[("name", FieldMask::Shallo
 
 /// Parses the AdmissionReview fields that injection needs. Fails if the JSON is invalid or these
 /// fields contain more than `MAX_JSON_VALUES` values.
-pub(super) fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
+pub fn parse(bytes: &[u8]) -> Result<Value, serde_json::Error> {
     let remaining = Cell::new(MAX_JSON_VALUES);
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
     let review = FieldMaskVisitor {

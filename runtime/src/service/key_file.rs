@@ -3,6 +3,8 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use crate::standard_output::shell_quote;
+
 /// The mode bit that makes a file world-readable.
 const WORLD_READABLE_MODE_BIT: u32 = 0o004;
 
@@ -10,7 +12,7 @@ const WORLD_READABLE_MODE_BIT: u32 = 0o004;
 pub fn build_world_readable_warning(file: &Path) -> Option<String> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode();
     (mode & WORLD_READABLE_MODE_BIT != 0).then(|| {
-        let file = file.display();
-        format!("{file}: this key file is world-readable; run `chmod 600 {file}`")
+        let (quoted, file) = (shell_quote(file), file.display());
+        format!("{file}: this key file is world-readable; run `chmod 600 {quoted}`")
     })
 }

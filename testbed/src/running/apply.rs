@@ -112,7 +112,7 @@ pub fn apply(
             .find(|node| node.is_running() && !has_policy_revisions(node, &revisions));
         Ok(match outdated {
             Some(node) => PollOutcome::Pending(format!(
-                "{} still has a different policy revision",
+                "{} still has a different policy revision; check that it can reach the key servers, or run `lab heal`",
                 node.name
             )),
             None => PollOutcome::Done(()),

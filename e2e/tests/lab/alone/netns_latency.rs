@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use e2e::rig::{Rig, example_path};
 
-/// Maximum added median one-way latency on a two-CPU machine, as stated in `docs/benchmarks.md`.
+/// Maximum added median one-way latency on a two-CPU machine.
 const LATENCY_BUDGET: Duration = Duration::from_millis(1);
 const PING_COUNT: usize = 200;
 /// Maximum number of measurements. A slow measurement is repeated, because unrelated load on the

@@ -47,8 +47,8 @@ pub(super) struct VolumeLifetime {
     last_sample: Option<(Instant, u64)>,
     /// Whether the key has reached its soft limit.
     nearly_exhausted: bool,
-    /// Whether a key server has been notified that the key is nearly exhausted.
-    reported: bool,
+    /// The time at which a key server was last notified that the key is nearly exhausted.
+    reported_at: Option<Instant>,
 }
 
 /// Total packets and bytes encrypted with one SA.
@@ -150,6 +150,13 @@ impl TrafficKeys {
                 && key.is_active(now)
         };
         self.is_expired_spi(old.spi) && !self.contains(old.spi) && self.keys.iter().any(succeeds)
+    }
+
+    /// Returns whether a key outside `listed` is current or staged, and not scheduled for deletion.
+    pub(super) fn would_send_with_other_keys(&self, listed: &[Spi], now: Instant) -> bool {
+        self.keys.iter().any(|key| {
+            key.deleted.is_none() && now < key.stop_sending_at && !listed.contains(&key.spi)
+        })
     }
 
     pub(super) fn contains(&self, spi: Spi) -> bool {

@@ -71,7 +71,8 @@ pub struct InstalledSa {
     byte_limit: u64,
     activate_at: Instant,
     stop_sending_at: Instant,
-    delete_at: Instant,
+    /// The time at which the key is deleted.
+    pub delete_at: Instant,
 }
 
 impl InstalledSa {

@@ -338,11 +338,21 @@ impl RekeyDraft<'_> {
     }
 
     fn reregistration_activation_delay_ms(&self) -> u64 {
+        // After a reset, running members have until its keys activate to register again.
+        let first_activation = self
+            .group
+            .associations
+            .keys()
+            .map(|key| key.activates)
+            .min();
+        let pending_ms = first_activation.map_or(0, |at| at.millis_since(self.time));
         // Skip the activation delay for an empty group, because no member uses the old keys.
-        match self.group.members.count_members_in_epoch(self.group.epoch) {
-            0 => 0,
-            _ => REREGISTRATION_ACTIVATION_DELAY_MS.max(u64::from(self.policy.activation_delay_ms)),
+        if pending_ms == 0 && self.group.members.count_members_in_epoch(self.group.epoch) == 0 {
+            return 0;
         }
+        REREGISTRATION_ACTIVATION_DELAY_MS
+            .max(u64::from(self.policy.activation_delay_ms))
+            .max(pending_ms)
     }
 
     fn apply_policy_change(&mut self) -> Result<(), PlanError> {

@@ -13,7 +13,7 @@ use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::rekey::plan::KeyChange;
 use crate::state::State;
-use crate::state::command::{ExcludedMember, RegisterParams};
+use crate::state::command::{Action, Command, ExcludedMember, RegisterParams, Rekey, RekeyReason};
 
 /// Grace period after a certificate expires, to allow for clock skew and registrations in progress.
 const CERTIFICATE_EXPIRY_GRACE_MS: u64 = 10_000;
@@ -31,6 +31,15 @@ pub(super) struct CertificateExpiries {
     /// may no longer exist.
     upcoming: BTreeSet<(u64, u32, u64)>,
     not_before: Option<Instant>,
+    /// Groups whose keys a removed member still holds. Every key server tracks them, so that a new
+    /// primary can finish the rekey.
+    pending_rekeys: BTreeMap<u32, PendingRekey>,
+}
+
+#[derive(Debug, Default)]
+struct PendingRekey {
+    knows_gdoi_kek: bool,
+    kek_replaced: bool,
 }
 
 impl CertificateExpiries {
@@ -53,6 +62,22 @@ impl CertificateExpiries {
                 Some((it.certificate_expiry_ms()?, *group_id, it.registration_id))
             });
             self.upcoming.extend(expiries);
+        }
+    }
+
+    /// Records the progress of replacing a group's keys: first the KEK, then the traffic keys.
+    pub(super) fn track_rekey(&mut self, rekey: &Rekey) {
+        let Some(pending) = self.pending_rekeys.get_mut(&rekey.group_id) else {
+            return;
+        };
+        pending.kek_replaced |= matches!(
+            rekey.reason,
+            RekeyReason::KeyEncryptionKey | RekeyReason::Epoch
+        );
+        if pending.kek_replaced
+            && matches!(rekey.reason, RekeyReason::Replaced | RekeyReason::Epoch)
+        {
+            self.pending_rekeys.remove(&rekey.group_id);
         }
     }
 
@@ -118,9 +143,7 @@ impl KeyServer {
             let members = registration_ids.iter();
             let members = members.filter_map(|id| state.and_then(|group| group.members.get(*id)));
             let mut excluded = Vec::new();
-            let mut knows_gdoi_kek = false;
             for member in members {
-                knows_gdoi_kek |= member.may_know_gdoi_kek();
                 excluded.push(ExcludedMember::from(member));
                 self.audit.push_back(AuditEvent::CertificateExpired {
                     group: group.clone(),
@@ -128,19 +151,54 @@ impl KeyServer {
                     remote: member.remote,
                 });
             }
-            let key = self.propose_member_removal(now, group_id, registration_ids, entropy);
+            self.propose_member_removal(now, group_id, registration_ids, entropy);
             let work = self.work.entry(group_id).or_default();
-            work.expiry_command = Some(key);
             work.expired.extend(excluded);
-            work.expired_knows_gdoi_kek |= knows_gdoi_kek;
         }
     }
 
-    /// Queues the replacement of the KEK and all traffic keys after members with expired
-    /// certificates were removed.
-    pub(super) fn rekey_after_certificate_expiry(&mut self, group_id: u32) {
-        let work = self.work.entry(group_id).or_default();
-        let kek_change = if std::mem::take(&mut work.expired_knows_gdoi_kek) {
+    /// Schedules a rekey if `command` removes members with expired certificates. Call this before the
+    /// command is applied.
+    pub(super) fn track_expired_member_removal(&mut self, command: &Command) {
+        let Action::RemoveMembers {
+            group_id,
+            registration_ids,
+        } = &command.action
+        else {
+            return;
+        };
+        let members = registration_ids
+            .iter()
+            .filter_map(|id| self.state.group(*group_id)?.members.get(*id));
+        let expired = Vec::from_iter(members.filter(|it| {
+            it.certificate_expiry_ms()
+                .is_some_and(|at| at <= command.unix_ms)
+        }));
+        if expired.is_empty() || self.certificate_expiries.ignored {
+            return;
+        }
+        let pending = self
+            .certificate_expiries
+            .pending_rekeys
+            .entry(*group_id)
+            .or_default();
+        pending.knows_gdoi_kek |= expired.iter().any(|it| it.may_know_gdoi_kek());
+        pending.kek_replaced = false;
+        if self.role == Role::Primary {
+            self.queue_expiry_rekey(*group_id);
+        }
+    }
+
+    /// Queues the rekeys that the previous primary did not finish after removing expired members.
+    pub(super) fn resume_expiry_rekeys(&mut self) {
+        for group_id in Vec::from_iter(self.certificate_expiries.pending_rekeys.keys().copied()) {
+            self.queue_expiry_rekey(group_id);
+        }
+    }
+
+    fn queue_expiry_rekey(&mut self, group_id: u32) {
+        let pending = self.certificate_expiries.pending_rekeys.get(&group_id);
+        let kek_change = if pending.is_some_and(|it| it.knows_gdoi_kek) {
             KeyChange::RotateKekAndResetGdoi
         } else {
             KeyChange::RotateKek

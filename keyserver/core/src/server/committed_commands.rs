@@ -60,6 +60,7 @@ impl KeyServer {
         let is_duplicate = self.state.cached_outcome(&command.key).is_some();
         let excluded = self.identities_evicted_by(command);
         let finishing = self.find_finished_delivery(&command.action);
+        self.track_expired_member_removal(command);
         let outcome = self.state.apply(command);
         if matches!(
             command.action,
@@ -159,6 +160,9 @@ impl KeyServer {
             Action::Rekey(rekey) => {
                 if matches!(outcome, Outcome::Rekeyed { .. }) {
                     self.clock_resyncs.cancel_resync(rekey.group_id);
+                    if first_apply {
+                        self.certificate_expiries.track_rekey(rekey);
+                    }
                 }
                 if first_apply {
                     self.handle_committed_rekey(now, rekey, outcome, excluded);
@@ -178,12 +182,6 @@ impl KeyServer {
                     for id in registration_ids {
                         self.acknowledged_at.remove(id);
                     }
-                }
-                let work = self.work.get_mut(group_id);
-                let expiring =
-                    work.and_then(|it| it.expiry_command.take_if(|key| *key == command.key));
-                if expiring.is_some() {
-                    self.rekey_after_certificate_expiry(*group_id);
                 }
                 self.admin_requests
                     .handle_command_applied(&command.key, outcome);

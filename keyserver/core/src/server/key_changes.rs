@@ -44,13 +44,9 @@ pub(super) struct GroupRekeyProgress {
     pub(super) missing_access_list: Option<BTreeSet<u64>>,
     /// Sequence number of the first rekey that used the current access list.
     pub(super) access_list_first_rekey: u64,
-    /// The pending command that removes members with expired certificates.
-    pub(super) expiry_command: Option<CommandKey>,
     /// Members that were removed because their certificate expired. They also receive the next KEK
     /// rekey, which tells them that they were removed.
     pub(super) expired: Vec<ExcludedMember>,
-    /// Whether any member in `expired` may know the GDOI KEK.
-    pub(super) expired_knows_gdoi_kek: bool,
 }
 
 /// A queued key change. Includes the admin request ID if an administrator requested the change.

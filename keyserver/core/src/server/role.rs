@@ -60,6 +60,7 @@ impl KeyServer {
             Role::Primary => {
                 self.state_is_current = true;
                 self.resume_deliveries(now);
+                self.resume_expiry_rekeys();
                 // Propose a heartbeat command immediately, so that the other key servers can
                 // synchronise their clocks.
                 self.propose_action(now, Action::Tick, entropy);

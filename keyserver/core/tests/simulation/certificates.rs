@@ -109,3 +109,33 @@ fn new_primary_enforces_certificate_expiry() {
     world.advance(Duration::from_secs(60));
     assert!(expired(&world));
 }
+
+#[test]
+fn new_primary_finishes_the_rekey_for_an_expired_member() {
+    // The primary fails after it has committed the removal, or the removal and the new KEK.
+    for commits in [1, 2] {
+        let mut world = World::new(3, 212);
+        world.put_policy(&policy()).expect("accepted");
+        world.join(1);
+        register_with_certificate(&mut world, 1, "late", 60);
+        while members(&mut world).len() == 2 {
+            world.commit_budget = commits;
+            world.advance(Duration::from_millis(100));
+        }
+        let replacements = |world: &World| {
+            world
+                .rekeys()
+                .iter()
+                .filter(|it| it.reason == RekeyReason::Replaced)
+                .count()
+        };
+        assert_eq!(replacements(&world), 0);
+        world.elect(None);
+        world.commit_budget = 1_000;
+        for primary in [1, 2] {
+            world.elect(Some(primary));
+            world.advance(Duration::from_secs(10));
+            assert_eq!(replacements(&world), 1);
+        }
+    }
+}

@@ -252,11 +252,21 @@ async fn read_with_timeout<R: AsyncRead + Unpin>(
         Ok((read_body(reader, length, reserve).await?, length))
     })
     .await?;
+    Ok((decode(&bytes)?, length + 4))
+}
+
+/// Decodes a frame without its length prefix.
+fn decode(bytes: &[u8]) -> Result<Frame, FrameError> {
     match bytes.split_first() {
-        Some((&VERSION, body)) => Ok((postcard::from_bytes(body)?, length + 4)),
+        Some((&VERSION, body)) => Ok(postcard::from_bytes(body)?),
         Some((version, _)) => Err(FrameError::Version(*version)),
         None => Err(FrameError::Version(0)),
     }
+}
+
+/// Decodes a frame and encodes it again, both without the length prefix. For fuzzing.
+pub fn reencode_frame(bytes: &[u8]) -> Option<Vec<u8>> {
+    Some(encode(&decode(bytes).ok()?).ok()?.split_off(4))
 }
 
 /// Reads a frame body of the given length. The buffer starts small and doubles only when full, so

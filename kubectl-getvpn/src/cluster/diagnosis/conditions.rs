@@ -2,7 +2,10 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use operator_core::association::CONDITION_ACCEPTED;
-use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_RECONCILING};
+use operator_core::conditions::{
+    CONDITION_MIGRATED, CONDITION_PAUSED, CONDITION_READY, CONDITION_RECONCILING,
+    CONDITION_SECURITY_REDUCED,
+};
 use operator_core::group_member::pods::REASON_NODE_AGENT_UNAVAILABLE;
 use operator_core::group_member::policy_coverage::{
     CONDITION_TRAFFIC_UNENCRYPTED, REASON_NO_PERMIT_RULE,
@@ -168,7 +171,14 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
             let remedy = format!("see docs/how-to/runbooks/{runbook}.md");
             recorder.add_warning(reason, message, &remedy);
         }
-        if is_problem {
+        if is_problem && [CONDITION_SECURITY_REDUCED, CONDITION_PAUSED].contains(&type_) {
+            recorder.add(
+                Severity::Note,
+                reason,
+                &format!("{type_} is {status}: {message}"),
+                "nothing, if this is intended",
+            );
+        } else if is_problem {
             let severity = if ERROR_CONDITION_TYPES.contains(&type_)
                 || ERROR_CONDITION_REASONS.contains(&reason)
             {

@@ -75,23 +75,38 @@ impl ClusterSession {
         args: ListArgs,
     ) -> Result<ExitCode, CommandError> {
         let group = args.group.as_deref();
+        let connection = Connection {
+            group_selector: args.selector.clone(),
+            ..self.connection.clone()
+        };
+        let has_headings =
+            self.output.is_table() || matches!(self.output, OutputFormat::CustomColumns(_));
+        let skipped_lines = usize::from(args.no_headers && has_headings);
         if args.watch {
-            return self.watch(list, group).await;
+            return self.watch(&connection, list, &args).await;
         }
-        let mut rows = list.fetch_rows(&self.connection, group).await?;
-        if matches!(list, ListKind::Groups { array: false }) && self.output.is_structured() {
-            if self.output == OutputFormat::Yaml {
-                rows.iter_mut().for_each(resources::remove_generated_fields);
-            }
-            let object = resources::to_object_or_list(&rows, group.is_some());
-            try_print!("{}", render_structured(self.output, &object));
-        } else {
-            try_print!("{}", self.render_rows(list, &rows));
-        }
+        let mut rows = list.fetch_rows(&connection, group).await?;
+        let text =
+            if matches!(list, ListKind::Groups { array: false }) && self.output.is_structured() {
+                if self.output == OutputFormat::Yaml {
+                    rows.iter_mut().for_each(resources::remove_generated_fields);
+                }
+                let object = resources::to_object_or_list(&rows, group.is_some());
+                render_structured(self.output, &object)
+            } else {
+                self.render_rows(list, &rows)
+            };
+        try_print!(
+            "{}",
+            String::from_iter(text.split_inclusive('\n').skip(skipped_lines))
+        );
         if rows.is_empty() && self.output.is_table() {
             let noun = list.plural_name();
             match (group, self.connection.all_namespaces) {
                 (Some(group), _) => runtime::print_error!("{group} has no {noun}"),
+                _ if args.selector.is_some() => {
+                    runtime::print_error!("no {noun} match the selector")
+                }
                 (None, true) => runtime::print_error!("there are no {noun} in any namespace"),
                 (None, false) => runtime::print_error!(
                     "there are no {noun} in namespace `{}`; use -A to list all namespaces",
@@ -115,12 +130,17 @@ impl ClusterSession {
     ///
     /// It is enough to watch GetVpnGroups, because their status changes whenever key servers,
     /// members or keys change.
-    async fn watch(&self, list: ListKind, group: Option<&str>) -> Result<ExitCode, CommandError> {
+    async fn watch(
+        &self,
+        connection: &Connection,
+        list: ListKind,
+        args: &ListArgs,
+    ) -> Result<ExitCode, CommandError> {
         if !self.output.is_table() {
             let message = "--watch is for tables, with `-o table` or `-o wide`";
             return Err(CommandError::usage_error(message));
         }
-        let connection = &self.connection;
+        let group = args.group.as_deref();
         let groups = connection.api_for_listing::<GetVpnGroup>();
         let mut watch_params = WatchParams::default();
         if let Some(group) = group {
@@ -137,7 +157,7 @@ impl ClusterSession {
             report_row_errors(&rows);
             let table = self.render_rows(list, &rows);
             let lines: BTreeSet<String> = table.lines().map(str::to_owned).collect();
-            let heading = usize::from(!shown.is_empty());
+            let heading = usize::from(args.no_headers || !shown.is_empty());
             for line in table.lines().skip(heading) {
                 if !shown.contains(line) {
                     try_println!("{line}");

@@ -3,14 +3,16 @@
 use std::process::ExitCode;
 
 use crds::node_member::LOG_PATH;
+use futures::{AsyncBufReadExt as _, StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use kube::api::LogParams;
+use kube::api::{Api, LogParams};
 use operator_core::group_member::pods::uses_node_agent;
 use operator_core::key_server::build as key_server;
 use operator_core::labels;
 
 use super::ClusterSession;
+use crate::cli::LogsArgs;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::{key_server_owner_name, list_pods, require_managed_key_servers};
 use crate::cluster::{member, object_reference, resources};
@@ -28,8 +30,49 @@ pub(super) fn build_log_tail_params(container: &str, lines: i64) -> LogParams {
     }
 }
 
+fn build_log_params(container: &str, args: &LogsArgs) -> LogParams {
+    let default_tail = args.since.is_none().then_some(40);
+    LogParams {
+        container: Some(container.to_owned()),
+        tail_lines: args.tail.or(default_tail).filter(|lines| *lines >= 0),
+        since_seconds: args.since.map(|since| since.as_secs().max(1).cast_signed()),
+        follow: args.follow,
+        previous: args.previous,
+        ..LogParams::default()
+    }
+}
+
+/// Prints the log lines of `pod` that contain `filter` as they arrive, each with the prefix `label`.
+async fn stream_log(
+    pods: &Api<Pod>,
+    pod: &str,
+    params: &LogParams,
+    label: &str,
+    filter: &str,
+) -> Result<(), CommandError> {
+    let failed = || ClusterError::wrap_api_error(format!("read the log of {pod}"));
+    let mut lines = std::pin::pin!(
+        pods.log_stream(pod, params)
+            .await
+            .map_err(failed())?
+            .lines()
+    );
+    while let Some(line) = lines
+        .try_next()
+        .await
+        .map_err(kube::Error::ReadEvents)
+        .map_err(failed())?
+    {
+        if line.contains(filter) {
+            try_println!("[{label}] {line}");
+        }
+    }
+    Ok(())
+}
+
 impl ClusterSession {
-    pub(super) async fn show_logs(&self, name: &str, tail: i64) -> Result<ExitCode, CommandError> {
+    pub(super) async fn show_logs(&self, args: &LogsArgs) -> Result<ExitCode, CommandError> {
+        let name = args.name.as_str();
         let pods = self.connection.namespaced_api::<Pod>();
         // Determine whether the argument names a pod or a group. If it has no `KIND/` prefix, look
         // for a pod first.
@@ -48,7 +91,7 @@ impl ClusterSession {
             }
         };
         if let Some(pod) = named_pod.as_ref().filter(|pod| uses_node_agent(pod)) {
-            return self.print_agent_log(pod, tail).await;
+            return self.print_agent_log(pod, args).await;
         }
         let name = name.as_str();
         let (names, container) = match named_pod {
@@ -79,57 +122,83 @@ impl ClusterSession {
                 (names, key_server::CONTAINER)
             }
         };
-        let parameters = build_log_tail_params(container, tail);
+        let params = build_log_params(container, args);
+        let streams =
+            futures::stream::iter(&names).map(|pod| stream_log(&pods, pod, &params, pod, ""));
+        let mut results = streams.buffer_unordered(if args.follow { names.len() } else { 1 });
         let mut code = ExitCode::SUCCESS;
-        for pod in names {
-            match pods.logs(&pod, &parameters).await {
-                Ok(text) => {
-                    for line in text.lines() {
-                        try_println!("[{pod}] {line}");
-                    }
-                }
-                // Print the error and continue. If one pod failed to start, the other pods' logs
-                // are especially useful.
-                Err(source) => {
-                    let error =
-                        ClusterError::wrap_api_error(format!("read the log of {pod}"))(source);
+        while let Some(result) = results.next().await {
+            match result {
+                // Continue, because the other pods' logs are especially useful if one failed to start.
+                Err(CommandError::Cluster(error)) => {
                     runtime::print_error!("error: {error}");
                     code = ExitCode::FAILURE;
                 }
+                other => other?,
             }
         }
         Ok(code)
     }
 
-    /// Prints the last `tail` log lines of a member that a node agent runs.
-    async fn print_agent_log(&self, pod: &Pod, tail: i64) -> Result<ExitCode, CommandError> {
-        let (name, log) = (pod.name_any(), self.fetch_agent_log(pod).await);
-        let log =
-            member::retry_by_port_forward(log, &self.connection, &name, LOG_PATH, None).await?;
-        let tail = usize::try_from(tail).unwrap_or(usize::MAX);
+    /// Prints the log of a member that a node agent runs.
+    async fn print_agent_log(&self, pod: &Pod, args: &LogsArgs) -> Result<ExitCode, CommandError> {
+        let (name, uid) = (pod.name_any(), pod.uid().unwrap_or_default());
+        let params = build_log_params(member::NODE_AGENT_CONTAINER_NAME, args);
+        let find_agent = async || {
+            let (namespace, agent) = member::find_node_agent(&self.connection, pod).await?;
+            Ok::<_, ClusterError>((
+                self.connection
+                    .with_namespace(&namespace)
+                    .namespaced_api::<Pod>(),
+                agent,
+            ))
+        };
+        let recent = async {
+            let (pods, agent) = find_agent().await?;
+            let params = LogParams {
+                follow: false,
+                tail_lines: Some(AGENT_LOG_SEARCH_LINES),
+                ..params.clone()
+            };
+            let text = pods
+                .logs(&agent, &params)
+                .await
+                .map_err(ClusterError::wrap_api_error(format!(
+                    "read the log of {agent}"
+                )))?;
+            Ok(text
+                .split_inclusive('\n')
+                .filter(|line| line.contains(&uid))
+                .collect())
+        };
+        // The member serves only its recent lines. The other options need the agent's log.
+        let log: String = if args.follow || args.previous || args.since.is_some() {
+            recent.await?
+        } else {
+            member::retry_by_port_forward(recent.await, &self.connection, &name, LOG_PATH, None)
+                .await?
+        };
+        let tail = params
+            .tail_lines
+            .and_then(|lines| usize::try_from(lines).ok())
+            .unwrap_or(usize::MAX);
         for line in log.lines().skip(log.lines().count().saturating_sub(tail)) {
             try_println!("[{name}] {line}");
         }
+        if args.follow {
+            let (pods, agent) = find_agent().await?;
+            stream_log(
+                &pods,
+                &agent,
+                &LogParams {
+                    tail_lines: Some(0),
+                    ..params
+                },
+                &name,
+                &uid,
+            )
+            .await?;
+        }
         Ok(ExitCode::SUCCESS)
-    }
-
-    /// Returns the node agent's recent log lines that mention `pod`.
-    async fn fetch_agent_log(&self, pod: &Pod) -> Result<String, ClusterError> {
-        let (namespace, agent) = member::find_node_agent(&self.connection, pod).await?;
-        let parameters =
-            build_log_tail_params(member::NODE_AGENT_CONTAINER_NAME, AGENT_LOG_SEARCH_LINES);
-        let pods = self
-            .connection
-            .with_namespace(&namespace)
-            .namespaced_api::<Pod>();
-        let text = pods.logs(&agent, &parameters).await;
-        let text = text.map_err(ClusterError::wrap_api_error(format!(
-            "read the log of {agent}"
-        )))?;
-        let uid = pod.uid().unwrap_or_default();
-        Ok(text
-            .split_inclusive('\n')
-            .filter(|line| line.contains(&uid))
-            .collect())
     }
 }

@@ -19,7 +19,7 @@ const MAX_PORT_RANGES: usize = 16;
 /// Message that the user sees if a `deny` entry cannot be converted.
 const DENY_OMITTED_NOTE: &str = "the entry is omitted so that no additional traffic is unencrypted";
 /// Maximum nesting depth of object groups.
-const MAX_OBJECT_GROUP_DEPTH: usize = 8;
+const MAX_OBJECT_GROUP_DEPTH: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AclRule {
@@ -287,7 +287,7 @@ fn flatten_object_group<T: Clone>(
         }
         if depth >= MAX_OBJECT_GROUP_DEPTH {
             return Err(format!(
-                "the object group `{name}` contains itself or is nested too deeply"
+                "the object group `{name}` contains itself or is nested more than {MAX_OBJECT_GROUP_DEPTH} levels deep"
             ));
         }
         let Some(group) = groups.get(name) else {

@@ -102,7 +102,7 @@ impl Membership {
             self.pseudotime.set(now, milliseconds);
         }
         let reported = std::mem::take(&mut self.reported_teks);
-        self.keys.mark_exhaustion_reported(&reported);
+        self.keys.mark_exhaustion_reported(&reported, now);
         self.update_rekey_multicast_address(registration.gsa());
         self.schedule_kek_refresh(now, entropy);
         self.excluded = false;

@@ -50,7 +50,7 @@ impl Membership {
             return;
         }
         self.pending_connect = None;
-        self.reported_teks = self.keys.unreported_exhausted_spis();
+        self.reported_teks = self.keys.exhausted_spis();
         self.position_at_attempt = self.rekey_position();
         let initiator = match &self.settings.protocol {
             Protocol::GIkev2 => {
@@ -108,14 +108,17 @@ impl Membership {
         if reason != RegistrationReason::Retry {
             self.servers.reset();
         }
-        self.reported_teks = self.keys.unreported_exhausted_spis();
+        self.reported_teks = self.keys.exhausted_spis();
         self.position_at_attempt = self.rekey_position();
         let parameters = self.registration_parameters();
+        let retransmission = self.retransmission_policy();
         if let Some(session) = &mut self.session
             && let Some(ike_sa) = session.gikev2_initiator_mut()
             && !ike_sa.is_closed()
             && ike_sa.register(now, parameters, entropy)
         {
+            // The IKE SA may date from an outage and have a long timeout, which would delay the failover if the key server has lost the SA.
+            ike_sa.set_retransmission_policy(retransmission);
             session.registering = true;
             session.reused = true;
             let key_server = session.key_server;

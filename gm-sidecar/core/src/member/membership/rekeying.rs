@@ -26,6 +26,9 @@ use crate::member::traffic_keys::{CandidateKey, KeyDelays, UnusablePolicy};
 /// SAs that the rekey deletes. An SA that activates later belongs to a scheduled rollover.
 const MAX_ACTIVATION_DELAY: Duration = Duration::from_secs(60);
 
+/// The smallest advance of the pseudotime that counts as a clock jump instead of drift.
+const MIN_CLOCK_JUMP_MS: u64 = 5_000;
+
 /// The contents of an authenticated and validated rekey, independent of protocol and transport.
 pub(super) struct RekeyUpdate {
     pub(super) message_id: u32,
@@ -92,6 +95,7 @@ impl Membership {
         };
         let estimate = self.pseudotime.get();
         let pseudotime_ms = estimate.map(|estimate| estimate.milliseconds_at(now));
+        let expected_id = receiver.rekey_position().and_then(|it| it.next_message_id);
         let mut needs_time_query = false;
         let acknowledgement =
             match receiver.handle_rekey_with_age_check(now, pseudotime_ms, message) {
@@ -108,9 +112,29 @@ impl Membership {
                     // timestamp to show that.
                     let reset = update.message_id == RESET_MESSAGE_ID;
                     self.reset_received |= reset;
+                    let skipped = expected_id.is_some_and(|id| id < update.message_id) && !reset;
+                    let listed = Vec::from_iter(update.data.iter().map(|(spi, _)| Spi(spi.0)));
                     needs_time_query = pseudotime::exceeds_normal_network_delay(
                         self.apply_rekey(now, update, entropy),
                     ) || reset;
+                    // A later rekey repeats the keys of a missed one, but not its deletions. Key servers also do not delete keys that expired because their clock jumped.
+                    let clock_jumped =
+                        self.pseudotime
+                            .get()
+                            .zip(pseudotime_ms)
+                            .is_some_and(|(new, old)| {
+                                new.milliseconds_at(now).saturating_sub(old) > MIN_CLOCK_JUMP_MS
+                            });
+                    if (skipped || clock_jumped)
+                        && self.policy.revision.is_some()
+                        && self.keys.would_send_with_other_keys(&listed, now)
+                    {
+                        self.register_with_jitter(
+                            now,
+                            RegistrationReason::RegistrationLost,
+                            entropy,
+                        );
+                    }
                     accepted.acknowledgement
                 }
                 Ok(RekeyOutcome::Duplicate { acknowledgement }) => {

@@ -89,7 +89,7 @@ impl Membership {
         }
         if self.registered.is_some()
             && self.next_attempt.is_none()
-            && !self.keys.unreported_exhausted_spis().is_empty()
+            && self.keys.must_report_exhaustion(now, delay)
         {
             self.request_registration(now, RegistrationReason::TrafficKeyVolume, Duration::ZERO);
         }

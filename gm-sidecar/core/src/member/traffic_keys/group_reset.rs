@@ -26,7 +26,7 @@ impl TrafficKeys {
         for key in &mut self.keys {
             // Retire the pending keys of an earlier group reset if they are already marked for
             // deletion. Other members might never have received these keys.
-            if key.starts_epoch && key.deleted.is_some() && key.activate_at > now {
+            if key.starts_epoch && key.deleted.is_some() && key.effective_activation_time() > now {
                 key.retired = Some(now);
             }
         }

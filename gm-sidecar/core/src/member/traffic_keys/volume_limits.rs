@@ -40,19 +40,34 @@ impl TrafficKeys {
         volume.nearly_exhausted.then_some(*volume)
     }
 
-    /// Returns the SPIs of nearly exhausted SAs that have not been reported to a key server.
-    pub(in crate::member) fn unreported_exhausted_spis(&self) -> Vec<Spi> {
+    /// Returns the SPIs of nearly exhausted SAs. Every registration lists them, because a key server without a quorum cannot store a report.
+    pub(in crate::member) fn exhausted_spis(&self) -> Vec<Spi> {
         self.keys
             .iter()
-            .filter(|key| key.volume.nearly_exhausted && !key.volume.reported)
+            .filter(|key| key.volume.nearly_exhausted)
             .map(|key| key.spi)
             .collect()
     }
 
+    /// Returns whether the member must register to report a nearly exhausted SA.
+    ///
+    /// Key servers ignore a report that arrives more than `activation_delay` before the key's activation. The member repeats such a report when the key activates.
+    pub(in crate::member) fn must_report_exhaustion(
+        &self,
+        now: Instant,
+        activation_delay: Duration,
+    ) -> bool {
+        self.keys.iter().any(|key| {
+            let was_ignored =
+                |at: Instant| at + activation_delay < key.activate_at && key.activate_at <= now;
+            key.volume.nearly_exhausted && key.volume.reported_at.is_none_or(was_ignored)
+        })
+    }
+
     /// Marks these nearly exhausted SAs as reported to a key server.
-    pub(in crate::member) fn mark_exhaustion_reported(&mut self, spis: &[Spi]) {
+    pub(in crate::member) fn mark_exhaustion_reported(&mut self, spis: &[Spi], now: Instant) {
         for key in self.keys.iter_mut().filter(|key| spis.contains(&key.spi)) {
-            key.volume.reported = true;
+            key.volume.reported_at = Some(now);
         }
     }
 

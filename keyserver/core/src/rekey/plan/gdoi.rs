@@ -3,6 +3,7 @@
 //! The message carries only new keys, because a router that receives a key twice may reset its IV
 //! counter.
 
+use crds::policy::{Action, GroupPolicy};
 use gdoi::push::sender::{self, PushMessage};
 use gdoi::wire::Delete;
 use gikev2::Entropy;
@@ -45,6 +46,7 @@ pub(super) fn build_groupkey_push(
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
     let force_reregistration = force_reregistration
         || policy.registration.gdoi.is_none()
+        || changes_overlapping_sas(&group.policy, policy)
         || excludes_kek_holder(group, rekey);
     let (deletes, payloads) = if force_reregistration || rekey.reason == RekeyReason::Epoch {
         // Delete all keys to make every GDOI member re-register. GDOI members cannot be excluded in
@@ -70,6 +72,29 @@ pub(super) fn build_groupkey_push(
     };
     let datagram = sender::build_datagram(&message, &kek, &signer, entropy);
     datagram.map(Some).map_err(PlanError::Push)
+}
+
+/// Returns whether a policy change can move traffic from one SA to another. A GROUPKEY-PUSH cannot
+/// express that, because members learn the order of the SAs only at registration.
+fn changes_overlapping_sas(old: &GroupPolicy, new: &GroupPolicy) -> bool {
+    let [old, new] = [old, new].map(|policy| {
+        let rules = policy
+            .security_associations
+            .iter()
+            .flat_map(|sa| sa.rules.iter().map(|rule| (sa.order, rule)));
+        Vec::from_iter(rules.filter(|(_, rule)| rule.action == Action::Permit))
+    });
+    let all = || old.iter().chain(&new);
+    let mut changed = all().filter(|it| old.contains(it) != new.contains(it));
+    changed.any(|one| {
+        all().any(|other| {
+            let networks = [
+                (one.1.source, other.1.source),
+                (one.1.destination, other.1.destination),
+            ];
+            one != other && networks.iter().all(|(a, b)| a.contains(b) || b.contains(a))
+        })
+    })
 }
 
 /// Returns whether the rekey excludes a member that might know the GDOI KEK. An unregistered member

@@ -163,7 +163,13 @@ impl RekeyDraft<'_> {
         staged: usize,
         target_count: usize,
     ) -> Result<(), PlanError> {
-        let earliest = self.time_after_delay(self.policy.activation_delay_ms);
+        // Shorten the activation delay of a late rekey, so that the old key does not expire first.
+        let halfway = self
+            .time
+            .plus_millis(last_expiry.millis_since(self.time) / 2);
+        let earliest = self
+            .time_after_delay(self.policy.activation_delay_ms)
+            .min(halfway);
         for _ in staged..target_count {
             last_expiry = self.add_traffic_key(
                 slot,

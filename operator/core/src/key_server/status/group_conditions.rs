@@ -6,6 +6,7 @@ use super::REASON_PROVISIONING;
 use super::availability::build_availability_condition;
 use super::keys::{build_keys_current_condition, build_signing_key_ready_condition};
 use super::status_inputs::GroupStatusInputs;
+use crate::conditions::CONDITION_SECURITY_REDUCED;
 use crate::conditions::{
     CONDITION_PAUSED, CONDITION_READY, CONDITION_RECONCILING, CONDITION_STALLED, ConditionStatus,
     ConditionUpdate,
@@ -27,7 +28,6 @@ pub const CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS: &str = "MembersAhead";
 pub const CONDITION_ORPHANED_PODS: &str = "PodsLeftBehind";
 
 /// Condition type: the group uses or allows GDOI, which is weaker than G-IKEv2.
-const CONDITION_SECURITY_REDUCED: &str = "SecurityReduced";
 
 /// `Ready` condition reason: all members are past their startup grace period, but no member has
 /// registered.

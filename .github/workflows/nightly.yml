@@ -1,0 +1,34 @@
+# Searches for new failures with fresh seeds. Each command prints how to repeat a failure.
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  search:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - cargo run --locked --bin getvpn-sim -- --minutes 30
+          - cargo xtask fuzz --minutes 30
+          # Without `cargo xtask test`, the property tests draw new cases.
+          - cargo test --workspace --locked
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install
+      - run: ${{ matrix.command }}
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: failures-${{ strategy.job-index }}
+          path: |
+            target/fuzz/*/failure
+            target/fuzz/*/log

@@ -1,0 +1,77 @@
+//! Extracts the commands of the manual's pages, so that tests can run them.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+use crate::program::bin_dir;
+
+/// Returns the fenced `language` code blocks, each with the number of its first line.
+pub fn code_blocks(text: &str, language: &str) -> Vec<(usize, String)> {
+    let mut found = Vec::new();
+    let mut open: Option<(String, usize, String)> = None;
+    for (index, line) in text.lines().enumerate() {
+        let fence = line.trim_start().strip_prefix("```");
+        match (&mut open, fence) {
+            (None, Some(name)) => open = Some((name.trim().to_owned(), index + 2, String::new())),
+            (Some(_), Some(_)) => {
+                if let Some((name, first_line, body)) = open.take()
+                    && name == language
+                {
+                    found.push((first_line, body));
+                }
+            }
+            (Some((_, _, body)), None) => {
+                body.push_str(line);
+                body.push('\n');
+            }
+            (None, None) => {}
+        }
+    }
+    found
+}
+
+/// Returns the code blocks in `language` from the heading `first` up to the heading `next`. An
+/// empty `next` means the end of the page.
+pub fn section(page: &str, first: &str, next: &str, language: &str) -> String {
+    let find = |heading| {
+        page.find(&format!("# {heading}\n"))
+            .unwrap_or_else(|| panic!("no heading `{heading}`"))
+    };
+    let end = if next.is_empty() {
+        page.len()
+    } else {
+        find(next)
+    };
+    let code = String::from_iter(
+        code_blocks(&page[find(first)..end], language)
+            .into_iter()
+            .map(|(_, block)| block),
+    );
+    assert!(!code.is_empty(), "`{first}` has no {language} block");
+    code
+}
+
+/// Runs `script` until a command fails, and returns its output. `bash` is the command that starts
+/// Bash. The script runs in an empty directory that has a copy of `examples`, with the built
+/// binaries on its `PATH` and the repository in `$REPOSITORY`.
+pub fn run_script(bash: &mut Command, script: &str) -> Result<String> {
+    let directory = tempfile::tempdir()?;
+    let script = format!(
+        "PATH=$PROGRAMS:$PATH; cp -r \"$REPOSITORY/examples\" .; exec >output 2>&1; set -x\n{script}"
+    );
+    let status = bash
+        .args(["-ec", &script])
+        .current_dir(&directory)
+        .env("PROGRAMS", bin_dir(None)?.join(".."))
+        .env(
+            "REPOSITORY",
+            Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),
+        )
+        .status()?;
+    let output = std::fs::read_to_string(directory.path().join("output"))?;
+    println!("{output}");
+    ensure!(status.success(), "a command failed with {status}");
+    Ok(output)
+}

@@ -1,0 +1,104 @@
+//! Subcommands for key servers and gateways outside of Kubernetes.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+/// The arguments of `site`.
+#[derive(Args)]
+pub struct SiteArgs {
+    /// Directory with the site's configuration, certificates and keys
+    #[arg(
+        short,
+        long,
+        global = true,
+        env = "GETVPN_SITE",
+        default_value = "getvpn-site"
+    )]
+    pub directory: PathBuf,
+    #[command(subcommand)]
+    pub command: SiteCommand,
+}
+
+#[derive(Args)]
+pub struct ResourceFiles {
+    /// File or directory with GetVpnGroup, SecurityAssociation and GroupMember resources; `-` for standard input
+    #[arg(short, long = "file", required = true, value_name = "FILE")]
+    pub files: Vec<PathBuf>,
+}
+
+#[derive(Subcommand)]
+pub enum SiteCommand {
+    /// Write the configuration, certificates and keys of each key server and GroupMember. Run it
+    /// again to add hosts or renew certificates; it keeps existing keys and remembers its options
+    #[command(
+        after_help = "Example:\n  kubectl getvpn site init -f wan.yaml --key-servers 192.0.2.10,192.0.2.11,192.0.2.12"
+    )]
+    Init {
+        #[command(flatten)]
+        resources: ResourceFiles,
+        /// IP addresses of the key servers, which are named ks-0, ks-1 and so on
+        #[arg(long, value_delimiter = ',', value_name = "ADDRESSES")]
+        key_servers: Vec<IpAddr>,
+        /// Give each member the identity NAME.DOMAIN; by default NAME.NAMESPACE.member.getvpn
+        #[arg(long)]
+        domain: Option<String>,
+        /// Certificate of your own CA for members (PEM); by default a CA is created
+        #[arg(long, requires = "ca_key", value_name = "FILE")]
+        ca_certificate: Option<PathBuf>,
+        /// Private key of that CA (PEM). It is not copied
+        #[arg(long, requires = "ca_certificate", value_name = "FILE")]
+        ca_key: Option<PathBuf>,
+    },
+    /// Create or update groups on the key servers, and repeat the recorded evictions
+    Apply(ResourceFiles),
+    /// Print a group's policy in the format of the admin API, without contacting a key server
+    Policy {
+        #[command(flatten)]
+        resources: ResourceFiles,
+        /// Group name
+        group: String,
+    },
+    /// Show the key servers and their groups; exit code 3 if one does not respond or has no quorum
+    Status,
+    /// List the registered members of a group
+    Members {
+        /// Group name
+        group: String,
+        /// List evicted members instead
+        #[arg(long)]
+        evicted: bool,
+    },
+    /// Rekey a group now
+    Rekey {
+        /// Group name
+        group: String,
+        /// Also replace the staged (next) keys and delete all old keys
+        #[arg(long)]
+        replace: bool,
+        /// Also create a new key encryption key
+        #[arg(long)]
+        key_encryption_key: bool,
+    },
+    /// Evict a member, rekey the group, and record the eviction in the site directory
+    Evict {
+        /// Group name
+        group: String,
+        /// GroupMember name, identity or registration ID
+        member: String,
+    },
+    /// Let an evicted member register again
+    Admit {
+        /// Group name
+        group: String,
+        /// GroupMember name or identity
+        member: String,
+    },
+    /// Recover the key servers from one survivor, after the majority has lost its data
+    Recover {
+        /// Treat key servers that do not respond as lost. Make sure that they are stopped
+        #[arg(long)]
+        force: bool,
+    },
+}
