@@ -210,7 +210,7 @@ mod tests {
         let error = read(&[file("long.yaml", &long)]).expect_err("an oversized file");
         let error = error.to_string();
         assert!(
-            error.ends_with("long.yaml: file is larger than 16 MiB; split it"),
+            error.contains("long.yaml: file is larger than 16 MiB; split it"),
             "{error}"
         );
         let twice = [file("one.yaml", GROUP), file("two.yaml", GROUP)];

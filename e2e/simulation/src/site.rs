@@ -95,6 +95,8 @@ pub(super) struct Site {
     pub(super) inbound_counts: (u64, u64),
     plan: TrafficPlan,
     installed: InstalledDataPlane,
+    /// The SPI and activation time of each key that is ever used for sending.
+    activations: Vec<(u32, Instant)>,
     registry: CounterRegistry,
     outbound: Outbound,
     inbound: Inbound,
@@ -144,6 +146,7 @@ impl Site {
             inbound_counts: (0, 0),
             plan: TrafficPlan::for_unregistered_member(mode == FailureMode::FailClosed, Vec::new()),
             installed: InstalledDataPlane::empty(LINK_MTU),
+            activations: Vec::new(),
             registry: CounterRegistry::default(),
             outbound: Outbound::new(Arc::default(), 1),
             inbound: Inbound::new(MAX_REPLAY_WINDOWS),
@@ -214,6 +217,11 @@ impl Site {
             return;
         }
         self.generation += 1;
+        let sending = plane
+            .associations
+            .iter()
+            .filter(|sa| sa.activate_at < sa.stop_sending_at);
+        self.activations = sending.map(|sa| (sa.spi.0, sa.activate_at)).collect();
         let installed = InstalledDataPlane::new(
             plane,
             self.generation,
@@ -256,6 +264,16 @@ impl Site {
     pub(super) fn key_expiry(&self, spi: u32, now: Instant) -> Option<Instant> {
         let sa = self.installed.find_by_spi(gm_core::esp::Spi(spi)).first()?;
         Some(self.clock.simulation_time(now, sa.delete_at))
+    }
+
+    /// Returns the SPIs that the member will start to send with later.
+    pub(super) fn upcoming_spis(&self, now: Instant) -> BTreeSet<u32> {
+        let now = self.clock.local_time(now);
+        self.activations
+            .iter()
+            .filter(|(_, at)| *at > now)
+            .map(|(spi, _)| *spi)
+            .collect()
     }
 
     /// Returns the SPIs of all installed keys.

@@ -94,6 +94,8 @@ pub(super) struct World {
     expect_no_loss: bool,
     /// Whether a key server's wall clock has been wrong since the last manual rekey for that reason.
     had_wrong_clock: bool,
+    /// The time at which the last key reset was committed.
+    last_reset: Option<Instant>,
     /// The members whose eviction was requested. Only committed evictions exempt from checks.
     evicted: BTreeSet<usize>,
     rekey_senders: BTreeMap<([u8; 16], [u8; 4]), usize>,
@@ -163,6 +165,7 @@ impl World {
             expected_packets: BTreeMap::new(),
             expect_no_loss: false,
             had_wrong_clock: false,
+            last_reset: None,
             evicted: BTreeSet::new(),
             rekey_senders: BTreeMap::new(),
             known_commands: BTreeSet::new(),

@@ -13,7 +13,9 @@ use simulation::{
 const SEEDS_PER_INJECTED_BUG: u64 = 20;
 
 /// Seeds that found a bug in the product.
-const REGRESSION_SEEDS: &[u64] = &[76, 260, 495, 643, 700, 810, 953, 3466, 3863];
+const REGRESSION_SEEDS: &[u64] = &[
+    19, 76, 260, 495, 643, 700, 810, 953, 3466, 3863, 4370, 5076, 5512, 6273, 7922,
+];
 
 #[test]
 fn no_seed_violates_invariants_and_all_rare_events_are_covered() {

@@ -56,6 +56,13 @@ pub const TICK_COMMAND_INTERVAL: Duration = Duration::from_secs(3);
 /// at least once per [`TICK_COMMAND_INTERVAL`].
 const MAX_COMMAND_AGE_MS: u64 = 5_000;
 
+/// A secondary sets its clock back if it is ahead of the primary by more than this.
+const MAX_CLOCK_LEAD_MS: u64 = 500;
+/// Minimum interval between the two commands that confirm a secondary's lead.
+const LEAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum difference between the leads that the two commands show.
+const LEAD_TOLERANCE_MS: u64 = 100;
+
 /// One key server's estimate of replicated time.
 ///
 /// The primary (Raft leader) has the authoritative clock. A secondary takes the time from the
@@ -73,6 +80,8 @@ pub struct LogClock {
     /// A lower bound on replicated time, paired with the `Instant` when the bound was computed. The
     /// bound comes from Raft command timestamps and ignores the local wall clock.
     lower_bound: (LogTime, Instant),
+    /// How far the clock was ahead of an earlier command from the primary, in milliseconds, and when.
+    lead_sample: Option<(u64, Instant)>,
 }
 
 impl LogClock {
@@ -92,6 +101,7 @@ impl LogClock {
             synced_to_primary: false,
             starting: true,
             lower_bound: (applied, now),
+            lead_sample: None,
         }
     }
 
@@ -116,6 +126,7 @@ impl LogClock {
     ///   zero. The clock then lags by at most [`TICK_COMMAND_INTERVAL`] until the next command.
     /// * Any other command can only move the clock forward, because a network partition may have
     ///   delayed it.
+    /// * The clock moves back if two commands from the primary show that it is steadily ahead.
     pub fn update_from_command(
         &mut self,
         now: Instant,
@@ -137,6 +148,25 @@ impl LogClock {
         self.synced_to_primary |= from_primary;
         let (time, since) = self.lower_bound;
         self.lower_bound = (extrapolate(time, since, now).max(applied), now);
+        if from_primary && !self.starting {
+            self.correct_lead(now, applied);
+        }
+    }
+
+    /// Sets the clock back to `applied` if an earlier command showed the same lead. Commands that a partition delayed arrive together, so they show different leads.
+    fn correct_lead(&mut self, now: Instant, applied: LogTime) {
+        let lead = self.anchor.millis_since(applied);
+        match self.lead_sample {
+            _ if lead <= MAX_CLOCK_LEAD_MS => self.lead_sample = None,
+            Some((earlier, at)) if earlier.abs_diff(lead) <= LEAD_TOLERANCE_MS => {
+                if now >= at + LEAD_SAMPLE_INTERVAL {
+                    self.anchor = applied;
+                    self.lower_bound = (applied, now);
+                    self.lead_sample = None;
+                }
+            }
+            _ => self.lead_sample = Some((lead, now)),
+        }
     }
 
     /// Records that the primary (Raft leader) changed or was lost. The clock keeps running. If
@@ -161,7 +191,14 @@ impl LogClock {
     /// the current primary (Raft leader), not from log replay.
     pub fn sync_to_primary(&mut self, now: Instant) {
         let (time, since) = self.lower_bound;
-        self.anchor = extrapolate(time, since, now);
+        let (lower_bound, estimate) = (extrapolate(time, since, now), self.time_at(now));
+        // After a restart, that command can be a few seconds old. Keep an estimate that is plausible.
+        let plausible = lower_bound..=extrapolate(time, since, now + TICK_COMMAND_INTERVAL);
+        self.anchor = if plausible.contains(&estimate) {
+            estimate
+        } else {
+            lower_bound
+        };
         self.anchored_at = now;
         self.synced_to_primary = true;
     }
@@ -280,5 +317,21 @@ mod tests {
         assert_eq!(clock.time_at(start), LogTime(80_000));
         let stepped_back = LogClock::new(start, 10_000, LogTime(50_000), 60_000);
         assert_eq!(stepped_back.time_at(start), LogTime(50_000));
+    }
+
+    #[test]
+    fn secondary_corrects_a_steady_lead_but_ignores_delayed_commands() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut clock = LogClock::new(start, 0, LogTime(100_000), 0);
+        clock.handle_primary_change();
+        // The local wall clock is 4 s fast.
+        clock.update_from_command(at(0), LogTime(100_000), true, Some(4_000));
+        clock.update_from_command(at(3), LogTime(103_000), true, Some(4_000));
+        assert_eq!(clock.time_at(at(3)), LogTime(103_000));
+        for delayed in [106_000, 106_010, 109_000] {
+            clock.update_from_command(at(20), LogTime(delayed), true, None);
+        }
+        assert_eq!(clock.time_at(at(20)), LogTime(120_000));
     }
 }

@@ -42,17 +42,27 @@ async fn audit_log_records_client_request_and_result() {
     ann.export_signing_key("voice", &export)
         .await
         .expect("exported");
-    ann.evict("voice", &evict_request("nobody\n2026 ERROR made up"))
+    ann.evict("voice", &evict_request("nobody\" result=made up"))
         .await
         .expect_err("no such member");
     let log = servers.wait_for_log(0, "made up").await;
     let rejected = find_audit_line(&log, "/evict");
     for part in [
-        r#"object="nobody\n2026 ERROR made up""#,
+        r#"object="nobody\" result=made up""#,
         r#"result="MemberNotFound""#,
     ] {
         assert!(rejected.contains(part), "{rejected}");
     }
+
+    ann.evict("voice", &evict_request("nobody\n2026 ERROR forged"))
+        .await
+        .expect_err("a control character");
+    assert!(
+        !servers
+            .wait_for_log(0, "BadRequest")
+            .await
+            .contains("forged")
+    );
 
     ann.evict("voice", &evict_request(MEMBER))
         .await

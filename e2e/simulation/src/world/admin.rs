@@ -52,9 +52,9 @@ impl World {
         else {
             return;
         };
-        if (0..self.sites.len())
-            .any(|site| !self.checker.is_evicted(site) && !self.has_primary_time(site, leader))
-        {
+        if (0..self.sites.len()).any(|site| {
+            !self.checker.is_evicted(site) && !self.has_primary_time(site, &self.read_keys(leader))
+        }) {
             self.had_wrong_clock = !self.policies.clone().into_iter().all(|policy| {
                 self.send_admin_request(AdminRequest::Rekey {
                     group: policy.name,

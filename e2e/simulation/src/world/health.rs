@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crds::admin::status::TrafficKeyState;
 use gikev2::rekey::COLD_START_ACTIVATION_DELAY;
-use keyserver_core::state::command::RekeyReason;
+use keyserver_core::state::command::{Rekey, RekeyReason};
 
 use super::{PACKET_DELIVERY_TIMEOUT, World};
 
@@ -24,6 +24,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 pub(super) struct PrimaryKeys {
     current: BTreeSet<u32>,
     staged: BTreeSet<u32>,
+    /// The ID and pseudotime of each group, and the time at which it was read.
+    pseudotimes: Vec<(u32, u64, Instant)>,
     /// The SPI and expiry time of the newest key of each SA.
     last_expiries: Vec<(u32, Instant)>,
     /// The SPI of each current key, and the time at which its successor activates.
@@ -38,6 +40,11 @@ impl World {
     /// Records the keys that a key server has in its state.
     pub(super) fn read_keys(&self, server: usize) -> PrimaryKeys {
         let (server, mut keys) = (&self.servers[server], PrimaryKeys::default());
+        let time = server.core.cluster_time(server.local_time(self.now));
+        let groups = server.core.state().groups().iter();
+        keys.pseudotimes = groups
+            .map(|(id, group)| (*id, group.pseudotime_ms(time), self.now))
+            .collect();
         for policy in &self.policies {
             let Some(status) = server
                 .core
@@ -100,13 +107,13 @@ impl World {
                 site.is_control_plane_active(self.now) && !self.checker.is_evicted(number);
             let in_sync = is_active
                 && !exhausted
+                && self.has_primary_time(number, &self.primary_keys)
                 && match leader {
                     Some(leader) => {
-                        self.has_primary_time(number, leader)
-                            && (site.healthy
-                                || self
-                                    .sync_problem(number, leader, &self.primary_keys)
-                                    .is_none())
+                        site.healthy
+                            || self
+                                .sync_problem(number, leader, &self.primary_keys)
+                                .is_none()
                     }
                     None => {
                         site.healthy && self.primary_keys.staged.is_subset(&site.spis().collect())
@@ -122,17 +129,32 @@ impl World {
     }
 
     /// Exempts the members for which a rekey that `server` has just applied cannot be lossless.
-    pub(super) fn update_health_after_rekey(&mut self, server: usize, reason: RekeyReason) {
+    pub(super) fn update_health_after_rekey(&mut self, server: usize, rekey: &Rekey) {
+        let reason = rekey.reason;
         let after = self.read_keys(server);
         let before = std::mem::replace(&mut self.primary_keys, after);
         let is_reset = reason == RekeyReason::Epoch;
+        let overlaps_reset = is_reset
+            && self
+                .last_reset
+                .replace(self.now)
+                .is_some_and(|at| self.now < at + COLD_START_ACTIVATION_DELAY);
+        let adds_sa_in_reset = is_reset && !rekey.new_associations.is_empty();
         let keys_expire_first =
             is_reset && before.exhausted_at < Some(self.now + COLD_START_ACTIVATION_DELAY);
         for site in 0..self.sites.len() {
             let must_register = self.scenario.uses_gdoi(site)
-                && (is_reset || matches!(reason, RekeyReason::Eviction | RekeyReason::Policy));
+                && (is_reset
+                    || !rekey.rescheduled.is_empty()
+                    || matches!(reason, RekeyReason::Eviction | RekeyReason::Policy));
             let is_addressed = is_reset || self.is_registered(site, server);
-            if before.await_activation || keys_expire_first || must_register || !is_addressed {
+            if before.await_activation
+                || overlaps_reset
+                || adds_sa_in_reset
+                || keys_expire_first
+                || must_register
+                || !is_addressed
+            {
                 self.set_healthy(site, false);
             }
         }
@@ -165,7 +187,7 @@ impl World {
         }
     }
 
-    pub(super) fn has_primary_time(&self, site: usize, leader: usize) -> bool {
+    pub(super) fn has_primary_time(&self, site: usize, keys: &PrimaryKeys) -> bool {
         if self.scenario.uses_gdoi(site) {
             // GDOI has no pseudotime, so compare the expiry times of keys.
             let lasts_until_rollover = |(spi, rollover): &(u32, Instant)| {
@@ -173,19 +195,17 @@ impl World {
                     .key_expiry(*spi, self.now)
                     .is_none_or(|at| at > *rollover + PACKET_DELIVERY_TIMEOUT)
             };
-            return self.primary_keys.rollovers.iter().all(lasts_until_rollover)
-                && self.primary_keys.last_expiries.iter().all(|(spi, expiry)| {
+            return keys.rollovers.iter().all(lasts_until_rollover)
+                && keys.last_expiries.iter().all(|(spi, expiry)| {
                     self.sites[site]
                         .key_expiry(*spi, self.now)
                         .is_none_or(|at| at.max(*expiry) - at.min(*expiry) < MAX_GDOI_EXPIRY_ERROR)
                 });
         }
-        let server = &self.servers[leader];
-        let time = server.core.cluster_time(server.local_time(self.now));
-        server.core.state().groups().iter().all(|(id, group)| {
+        keys.pseudotimes.iter().all(|(id, time, read_at)| {
+            let time = time + (self.now - *read_at).as_millis() as u64;
             let estimate = self.sites[site].pseudotime(*id, self.now);
-            estimate
-                .is_none_or(|it| it.abs_diff(group.pseudotime_ms(time)) <= MAX_PSEUDOTIME_SKEW_MS)
+            estimate.is_none_or(|it| it.abs_diff(time) <= MAX_PSEUDOTIME_SKEW_MS)
         })
     }
 
@@ -203,7 +223,11 @@ impl World {
             Some("does not send with the current keys")
         } else if !keys.staged.is_subset(&site.spis().collect()) {
             Some("is missing a staged key")
-        } else if !self.has_primary_time(number, leader) {
+        } else if !site.upcoming_spis(self.now).is_subset(&keys.staged) {
+            Some("is going to send with a deleted key")
+        } else if site.spis().count() != BTreeSet::from_iter(site.spis()).len() {
+            Some("has two keys with one SPI")
+        } else if !self.has_primary_time(number, keys) {
             Some("has a different pseudotime than the key servers")
         } else if !self.is_registered(number, leader) {
             Some("is not registered")

@@ -229,7 +229,7 @@ impl World {
                 });
                 if let (Action::Rekey(rekey), Outcome::Rekeyed { .. }) = (&command.action, &outcome)
                 {
-                    self.update_health_after_rekey(number, rekey.reason);
+                    self.update_health_after_rekey(number, rekey);
                 }
                 let groups = self.servers[number].core.state().groups().values();
                 for identity in groups.flat_map(|group| group.members.evicted_identities()) {

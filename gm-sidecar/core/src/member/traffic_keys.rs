@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gikev2::Secret;
+use gikev2::crypto::digest::sha256;
 
 pub(super) use self::key_validation::{
     CandidateKey, KeyDelays, UnusablePolicy, compute_soft_expiry,
@@ -100,8 +101,8 @@ pub(super) struct TrafficKeys {
     keys: Vec<TrafficKey>,
     /// Sender-IDs from the latest registration, used for newly installed keys.
     senders: AssignedSenderIds,
-    /// SPIs of expired keys, oldest first.
-    expired_spis: VecDeque<Spi>,
+    /// SPIs and fingerprints of expired keys, oldest first. Restored key servers may reuse an SPI for a new key.
+    expired_spis: VecDeque<(Spi, [u8; 32])>,
 }
 
 impl TrafficKey {
@@ -109,6 +110,10 @@ impl TrafficKey {
     /// with the same pair of values.
     fn association_and_family(&self) -> (u16, Family) {
         (self.association, self.family)
+    }
+
+    fn spi_and_fingerprint(&self) -> (Spi, [u8; 32]) {
+        (self.spi, sha256(&[self.secret.as_bytes()]))
     }
 
     fn is_active(&self, now: Instant) -> bool {
@@ -149,7 +154,9 @@ impl TrafficKeys {
                 && key.association_and_family() == old.association_and_family()
                 && key.is_active(now)
         };
-        self.is_expired_spi(old.spi) && !self.contains(old.spi) && self.keys.iter().any(succeeds)
+        self.expired_spis.contains(&old.spi_and_fingerprint())
+            && !self.contains(old.spi)
+            && self.keys.iter().any(succeeds)
     }
 
     /// Returns whether a key outside `listed` is current or staged, and not scheduled for deletion.
@@ -318,7 +325,8 @@ impl TrafficKeys {
     pub(super) fn remove_expired(&mut self, now: Instant) -> bool {
         let removed = self.keys.extract_if(.., |key| now >= key.delete_at);
         let before = self.expired_spis.len();
-        self.expired_spis.extend(removed.map(|key| key.spi));
+        self.expired_spis
+            .extend(removed.map(|key| key.spi_and_fingerprint()));
         let expired = self.expired_spis.len() != before;
         while self.expired_spis.len() > MAX_EXPIRED_SPIS {
             self.expired_spis.pop_front();
@@ -329,7 +337,7 @@ impl TrafficKeys {
     /// Returns whether `spi` belongs to a recently expired SA. If a peer still uses such an SPI,
     /// the peer has missed a rekey.
     pub(super) fn is_expired_spi(&self, spi: Spi) -> bool {
-        self.expired_spis.contains(&spi)
+        self.expired_spis.iter().any(|(expired, _)| *expired == spi)
     }
 
     /// Returns the next time at which [`TrafficKeys::remove_expired`] removes a key.

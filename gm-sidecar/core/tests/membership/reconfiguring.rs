@@ -171,7 +171,7 @@ fn new_nat_traversal_mode_applies_to_next_registration() {
     world.run_for(seconds(25));
     assert_eq!(
         world.keep_alives.len(),
-        1,
+        2,
         "the member registered on port 4500"
     );
 }

@@ -275,8 +275,9 @@ fn sends_nat_keepalives_to_every_key_server() {
         .filter(|(_, server)| *server == "172.20.1.2:4500".parse().expect("address"))
         .map(|(at, _)| (*at - registered).as_secs())
         .collect();
-    assert_eq!(to_second.len(), 3, "{:?}", world.keep_alives);
-    assert_eq!(world.keep_alives.len(), 6);
+    assert_eq!(to_second.len(), 4, "{:?}", world.keep_alives);
+    assert_eq!(world.keep_alives.len(), 8);
+    assert_eq!(to_second[0], 0, "the first one is sent immediately");
     assert!(World::registered(1).keep_alives.is_empty());
 }
 
@@ -292,13 +293,13 @@ fn sends_keepalives_to_key_server_configured_on_port_4500() {
     assert_eq!(world.status().key_server, Some(key_server));
     world.run_for(seconds(25));
     let recipients: Vec<SocketAddr> = world.keep_alives.iter().map(|(_, to)| *to).collect();
-    assert_eq!(recipients, [key_server]);
+    assert_eq!(recipients, [key_server; 2]);
 }
 
 #[test]
 fn nat_traversal_setting_overrides_nat_detection() {
     for (mode, nat_address, keep_alives) in [
-        (NatTraversal::Required, None, 1),
+        (NatTraversal::Required, None, 2),
         (NatTraversal::Disabled, Some("203.0.113.1:1"), 0),
     ] {
         let own = GroupSettings {

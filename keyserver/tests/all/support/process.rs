@@ -89,17 +89,18 @@ impl Processes {
         self.children[index] = Some(child);
     }
 
-    /// Runs key server `index` until it exits, and returns its exit status and stderr.
+    /// Runs key server `index` until it exits, and returns its exit status, stdout and stderr.
     pub(crate) fn run_to_exit(&self, index: usize, arguments: &[&str]) -> (ExitStatus, String) {
         let output = self
             .command(index)
             .args(arguments)
+            .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .output()
             .expect("the program starts");
         (
             output.status,
-            String::from_utf8_lossy(&output.stderr).into_owned(),
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
         )
     }
 

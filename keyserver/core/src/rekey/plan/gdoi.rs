@@ -47,6 +47,8 @@ pub(super) fn build_groupkey_push(
     let force_reregistration = force_reregistration
         || policy.registration.gdoi.is_none()
         || changes_overlapping_sas(&group.policy, policy)
+        // A GROUPKEY-PUSH cannot change the activation time of a key that members already have.
+        || !rekey.rescheduled.is_empty()
         || excludes_kek_holder(group, rekey);
     let (deletes, payloads) = if force_reregistration || rekey.reason == RekeyReason::Epoch {
         // Delete all keys to make every GDOI member re-register. GDOI members cannot be excluded in
