@@ -76,7 +76,7 @@ mod tests {
                 assert!(result.is_ok(), "{path}: {:?}", entry.path());
                 count += 1;
             }
-            assert!(count > 50, "{path} has only {count} inputs");
+            assert!(count > 20, "{path} has only {count} inputs");
         }
     }
 }

@@ -31,7 +31,7 @@ impl Membership {
     /// That port is used when NAT is detected. The member's settings or the key server's port
     /// number can also force it.
     pub(super) fn configure_nat_keepalives(&mut self, now: Instant, local: SocketAddr) {
-        self.keep_alive = (local.port() == NAT_TRAVERSAL_PORT).then(|| KeepAlive {
+        self.keep_alive = (local.port() == NAT_TRAVERSAL_PORT).then_some(KeepAlive {
             local,
             // Open the NAT for the primary at once, because a rekey may follow at any time.
             due: now,

@@ -27,8 +27,6 @@ pub const CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS: &str = "MembersAhead";
 /// Condition type: some pods are still members although no GroupMember selects them.
 pub const CONDITION_ORPHANED_PODS: &str = "PodsLeftBehind";
 
-/// Condition type: the group uses or allows GDOI, which is weaker than G-IKEv2.
-
 /// `Ready` condition reason: all members are past their startup grace period, but no member has
 /// registered.
 const REASON_NO_MEMBER_REGISTERED: &str = "NoMemberRegistered";
