@@ -19,7 +19,7 @@ pub(super) const GROUP_NAME: &str = "simulated";
 pub(super) const SECOND_GROUP_ID: u32 = 1235;
 /// The destination ports of encrypted application traffic.
 pub(super) const PROTECTED_PORTS: [u16; 3] = [5001, SECOND_GROUP_PORT, SECOND_SA_PORT];
-pub(super) const SECOND_GROUP_PORT: u16 = 5002;
+const SECOND_GROUP_PORT: u16 = 5002;
 const SECOND_SA_PORT: u16 = 5003;
 pub(super) const LIFETIME_KILOBYTES: u64 = 4_608_000;
 /// The DNS port, which an explicit deny rule exempts from encryption.
@@ -211,4 +211,13 @@ pub(super) fn matches_deny_rule(policy: &GroupPolicy, packet: &[u8]) -> bool {
                 && within(&rule.destination_ports, to)
         })
         .is_some_and(|rule| rule.action == Action::Deny)
+}
+
+/// Returns the ID of the group that protects traffic to `port`.
+pub(super) fn group_of_port(scenario: Scenario, port: u16) -> u32 {
+    if scenario.two_groups && port == SECOND_GROUP_PORT {
+        SECOND_GROUP_ID
+    } else {
+        GROUP_ID
+    }
 }

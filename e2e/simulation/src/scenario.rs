@@ -1,6 +1,5 @@
 //! The configuration that a seed chooses for a run.
 
-use super::policy::{GROUP_ID, SECOND_GROUP_ID, SECOND_GROUP_PORT};
 use super::rng::Rng;
 
 /// Optional features of the groups and members. The default is one G-IKEv2 group with pre-shared
@@ -57,15 +56,6 @@ impl Scenario {
             ("runs without staged keys", self.no_staged_keys),
             ("runs with one-hour keys", self.long_keys),
         ]
-    }
-
-    /// Returns the ID of the group that protects traffic to `port`.
-    pub(super) fn group_of_port(self, port: u16) -> u32 {
-        if self.two_groups && port == SECOND_GROUP_PORT {
-            SECOND_GROUP_ID
-        } else {
-            GROUP_ID
-        }
     }
 
     pub(super) fn uses_gdoi(self, site: usize) -> bool {

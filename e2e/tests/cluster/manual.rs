@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use e2e::cluster::Cluster;
+use e2e::cluster::{Cluster, TOOLS_IMAGE};
 use e2e::manual::{run_script, section};
 use e2e_cluster::kubectl::{helm_path, kubectl_path};
 
@@ -22,6 +22,8 @@ pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
         helm package "$REPOSITORY/charts/getvpn"
         exec < <(yes 'the passphrase of the signing key')
         "#,
+        // The test cluster cannot pull images.
+        &format!("sed -i 's|busybox:.*|{TOOLS_IMAGE}|' examples/kubernetes/shop/*.yaml\n"),
         &section(INSTALL_PAGE, "Helm", "Without Helm", "sh"),
         &section(QUICKSTART_PAGE, "Encrypt an application", "Clean up", "sh"),
         // These options must produce the same output as kubectl's.

@@ -191,14 +191,7 @@ impl LogClock {
     /// the current primary (Raft leader), not from log replay.
     pub fn sync_to_primary(&mut self, now: Instant) {
         let (time, since) = self.lower_bound;
-        let (lower_bound, estimate) = (extrapolate(time, since, now), self.time_at(now));
-        // After a restart, that command can be a few seconds old. Keep an estimate that is plausible.
-        let plausible = lower_bound..=extrapolate(time, since, now + TICK_COMMAND_INTERVAL);
-        self.anchor = if plausible.contains(&estimate) {
-            estimate
-        } else {
-            lower_bound
-        };
+        self.anchor = extrapolate(time, since, now);
         self.anchored_at = now;
         self.synced_to_primary = true;
     }

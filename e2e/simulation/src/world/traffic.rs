@@ -160,7 +160,7 @@ impl World {
                     for (class, bytes) in packets {
                         self.checker.check_esp_packet(
                             from,
-                            self.scenario.group_of_port(port),
+                            crate::policy::group_of_port(self.scenario, port),
                             &bytes,
                             self.now,
                         )?;

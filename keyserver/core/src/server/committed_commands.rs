@@ -9,6 +9,7 @@ use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::error::CodecError;
 use crate::log_time::LogClock;
+use crate::log_time::TICK_COMMAND_INTERVAL;
 use crate::outcome::Outcome;
 use crate::state::State;
 use crate::state::command::{Action, Command};
@@ -102,6 +103,9 @@ impl KeyServer {
             self.last_own_command_at = self
                 .last_own_command_at
                 .max(created_at.unwrap_or(self.last_own_command_at));
+        } else if self.role == Role::Primary && matches!(command.action, Action::Tick) {
+            // A secondary has started, and the last command that it has seen can be seconds old. Publish the time now.
+            self.last_own_command_at = now.checked_sub(TICK_COMMAND_INTERVAL).unwrap_or(now);
         }
         // Synchronise the clock only with commands from the current primary (Raft leader). Commands
         // from other key servers may have old timestamps.
