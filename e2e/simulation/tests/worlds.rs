@@ -12,7 +12,8 @@ use simulation::{
 /// Number of seeds to try before an injected bug counts as undetected.
 const SEEDS_PER_INJECTED_BUG: u64 = 20;
 
-/// Seeds that found a bug in the product.
+/// Seeds that found a bug in the product. A seed takes another course when the product uses
+/// randomness differently, so a seed does not replace a unit test.
 const REGRESSION_SEEDS: &[u64] = &[
     19, 76, 260, 495, 643, 700, 810, 953, 3466, 3863, 4370, 5076, 5512, 6273, 7922,
 ];

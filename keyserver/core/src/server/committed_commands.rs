@@ -75,6 +75,10 @@ impl KeyServer {
         self.applied_index = index;
         if command.has_timestamp() {
             self.update_clock_from_command(now, command);
+        } else if self.role == Role::Primary {
+            // A secondary has started, and the last command that it has seen can be seconds old.
+            // Publish the time now.
+            self.last_own_command_at = now.checked_sub(TICK_COMMAND_INTERVAL).unwrap_or(now);
         }
         let is_own = self.proposals.mark_applied(&command.key);
         if is_own {
@@ -103,9 +107,6 @@ impl KeyServer {
             self.last_own_command_at = self
                 .last_own_command_at
                 .max(created_at.unwrap_or(self.last_own_command_at));
-        } else if self.role == Role::Primary && matches!(command.action, Action::Tick) {
-            // A secondary has started, and the last command that it has seen can be seconds old. Publish the time now.
-            self.last_own_command_at = now.checked_sub(TICK_COMMAND_INTERVAL).unwrap_or(now);
         }
         // Synchronise the clock only with commands from the current primary (Raft leader). Commands
         // from other key servers may have old timestamps.
