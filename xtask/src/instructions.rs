@@ -52,6 +52,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         let failure = format!("{} time failed", program.display());
         return programs::run_in_foreground(Command::new(&program).arg("time"), &failure);
     }
+    programs::require(&["valgrind"], "xtask/setup --tests")?;
     let measurements = measure_all(&program)?;
     if arguments.release {
         for measurement in &measurements {
@@ -146,16 +147,18 @@ fn measure_all(program: &Path) -> Result<Vec<Measurement>> {
 /// Runs `case` under callgrind and returns the total instruction count.
 fn callgrind(program: &Path, case: &str, iterations: u64) -> Result<u64> {
     let out: PathBuf = target_directory().join(format!("callgrind.{case}.{iterations}"));
-    let run = Command::new("valgrind")
-        .args(["--tool=callgrind", "--quiet"])
+    // Limit CPU time instead of elapsed time, because the tests run this at idle priority.
+    let run = Command::new("prlimit")
+        .args(["--cpu=300", "valgrind", "--tool=callgrind", "--quiet"])
         .arg(format!("--callgrind-out-file={}", out.display()))
         .arg(program)
         .args([case, &iterations.to_string()])
         .output()
-        .context("cannot start valgrind (xtask/setup --tests installs it)")?;
+        .context("cannot start prlimit")?;
     ensure!(
         run.status.success(),
-        "{case} failed under valgrind:\n{}",
+        "{case} failed under valgrind ({}):\n{}",
+        run.status,
         String::from_utf8_lossy(&run.stderr)
     );
     let text = std::fs::read_to_string(&out)?;

@@ -8,8 +8,7 @@ use gikev2::Entropy;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::error::CodecError;
-use crate::log_time::LogClock;
-use crate::log_time::TICK_COMMAND_INTERVAL;
+use crate::log_time::{LogClock, TICK_COMMAND_INTERVAL};
 use crate::outcome::Outcome;
 use crate::state::State;
 use crate::state::command::{Action, Command};
@@ -75,7 +74,7 @@ impl KeyServer {
         self.applied_index = index;
         if command.has_timestamp() {
             self.update_clock_from_command(now, command);
-        } else if self.role == Role::Primary {
+        } else if self.role == Role::Primary && command.proposer != self.endpoint.name {
             // A secondary has started, and the last command that it has seen can be seconds old.
             // Publish the time now.
             self.last_own_command_at = now.checked_sub(TICK_COMMAND_INTERVAL).unwrap_or(now);

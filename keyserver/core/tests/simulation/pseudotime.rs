@@ -5,6 +5,8 @@ use std::time::Duration;
 use crds::policy::{RekeyPolicy, RekeyTransport};
 use gikev2::Transmit;
 use keyserver_core::audit::AuditEvent;
+use keyserver_core::log_time::LogTime;
+use keyserver_core::state::command::{Action, Command, CommandKey};
 use keyserver_core::wire_policy::max_rekey_age_ms;
 
 use crate::world::{World, policy, server_address};
@@ -73,6 +75,25 @@ fn only_key_servers_with_quorum_respond_to_pseudotime_queries() {
         None,
         "a key server without a quorum should not respond"
     );
+}
+
+#[test]
+fn primary_publishes_the_time_when_a_secondary_starts() {
+    // The primary's own first heartbeat has a zero timestamp too, and must not cause another.
+    for (proposer, responses) in [("ks-1", 1), ("ks-0", 0)] {
+        let mut world = World::new(3, 121);
+        world.advance(Duration::from_secs(1));
+        world.commit(&Command {
+            key: CommandKey([1; 16]),
+            time: LogTime::ZERO,
+            unix_ms: world.unix_ms(),
+            proposer: proposer.to_owned(),
+            action: Action::Tick,
+        });
+        let committed = world.log.len();
+        world.advance(Duration::from_millis(10));
+        assert_eq!(world.log.len() - committed, responses, "{proposer}");
+    }
 }
 
 #[test]
