@@ -30,6 +30,7 @@ pub use aead::CipherProvider;
 pub use config::{Config, StartError};
 pub use events::{IkeDatagram, UnknownSpi};
 pub use fds::DatapathFds;
+pub(crate) use handle::TunWriter;
 pub use handle::{
     CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics, SenderStatistics,
 };

@@ -5,6 +5,7 @@
 //! [`take_over_node_nat`] then moves the NAT entries into the pod. On leaving,
 //! [`stop_connection_tracking`] keeps those entries in place.
 
+mod keepalive;
 mod sockets;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ use crate::firewall::{
 use crate::netfilter::conntrack;
 use crate::netfilter::set_elements::{ElementBatch, ElementField, ElementValue, SetElementClient};
 use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpConntrackEntry, TcpTuple};
+pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::TcpSockets;
 
 /// Name of the nftables table that pauses connections while their NAT entries are moved.

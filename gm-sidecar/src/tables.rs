@@ -426,6 +426,7 @@ impl TablesState {
         let services = kernel
             .services
             .update(&mut kernel.writer, &sources, settings, changes);
+        let steps_changed = matches!(roster, Ok(true));
         let result = roster.and_then(|new_steps| Ok(services? || new_steps));
         match &result {
             Ok(_) => kernel.health.unblock_readiness(NFTABLES_READINESS_CHECK),
@@ -438,6 +439,9 @@ impl TablesState {
         }
         if (result? || changes.everything) && self.settings.is_some() {
             self.move_nat_entries_into_pod();
+            if steps_changed {
+                self.start_keepalives();
+            }
             self.update_report(true);
         }
         Ok(())

@@ -1,7 +1,8 @@
 //! Tests an application's life cycle behind default-deny NetworkPolicies, on a cluster from
 //! `cargo xtask cluster up --like production --socket-lb`.
 
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::io::{Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use e2e::cluster::{
@@ -107,9 +108,13 @@ fn service_address(tier: &Namespace<'_>) -> SocketAddr {
 }
 
 fn first_pod(tier: &Namespace<'_>) -> String {
-    let pods = tier.json(&["pods", "-l", "app=app"]).expect("listed");
-    pods["items"][0]["metadata"]["name"]
-        .as_str()
+    let pods = tier
+        .cluster
+        .items(&["-n", &tier.name, "pods", "-l", "app=app"])
+        .expect("listed");
+    pods.iter()
+        .find(|pod| pod["metadata"]["deletionTimestamp"].is_null())
+        .and_then(|pod| pod["metadata"]["name"].as_str())
         .expect("a pod")
         .to_owned()
 }
@@ -181,6 +186,37 @@ fn upgrade(home: &Namespace<'_>, sidecar_tiers: &[Namespace<'_>]) {
             .wait_for_rollout(&tier.name, "deployment/app", TIMEOUT)
             .expect("replaced");
     }
+}
+
+/// Opens a connection while it is encrypted, turns encryption off, and lets the server send first.
+fn assert_idle_connection_survives_switch_to_plaintext([front, shop, _]: &[Namespace<'_>; 3]) {
+    let [client_netns, server_netns] = [front, shop].map(|tier| {
+        PodNetns::attach(tier.cluster, &tier.name, &first_pod(tier)).expect("its network")
+    });
+    let address = shop
+        .wait_for_pod_ready(&first_pod(shop), TIMEOUT)
+        .expect("ready");
+    let address = SocketAddr::new(address, load::PORT);
+    let listener = run_in(&server_netns.name, || Ok(TcpListener::bind(address)));
+    let listener = listener.expect("its network").expect("a server");
+    let mut client = load::connect(&client_netns.name, address).expect("connected");
+    let (mut server, _) = listener.accept().expect("accepted");
+
+    let (member, patch) = (
+        "groupmember/protected",
+        r#"{"spec":{"direction":"InboundOnly"}}"#,
+    );
+    shop.kubectl(&["patch", member, "--type=merge", "-p", patch])
+        .expect("patched");
+    for condition in [
+        "jsonpath={.status.migration.step}=InboundOnly",
+        "condition=Migrated",
+    ] {
+        shop.kubectl(&["wait", member, "--for", condition, "--timeout=400s"])
+            .expect("migrated");
+    }
+    server.write_all(b"!").expect("sent");
+    client.read_exact(&mut [0]).expect(&shop.name);
 }
 
 fn patch_group(home: &Namespace<'_>, spec: &Value) {
@@ -310,6 +346,9 @@ fn no_request_fails_during_protect_rekeys_eviction_upgrade_and_unprotect() {
     println!("{counts:?}");
     assert!(counts.esp > 1000 && counts.plaintext == 0);
 
+    applications
+        .iter()
+        .for_each(assert_idle_connection_survives_switch_to_plaintext);
     run(&format!(
         "unprotect namespace {}",
         PLACEMENTS.map(tier_names).concat().join(" ")

@@ -1,13 +1,14 @@
 //! Handle for controlling a running data path.
 
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 
 use gm_core::drop_sources::DropSource;
 use gm_core::esp::{Encapsulation, SenderId, Spi};
+use gm_core::ip::virtio;
 pub use gm_core::sad::InstallError;
 use gm_core::sad::{
     CounterRegistry, InstalledDataPlane, QueueCount, ReplayWindowUsage, TrafficTotals,
@@ -67,6 +68,18 @@ impl IkeSender {
     /// marker.
     pub fn send(&self, local: IpAddr, remote: SocketAddr, message: &[u8]) -> std::io::Result<()> {
         self.0.send_ike(local, remote, message)
+    }
+}
+
+/// A handle for passing packets to the local network stack. It does not keep the TUN device open.
+#[derive(Default)]
+pub(crate) struct TunWriter(Weak<OwnedFd>);
+
+impl TunWriter {
+    pub(crate) fn write(&self, packet: &[u8]) -> std::io::Result<()> {
+        let tun = self.0.upgrade().ok_or(std::io::ErrorKind::NotConnected)?;
+        nix::unistd::write(tun, &[&[0; virtio::HEADER_LEN], packet].concat())?;
+        Ok(())
     }
 }
 
@@ -227,6 +240,16 @@ impl Handle {
     /// Allows the packet threads to start reading packets.
     pub fn activate(&self) {
         self.shared.activate();
+    }
+
+    pub(crate) fn tun_writer(&self) -> TunWriter {
+        TunWriter(
+            self.fds
+                .devices
+                .first()
+                .map(Arc::downgrade)
+                .unwrap_or_default(),
+        )
     }
 
     /// Returns the descriptors of the TUN device and the sockets.

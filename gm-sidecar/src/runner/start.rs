@@ -226,6 +226,7 @@ pub async fn run(
     if let Some(datagrams) = data_path.take_ike_receiver() {
         ike.enable_nat_t_port(datagrams, data_path.ike_sender());
     }
+    inputs.tables.set_tun_writer(data_path.tun_writer());
     let unknown_spis = data_path.take_unknown_spi_receiver();
 
     let registry = Arc::new(metrics::build_registry(inputs.latest.clone()));

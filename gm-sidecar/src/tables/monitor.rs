@@ -17,6 +17,7 @@ use super::probes::ProbeSocket;
 use super::{NftablesTables, TablesState};
 use crate::agent_api::{self, Request};
 use crate::await_or_pending;
+use crate::datapath::TunWriter;
 use crate::netfilter::tcp_conntrack::TcpTuple;
 use crate::open_connections::{self, TcpSockets};
 
@@ -28,6 +29,9 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 const FLOW_POLL_INTERVAL_TICKS: u32 = 5;
 /// Maximum interval between reports to the operator.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of ticks that trigger ACKs on plaintext connections after a migration step changes.
+/// Conntrack keeps an entry for long only after it has seen several packets, in both directions.
+const KEEPALIVE_ROUNDS: u8 = 5;
 const NODE_AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -36,12 +40,18 @@ pub(super) struct FlowMonitor {
     /// Open Service connections whose NAT entries could not be moved from the node into the pod.
     /// Their endpoints are unknown.
     unmoved_connections: Vec<TcpTuple>,
+    tun: TunWriter,
+    remaining_keepalive_rounds: u8,
     observes_since: Option<Instant>,
     /// The latest report for the operator, and its creation time.
     report: Option<(TrafficReport, Instant)>,
 }
 
 impl NftablesTables {
+    pub(crate) fn set_tun_writer(&self, tun: TunWriter) {
+        self.lock_state().monitor.tun = tun;
+    }
+
     /// Returns the latest report for the operator, unless the caller has already seen it. `last`
     /// tracks the creation time of the last report returned.
     pub(crate) fn poll_new_report(&self, last: &mut Option<Instant>) -> Option<TrafficReport> {
@@ -163,7 +173,29 @@ impl TablesState {
         })
     }
 
+    /// Keeps idle connections working if a migration step has switched them to plaintext.
+    pub(super) fn start_keepalives(&mut self) {
+        let mut steps = self.kernel.iter().flat_map(|it| it.roster.steps.values());
+        if steps.any(|it| *it == MigrationStep::InboundOnly) {
+            self.monitor.remaining_keepalive_rounds = KEEPALIVE_ROUNDS;
+            self.send_keepalives();
+        }
+    }
+
+    fn send_keepalives(&mut self) {
+        if self.monitor.remaining_keepalive_rounds == 0 {
+            return;
+        }
+        self.monitor.remaining_keepalive_rounds -= 1;
+        let is_plaintext =
+            |peer| self.effective_migration_step(peer) == Some(MigrationStep::InboundOnly);
+        if let Err(error) = open_connections::trigger_acks(&self.monitor.tun, is_plaintext) {
+            tracing::debug!(%error, "cannot send keepalives on the pod's open connections");
+        }
+    }
+
     fn handle_tick(&mut self, socket: Option<&ProbeSocket>, is_due: bool) {
+        self.send_keepalives();
         let is_migrating = self.settings.as_ref().is_some_and(|it| it.is_migrating);
         if !is_migrating {
             self.monitor.probes = ProbeTracker::default();

@@ -1,0 +1,64 @@
+//! Makes idle TCP connections visible to the nodes after encryption is turned off.
+//!
+//! The nodes have no conntrack entry for a connection that was opened while encrypted. If the
+//! server sent the first plaintext packet, NetworkPolicies would reject it as a new connection.
+
+use std::io;
+use std::net::IpAddr;
+
+use etherparse::PacketBuilder;
+use runtime::entropy;
+
+use super::sockets::TcpSockets;
+use crate::datapath::TunWriter;
+use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpTuple};
+
+const HOP_LIMIT: u8 = 64;
+
+/// Makes the pod send an ACK on each of its connections to the selected peers.
+///
+/// The member cannot use the application's sockets. Instead, it writes an empty segment with a
+/// wrong sequence number to the TUN device, and the kernel responds as it does to a TCP keepalive.
+pub(crate) fn trigger_acks(
+    tun: &TunWriter,
+    is_selected: impl Fn(IpAddr) -> bool,
+) -> io::Result<()> {
+    let conntrack = ConntrackTable::open()?;
+    for outgoing in TcpSockets::list()?.open {
+        let incoming = match conntrack.get(outgoing)? {
+            Some(entry) if entry.original == outgoing => entry.translated.reversed(),
+            Some(entry) => entry.original,
+            None => continue,
+        };
+        if is_selected(incoming.source.ip()) {
+            conntrack.disable_window_check(outgoing)?;
+            tun.write(&build_keepalive(incoming)?)?;
+        }
+    }
+    Ok(())
+}
+
+fn build_keepalive(
+    TcpTuple {
+        source,
+        destination,
+    }: TcpTuple,
+) -> io::Result<Vec<u8>> {
+    let builder = match (source.ip(), destination.ip()) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            PacketBuilder::ipv4(from.octets(), to.octets(), HOP_LIMIT)
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => {
+            PacketBuilder::ipv6(from.octets(), to.octets(), HOP_LIMIT)
+        }
+        _ => return Err(io::ErrorKind::InvalidInput.into()),
+    };
+    let random = || u32::from_ne_bytes(entropy::bytes());
+    let mut packet = Vec::new();
+    builder
+        .tcp(source.port(), destination.port(), random(), u16::MAX)
+        .ack(random())
+        .write(&mut packet, &[])
+        .map_err(io::Error::other)?;
+    Ok(packet)
+}
