@@ -11,6 +11,7 @@ use std::io::{BufRead, BufReader};
 use std::net::SocketAddrV4;
 use std::process::Stdio;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::libc::{IPPROTO_TCP, IPPROTO_UDP};
@@ -22,6 +23,7 @@ use crate::paths::ClusterPaths;
 use bpf::Translation;
 
 pub(crate) const PROCESS_NAME: &str = "socket-lb";
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Checks that the host has cgroup v2 and can load the BPF program.
 pub(crate) fn check_support(paths: &ClusterPaths) -> Result<()> {
@@ -31,7 +33,16 @@ pub(crate) fn check_support(paths: &ClusterPaths) -> Result<()> {
 
 /// Replaces the BPF program whenever Services or their endpoints change. Returns only on an error.
 pub fn serve(paths: &ClusterPaths) -> Result<()> {
-    let (sender, events) = mpsc::channel();
+    loop {
+        watch_services(paths)?;
+        eprintln!("the API server closed a watch; reconnecting");
+        std::thread::sleep(RECONNECT_DELAY);
+    }
+}
+
+/// Updates the BPF program until the API server closes one of the watches.
+fn watch_services(paths: &ClusterPaths) -> Result<()> {
+    let ((sender, events), mut watches) = (mpsc::channel(), Vec::new());
     for resource in ["api/v1/services", "apis/discovery.k8s.io/v1/endpointslices"] {
         let url = format!("/{resource}?watch=true&timeoutSeconds=31536000");
         let mut watch = kubectl(paths)?
@@ -39,6 +50,7 @@ pub fn serve(paths: &ClusterPaths) -> Result<()> {
             .stdout(Stdio::piped())
             .spawn()?;
         let lines = BufReader::new(watch.stdout.take().context("kubectl has no stdout")?).lines();
+        watches.push(watch);
         let sender = sender.clone();
         std::thread::spawn(move || {
             lines
@@ -61,7 +73,11 @@ pub fn serve(paths: &ClusterPaths) -> Result<()> {
     }
     // Leave all Services to kube-proxy, because the translations would become stale.
     bpf::attach(&bpf::load(&[])?, &cgroup)?;
-    anyhow::bail!("the API server closed the watch; run `cargo xtask cluster up --socket-lb` again")
+    for mut watch in watches {
+        watch.kill()?;
+        watch.wait()?;
+    }
+    Ok(())
 }
 
 fn items(array: &Value) -> impl Iterator<Item = &Value> {

@@ -11,6 +11,8 @@ const QUICKSTART_PAGE: &str = include_str!("../../../docs/tutorial/first-group.m
 const RESTORE_PAGE: &str = include_str!("../../../docs/how-to/backup-and-restore.md");
 const NODE_PAGE: &str = include_str!("../../../docs/how-to/pods-without-privilege.md");
 
+const TYPE_PASSPHRASE: &str = "exec <<<'the passphrase of the signing key'\n";
+
 /// Installs getvpn on a cluster that does not have it, and ends with running node agents.
 pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
     // The quickstart repeats the commands of the installation page, so they need to run only once.
@@ -20,7 +22,6 @@ pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
     let script = [
         r#"PATH=${KUBECTL%/*}:${HELM%/*}:$PATH
         helm package "$REPOSITORY/charts/getvpn"
-        exec < <(yes 'the passphrase of the signing key')
         "#,
         // The test cluster cannot pull images.
         &format!("sed -i 's|busybox:.*|{TOOLS_IMAGE}|' examples/kubernetes/shop/*.yaml\n"),
@@ -36,8 +37,10 @@ pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
         timeout 3 kubectl getvpn logs cluster -n getvpn-system --since 10m -f >log || test $? = 124
         grep FQDN:stolen log
         "#,
+        TYPE_PASSPHRASE,
         &section(RESTORE_PAGE, "What to back up", "On hosts", "sh"),
         "kubectl getvpn members cluster --evicted -n getvpn-system | grep FQDN:stolen\n",
+        TYPE_PASSPHRASE,
         &section(RESTORE_PAGE, "Restore the signing key", "", "sh"),
         "kubectl getvpn connectivity-test -n shop\n",
         &section(QUICKSTART_PAGE, "Clean up", "", "sh"),
