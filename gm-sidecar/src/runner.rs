@@ -290,8 +290,7 @@ impl Runner {
             .can_defer_firewall_update(&self.member.build_traffic_plan())
         {
             self.install_data_plane();
-            self.enforce_at
-                .get_or_insert(now + KERNEL_UPDATE_BATCH_DELAY);
+            self.enforce_at = Some(now + KERNEL_UPDATE_BATCH_DELAY);
         } else {
             self.enforce_at = Some(now);
         }

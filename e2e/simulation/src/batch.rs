@@ -36,7 +36,10 @@ pub fn run_seeds(seeds: impl Iterator<Item = u64> + Send, bug: Option<InjectedBu
                         summary.coverage.add(event, count);
                     }
                 }
-                Ok(Err(violation)) => summary.failures.push((seed, violation.to_string())),
+                Ok(Err(violation)) => {
+                    eprintln!("seed {seed} failed");
+                    summary.failures.push((seed, violation.to_string()));
+                }
                 Err(_) => summary
                     .failures
                     .push((seed, format!("seed {seed} panicked"))),

@@ -15,7 +15,8 @@ const SEEDS_PER_INJECTED_BUG: u64 = 20;
 /// Seeds that found a bug in the product. A seed takes another course when the product uses
 /// randomness differently, so a seed does not replace a unit test.
 const REGRESSION_SEEDS: &[u64] = &[
-    19, 76, 260, 495, 643, 700, 810, 953, 3466, 3863, 4370, 5076, 5512, 6273, 7922,
+    19, 76, 260, 495, 643, 700, 810, 953, 3466, 3863, 4370, 5076, 5512, 6273, 7922, 101_388,
+    101_678, 102_183, 103_077, 104_423, 105_962,
 ];
 
 #[test]

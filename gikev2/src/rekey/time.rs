@@ -55,7 +55,10 @@ fn null_mac_key() -> Secret {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegistrationCheckResponse {
     /// The member is still registered and has not missed any rekey.
-    Registered,
+    Registered {
+        /// The key server's pseudotime.
+        pseudotime_ms: u64,
+    },
     /// The member should register again. This response is not authenticated.
     RegisterAgain,
 }
@@ -112,7 +115,7 @@ pub(super) fn parse_registration_check_response(
     key: &Secret,
 ) -> Option<RegistrationCheckResponse> {
     match parse_time_response(message, registration_id, nonce, key) {
-        Some(_) => Some(RegistrationCheckResponse::Registered),
+        Some(pseudotime_ms) => Some(RegistrationCheckResponse::Registered { pseudotime_ms }),
         None => parse_time_response(message, registration_id, nonce, &null_mac_key())
             .map(|_| RegistrationCheckResponse::RegisterAgain),
     }
@@ -239,7 +242,10 @@ mod tests {
         assert_eq!(unknown.len(), request.len(), "no amplification");
         let read =
             |message: &[u8], nonce| parse_registration_check_response(message, 77, nonce, &key);
-        assert_eq!(read(&known, 5), Some(RegistrationCheckResponse::Registered));
+        assert_eq!(
+            read(&known, 5),
+            Some(RegistrationCheckResponse::Registered { pseudotime_ms: 9 })
+        );
         assert_eq!(
             read(&unknown, 5),
             Some(RegistrationCheckResponse::RegisterAgain)

@@ -149,7 +149,7 @@ impl Default for Limits {
             half_open_lifetime: Duration::from_secs(30),
             cookie_secret_lifetime: Duration::from_secs(60),
             max_ike_sas: 32_768,
-            max_ike_sas_per_peer: 32,
+            max_ike_sas_per_peer: 256,
             idle_timeout: Duration::from_secs(10),
             childless_idle_timeout: Duration::from_secs(300),
             decision_timeout: Duration::from_secs(30),

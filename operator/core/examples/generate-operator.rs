@@ -139,11 +139,11 @@ fn render_reference_page() -> String {
          # Permissions of the operator\n\n\
          Everything the operator may do, and why. The Helm chart and the Kustomize base generate \
          their roles from this table.\n\n\
-         With `watchNamespaces` in the chart's values, the rules of the first table are Roles in \
-         those namespaces, and those of the second do not exist: in any other namespace the \
-         operator can read only GetVpnGroups. Access to GetVpnGroups is in a ClusterRole because a \
-         Role is deleted with its namespace, while the operator must still remove the finalizers \
-         of the groups there. Nodes are cluster-scoped, and are the only source for the addresses \
+         If you set `watchNamespaces`, the chart grants the rules of the first table through a Role \
+         in each of those namespaces. It omits the rules of the second table. In other namespaces, \
+         the operator can read only GetVpnGroups. A ClusterRole grants that access, because the \
+         operator must remove the groups' finalizers after a namespace's Roles are \
+         deleted. Nodes are cluster-scoped, and are the only source for the addresses \
          from which kubelets probe protected pods.\n"
     );
     for (scope, title) in [

@@ -162,6 +162,9 @@ impl World {
 
     /// Returns whether the key server knows the member's latest registrations.
     fn is_registered(&self, site: usize, server: usize) -> bool {
+        // A delayed registration can replace a newer one. A GDOI member cannot notice that, but it
+        // still gets rekeys and its Sender-ID stays reserved.
+        let accepts_any_registration = self.scenario.uses_gdoi(site);
         let (site, groups) = (
             &self.sites[site],
             self.servers[server].core.state().groups(),
@@ -171,8 +174,10 @@ impl World {
                 .members
                 .find_by_name(&site.identity())
                 .filter(|it| it.epoch == group.epoch);
-            member
-                .is_some_and(|it| site.sender_ids.get(id) == Some(&it.sender_ids.first().copied()))
+            member.is_some_and(|it| {
+                accepts_any_registration
+                    || site.sender_ids.get(id) == Some(&it.sender_ids.first().copied())
+            })
         })
     }
 

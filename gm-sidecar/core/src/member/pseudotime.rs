@@ -23,6 +23,13 @@ const MAX_NORMAL_NETWORK_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a pseudotime query. A slower response is too imprecise to use.
 pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The skew that periodic samples tolerate, and the difference up to which two samples agree.
+const SAMPLE_TOLERANCE_MS: i128 = 500;
+/// The largest lead that periodic samples correct. It is below the default anti-replay window,
+/// because members sample at different times. After the key servers were suspended for longer, a
+/// rekey must correct all members at once.
+const MAX_SAMPLED_LEAD_MS: i128 = 4_000;
+
 /// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClockCorrection {
@@ -49,6 +56,8 @@ impl ClockCorrection {
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct PseudotimeEstimate {
     current: Option<Pseudotime>,
+    /// How far the estimate was ahead of the last periodic sample. Negative if it was behind.
+    sampled_lead_ms: i128,
 }
 
 impl PseudotimeEstimate {
@@ -59,6 +68,7 @@ impl PseudotimeEstimate {
 
     /// Sets the estimate to the pseudotime received in a registration.
     pub(super) fn set(&mut self, now: Instant, milliseconds: u64) {
+        self.sampled_lead_ms = 0;
         self.current = Some(Pseudotime {
             at: now,
             milliseconds,
@@ -76,6 +86,24 @@ impl PseudotimeEstimate {
                 Duration::ZERO
             }
         }
+    }
+
+    /// Records the pseudotime from a periodic registration check. Corrects the estimate if two
+    /// consecutive samples show the same skew, because a key server's clock can be wrong for a few
+    /// seconds after a failover.
+    pub(super) fn apply_periodic_sample(
+        &mut self,
+        sent_at: Instant,
+        now: Instant,
+        milliseconds: u64,
+    ) -> Option<ClockCorrection> {
+        let lead = i128::from(self.current?.milliseconds_at(now)) - i128::from(milliseconds);
+        let previous = std::mem::replace(&mut self.sampled_lead_ms, lead);
+        let is_confirmed = (lead - previous).abs() <= SAMPLE_TOLERANCE_MS;
+        if !is_confirmed || lead.abs() <= SAMPLE_TOLERANCE_MS || lead > MAX_SAMPLED_LEAD_MS {
+            return None;
+        }
+        self.apply_time_response(sent_at, now, milliseconds)
     }
 
     /// Corrects the local pseudotime with a key server's response. `sent_at` is the time at which
@@ -113,6 +141,29 @@ pub(super) fn exceeds_normal_network_delay(age: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn two_equal_samples_correct_a_lag_or_a_small_lead() {
+        let now = Instant::now();
+        for (samples, expected) in [
+            ([60_000, 60_100], 60_100),
+            ([8_000, 8_000], 8_000),
+            ([10_000, 12_000], 10_000),
+            ([10_400, 10_400], 10_000),
+            ([5_000, 5_000], 10_000),
+        ] {
+            let mut estimate = PseudotimeEstimate::default();
+            estimate.set(now, 10_000);
+            for sample in samples {
+                estimate.apply_periodic_sample(now, now, sample);
+            }
+            assert_eq!(
+                estimate.get().map(|it| it.milliseconds),
+                Some(expected),
+                "{samples:?}"
+            );
+        }
+    }
 
     fn estimate_at(estimate: &PseudotimeEstimate, now: Instant) -> Option<u64> {
         estimate.get().map(|value| value.milliseconds_at(now))

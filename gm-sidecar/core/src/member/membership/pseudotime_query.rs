@@ -12,7 +12,7 @@ use gikev2::exchange::datagram::strip_non_esp_marker;
 
 use super::Membership;
 use super::protocol::RekeyReceiver;
-use crate::member::pseudotime::TIME_QUERY_TIMEOUT;
+use crate::member::pseudotime::{ClockCorrection, TIME_QUERY_TIMEOUT};
 
 /// Number of retries for an unanswered pseudotime query. Each retry uses a new nonce.
 const MAX_QUERY_RETRIES: u8 = 2;
@@ -119,8 +119,12 @@ impl Membership {
             .pseudotime
             .apply_time_response(query.sent_at, now, milliseconds);
         self.time_query = None;
-        // Apply the clock correction to the key deadlines, unless a group reset is pending. Members
-        // that missed the reset still use the old deadlines, and this member must match them.
+        self.correct_deadlines(now, corrected);
+    }
+
+    /// Applies a clock correction to the key deadlines, unless a group reset is pending. Members
+    /// that missed the reset still use the old deadlines, and this member must match them.
+    pub(super) fn correct_deadlines(&mut self, now: Instant, corrected: Option<ClockCorrection>) {
         if let Some(correction) = corrected.filter(|_| !self.reset_received) {
             self.keys.apply_correction(correction, now);
             self.list.apply_clock_correction(correction, now);

@@ -34,8 +34,8 @@ const MAX_BACKOFF_EXPONENT: u32 = 3;
 pub(super) struct RegistrationCheck {
     /// Time at which to poll a key server next.
     pub(super) due: Option<Instant>,
-    /// Nonce of the outstanding request to a key server, if any.
-    nonce: Option<u64>,
+    /// Nonce and send time of the outstanding request to a key server, if any.
+    request: Option<(u64, Instant)>,
     /// Index into the key server list of the first server to query.
     first: usize,
     /// Number of key servers that have timed out during the current poll.
@@ -53,7 +53,7 @@ impl RegistrationCheck {
             .saturating_sub(MAX_REREGISTRATIONS_WITHOUT_BACKOFF);
         let interval = REGISTRATION_CHECK_INTERVAL * (1 << doublings.min(MAX_BACKOFF_EXPONENT));
         self.due = Some(now + interval - jitter::random_delay(interval / 4, entropy));
-        self.nonce = None;
+        self.request = None;
         self.unresponsive = 0;
     }
 
@@ -84,7 +84,7 @@ impl Membership {
         key_servers.extend(self.settings.key_servers.iter().filter(|other| {
             **other != registered.key_server && other.is_ipv4() == registered.local.is_ipv4()
         }));
-        check.unresponsive += usize::from(check.nonce.is_some());
+        check.unresponsive += usize::from(check.request.is_some());
         // Wait for the next interval if all key servers have timed out, or if a registration is
         // already scheduled.
         if check.unresponsive >= key_servers.len() || self.next_attempt.is_some() {
@@ -96,7 +96,7 @@ impl Membership {
         let Some(request) = receiver.build_registration_check(nonce) else {
             return;
         };
-        check.nonce = Some(nonce);
+        check.request = Some((nonce, now));
         check.due = Some(now + KEY_SERVER_RESPONSE_TIMEOUT);
         let key_server = key_servers[(check.first + check.unresponsive) % key_servers.len()];
         let (local, remote) = registered.local_and_remote_addresses(key_server);
@@ -114,7 +114,8 @@ impl Membership {
         entropy: &mut dyn Entropy,
     ) {
         let check = &mut self.registration_check;
-        let (Some(nonce), Some(RekeyReceiver::GIkev2(receiver))) = (check.nonce, &self.receiver)
+        let (Some((nonce, sent_at)), Some(RekeyReceiver::GIkev2(receiver))) =
+            (check.request, &self.receiver)
         else {
             return;
         };
@@ -128,7 +129,12 @@ impl Membership {
         let lost = response == RegistrationCheckResponse::RegisterAgain;
         check.registrations = check.registrations.saturating_add(lost.into());
         check.schedule_next_check(now, entropy);
-        if lost {
+        if let RegistrationCheckResponse::Registered { pseudotime_ms } = response {
+            let corrected = self
+                .pseudotime
+                .apply_periodic_sample(sent_at, now, pseudotime_ms);
+            self.correct_deadlines(now, corrected);
+        } else {
             self.registration_lost = true;
             self.events
                 .push_back(MemberEventKind::RegistrationLost { key_server: remote });

@@ -85,7 +85,10 @@ impl TrafficKeys {
         let Some(used) = self.keys.iter().find(|key| key.spi == spi) else {
             return false;
         };
-        let (lineage, since) = (used.association_and_family(), used.activate_at);
+        let (lineage, since) = (
+            used.association_and_family(),
+            used.effective_activation_time(),
+        );
         let next = self
             .keys
             .iter_mut()
