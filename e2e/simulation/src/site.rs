@@ -75,6 +75,8 @@ pub(super) struct Site {
     pub(super) clock_jumped: bool,
     /// Whether the member was seen in sync with the primary, and no fault has affected it since.
     pub(super) healthy: bool,
+    /// Whether the member is between an old and a new access list.
+    pub(super) is_switching_rules: bool,
     pub(super) in_sync_since: Option<Instant>,
     /// The Sender-ID of the latest registration with each group.
     pub(super) sender_ids: BTreeMap<u32, Option<u32>>,
@@ -134,6 +136,7 @@ impl Site {
             nat: (scenario.nat && number > 1).then(Nat::default),
             clock_jumped: false,
             healthy: false,
+            is_switching_rules: false,
             in_sync_since: None,
             sender_ids: BTreeMap::new(),
             incarnation: 0,
@@ -207,6 +210,7 @@ impl Site {
     pub(super) fn install(&mut self) -> DataPlane {
         let plane = self.member.build_data_plane();
         self.plan = self.member.build_traffic_plan();
+        self.is_switching_rules = plane.groups.iter().any(|it| it.transition_rules.is_some());
         self.install_plane(&plane);
         plane
     }

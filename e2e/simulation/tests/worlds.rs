@@ -16,7 +16,7 @@ const SEEDS_PER_INJECTED_BUG: u64 = 20;
 /// randomness differently, so a seed does not replace a unit test.
 const REGRESSION_SEEDS: &[u64] = &[
     19, 76, 260, 495, 643, 700, 810, 953, 3466, 3863, 4370, 5076, 5512, 6273, 7922, 101_388,
-    101_678, 102_183, 103_077, 104_423, 105_962,
+    101_678, 102_183, 103_077, 104_423, 105_962, 201_861, 202_298, 202_655, 205_886,
 ];
 
 #[test]

@@ -36,7 +36,7 @@ pub struct Receiver {
 /// Identifier of a member's latest rekey: the SPI of the newest KEK, and the last sequence number
 /// received under it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LatestRekeyId(RekeySpi, Option<u32>);
+pub struct LatestRekeyId(pub RekeySpi, Option<u32>);
 
 /// A KEK with its signature key, lifetime and replay state.
 struct KekState {

@@ -47,7 +47,7 @@ pub struct Receiver {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RekeyPosition {
     /// The SPI of the newest Rekey SA.
-    spi: RekeySpi,
+    pub spi: RekeySpi,
     /// The lowest acceptable Message ID, or `None` if the IDs are exhausted.
     pub next_message_id: Option<u32>,
 }
@@ -167,16 +167,7 @@ impl Receiver {
         Ok(spi)
     }
 
-    fn apply_registration(
-        &mut self,
-        now: Instant,
-        mut sa: RekeySa,
-        registration: &mut Registration,
-    ) {
-        if let Some(index) = self.sas.iter().position(|known| known.spi == sa.spi) {
-            let known = self.sas.remove(index);
-            sa.inherit_replay_state(known);
-        }
+    fn apply_registration(&mut self, now: Instant, sa: RekeySa, registration: &mut Registration) {
         self.private = registration.private;
         self.record_next_spis_and_delay(&registration.gsa);
         self.working_key_path = std::mem::take(&mut registration.working_key_path);
@@ -188,7 +179,11 @@ impl Receiver {
     }
 
     /// Activates a new Rekey SA and retires the older SAs after the deactivation delay.
-    fn install_rekey_sa(&mut self, now: Instant, sa: RekeySa) {
+    fn install_rekey_sa(&mut self, now: Instant, mut sa: RekeySa) {
+        if let Some(index) = self.sas.iter().position(|known| known.spi == sa.spi) {
+            let known = self.sas.remove(index);
+            sa.inherit_replay_state(known);
+        }
         let retires_at = now + self.deactivation_delay;
         for old in &mut self.sas {
             old.retires_at = Some(

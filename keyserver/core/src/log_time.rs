@@ -80,6 +80,8 @@ pub struct LogClock {
     /// A lower bound on replicated time, paired with the `Instant` when the bound was computed. The
     /// bound comes from Raft command timestamps and ignores the local wall clock.
     lower_bound: (LogTime, Instant),
+    /// The timestamp of the last applied command, and the time at which it was applied.
+    last_command: (LogTime, Instant),
     /// How far the clock was ahead of an earlier command from the primary, in milliseconds, and when.
     lead_sample: Option<(u64, Instant)>,
 }
@@ -101,6 +103,7 @@ impl LogClock {
             synced_to_primary: false,
             starting: true,
             lower_bound: (applied, now),
+            last_command: (applied, now),
             lead_sample: None,
         }
     }
@@ -148,6 +151,7 @@ impl LogClock {
         self.synced_to_primary |= from_primary;
         let (time, since) = self.lower_bound;
         self.lower_bound = (extrapolate(time, since, now).max(applied), now);
+        self.last_command = (applied, now);
         if from_primary && !self.starting {
             self.correct_lead(now, applied);
         }
@@ -190,6 +194,12 @@ impl LogClock {
     /// Synchronises the clock to the last applied Raft command. That command must have come from
     /// the current primary (Raft leader), not from log replay.
     pub fn sync_to_primary(&mut self, now: Instant) {
+        // The command's age explains a small lead. A larger one comes from an earlier primary.
+        let (time, since) = self.last_command;
+        let plausible = extrapolate(time, since, now + TICK_COMMAND_INTERVAL);
+        if extrapolate(self.lower_bound.0, self.lower_bound.1, now) > plausible {
+            self.lower_bound = self.last_command;
+        }
         let (time, since) = self.lower_bound;
         self.anchor = extrapolate(time, since, now);
         self.anchored_at = now;
@@ -220,6 +230,17 @@ fn extrapolate(time: LogTime, since: Instant, now: Instant) -> LogTime {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn secondary_follows_a_new_primary_whose_clock_is_behind() {
+        let start = Instant::now();
+        let mut clock = LogClock::new(start, 0, LogTime(1_000), 0);
+        clock.handle_primary_change();
+        let now = start + Duration::from_secs(20);
+        clock.update_from_command(now, LogTime(11_000), false, None);
+        clock.sync_to_primary(now);
+        assert_eq!(clock.time_on_secondary_at(now), LogTime(11_000));
+    }
 
     #[test]
     fn estimate_follows_monotonic_clock_and_applied_commands() {

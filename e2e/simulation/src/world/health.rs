@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use crds::admin::status::TrafficKeyState;
 use gikev2::rekey::COLD_START_ACTIVATION_DELAY;
+use keyserver_core::gdoi_policy::derive_kek_spi;
 use keyserver_core::state::command::{Rekey, RekeyReason};
 
 use super::{PACKET_DELIVERY_TIMEOUT, World};
@@ -181,6 +182,24 @@ impl World {
         })
     }
 
+    fn has_current_rekey_sas(&self, site: usize, server: usize) -> bool {
+        let state = self.servers[server].core.state();
+        self.sites[site]
+            .member
+            .memberships()
+            .iter()
+            .all(|membership| {
+                let sa = state
+                    .group(membership.group_id())
+                    .and_then(|it| it.rekey_sa.as_ref());
+                membership.rekey_spi()
+                    == sa.map(|sa| match self.scenario.uses_gdoi(site) {
+                        true => derive_kek_spi(sa.spi),
+                        false => sa.spi.into(),
+                    })
+            })
+    }
+
     pub(super) fn set_healthy(&mut self, site: usize, healthy: bool) {
         if std::mem::replace(&mut self.sites[site].healthy, healthy) != healthy {
             self.trace_event(|| format!("site {site} healthy: {healthy}"));
@@ -236,6 +255,10 @@ impl World {
             Some("has a different pseudotime than the key servers")
         } else if !self.is_registered(number, leader) {
             Some("is not registered")
+        } else if !self.has_current_rekey_sas(number, leader) {
+            Some("has an old Rekey SA")
+        } else if site.is_switching_rules {
+            Some("is still switching to the new rules")
         } else {
             None
         }

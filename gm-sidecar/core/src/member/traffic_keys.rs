@@ -50,6 +50,8 @@ pub(super) struct VolumeLifetime {
     nearly_exhausted: bool,
     /// The time at which a key server was last notified that the key is nearly exhausted.
     reported_at: Option<Instant>,
+    /// The number of notifications, not counting those in quick succession.
+    reports: u32,
 }
 
 /// Total packets and bytes encrypted with one SA.

@@ -112,6 +112,15 @@ fn nearly_exhausted_tek_is_reported_once_and_replaced_by_staged_tek() {
 }
 
 #[test]
+fn report_without_effect_is_repeated_with_backoff() {
+    let mut world = world_with_staged_tek(Some(1_000));
+    for _ in 0..60 {
+        observe(&mut world, 930, 930_000);
+    }
+    assert_eq!(world.reported_spis[1..], [[ACTIVE_SPI]; 3]);
+}
+
+#[test]
 fn without_staged_tek_exhaustion_is_reported_and_limit_applies() {
     let mut world = World::new(1);
     world.groups[0].teks[0].kilobytes = Some(1_000);

@@ -138,6 +138,14 @@ impl Membership {
         });
     }
 
+    /// Returns the SPI of the newest Rekey SA or GDOI KEK.
+    pub fn rekey_spi(&self) -> Option<gikev2::wire::RekeySpi> {
+        Some(match self.rekey_position()? {
+            RekeyPosition::GIkev2(position) => position.spi,
+            RekeyPosition::Gdoi(latest) => latest.0,
+        })
+    }
+
     /// Returns the current position in the rekey sequence, or `None` without a Rekey SA.
     pub(super) fn rekey_position(&self) -> Option<RekeyPosition> {
         self.receiver

@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 use super::{MAX_PACKETS_PER_SA, REKEY_PROPAGATION_TIME, SaUsage, TrafficKeys, VolumeLifetime};
 use crate::esp::Spi;
 
+/// The delay before a report that had no effect is repeated. It doubles with each report.
+const REPORT_RETRY_DELAY: Duration = Duration::from_secs(15);
+
 impl TrafficKeys {
     /// Records the total usage of an SA. Returns `Some` once, when the SA becomes nearly exhausted.
     ///
@@ -51,7 +54,9 @@ impl TrafficKeys {
 
     /// Returns whether the member must register to report a nearly exhausted SA.
     ///
-    /// Key servers ignore a report that arrives more than `activation_delay` before the key's activation. The member repeats such a report when the key activates.
+    /// Key servers ignore a report that arrives more than `activation_delay` before the key's
+    /// activation. The member repeats such a report when the key activates. It also repeats a report
+    /// if no successor is activated, because a failover or a restore can lose it.
     pub(in crate::member) fn must_report_exhaustion(
         &self,
         now: Instant,
@@ -60,14 +65,29 @@ impl TrafficKeys {
         self.keys.iter().any(|key| {
             let was_ignored =
                 |at: Instant| at + activation_delay < key.activate_at && key.activate_at <= now;
-            key.volume.nearly_exhausted && key.volume.reported_at.is_none_or(was_ignored)
+            let is_replaced = || {
+                self.keys.iter().any(|next| {
+                    next.association_and_family() == key.association_and_family()
+                        && next.activate_at > key.activate_at
+                        && next.activate_at <= now + activation_delay
+                })
+            };
+            let was_lost = |at: Instant| {
+                let delay = REPORT_RETRY_DELAY * (1 << (key.volume.reports - 1).min(10));
+                now >= at + delay && !is_replaced()
+            };
+            let reported_at = key.volume.reported_at;
+            key.volume.nearly_exhausted
+                && reported_at.is_none_or(|at| was_ignored(at) || was_lost(at))
         })
     }
 
     /// Marks these nearly exhausted SAs as reported to a key server.
     pub(in crate::member) fn mark_exhaustion_reported(&mut self, spis: &[Spi], now: Instant) {
         for key in self.keys.iter_mut().filter(|key| spis.contains(&key.spi)) {
-            key.volume.reported_at = Some(now);
+            let previous = key.volume.reported_at.replace(now);
+            key.volume.reports +=
+                u32::from(previous.is_none_or(|at| now >= at + REPORT_RETRY_DELAY));
         }
     }
 
