@@ -301,6 +301,7 @@ impl World {
         self.network.blocked_links.clear();
         for number in 0..self.servers.len() {
             self.servers[number].resume(self.now);
+            self.had_wrong_clock |= self.servers[number].has_wrong_clock(self.now);
             if !self.servers[number].up {
                 self.inject_fault(Fault::Restart(number));
             }

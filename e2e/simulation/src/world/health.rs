@@ -140,7 +140,6 @@ impl World {
                 .last_reset
                 .replace(self.now)
                 .is_some_and(|at| self.now < at + COLD_START_ACTIVATION_DELAY);
-        let adds_sa_in_reset = is_reset && !rekey.new_associations.is_empty();
         let keys_expire_first =
             is_reset && before.exhausted_at < Some(self.now + COLD_START_ACTIVATION_DELAY);
         for site in 0..self.sites.len() {
@@ -151,7 +150,6 @@ impl World {
             let is_addressed = is_reset || self.is_registered(site, server);
             if before.await_activation
                 || overlaps_reset
-                || adds_sa_in_reset
                 || keys_expire_first
                 || must_register
                 || !is_addressed

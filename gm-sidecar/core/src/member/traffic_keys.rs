@@ -226,11 +226,13 @@ impl TrafficKeys {
     /// period. If `grace` is `None`, they are deleted immediately.
     ///
     /// After a policy change or a group reset, the new keys might not be active yet. All members
-    /// then keep sending with the current keys until a new key activates.
+    /// then keep sending with the current keys until a new key activates. Keys without a successor
+    /// are used until `switchover`, when the new access list takes effect.
     pub(super) fn retire_all_except(
         &mut self,
         candidates: &[CandidateKey],
         now: Instant,
+        switchover: Option<Instant>,
         grace: Option<Duration>,
     ) {
         for key in &mut self.keys {
@@ -240,7 +242,10 @@ impl TrafficKeys {
             let following = candidates
                 .iter()
                 .filter(|new| new.0.association_and_family() == key.association_and_family());
-            let first = following.map(CandidateKey::activation_time).min();
+            let first = following
+                .map(CandidateKey::activation_time)
+                .min()
+                .or(switchover);
             let keeps_sending = match first {
                 Some(first) => first > now && key.effective_activation_time() < first,
                 None => key.effective_activation_time() <= now,

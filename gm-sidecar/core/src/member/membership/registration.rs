@@ -68,14 +68,18 @@ impl Membership {
         }
         let traffic_keys = candidates.len();
         let rules = std::mem::replace(&mut self.policy, policy).rules;
-        self.start_access_list_transition(now, &rules);
-        let grace = self.policy.deactivation_delay.unwrap_or_default();
-        let grace = (!std::mem::take(&mut self.group_recreated)).then_some(grace);
-        self.keys.retire_all_except(&candidates, now, grace);
-        self.keys.postpone_newer_keys(&candidates, now);
         let first_activation = candidates.iter().map(CandidateKey::activation_time).min();
         let is_getvpn = self.policy.revision.is_some() || self.reset_activation.is_some();
         let epoch_start = first_activation.filter(|at| *at > now && is_getvpn);
+        // After a group reset, members register at different times. They switch rules together,
+        // when the new keys activate.
+        let switchover = epoch_start.filter(|_| self.policy.has_access_list);
+        self.start_access_list_transition(switchover.unwrap_or(now), &rules);
+        let grace = self.policy.deactivation_delay.unwrap_or_default();
+        let grace = (!std::mem::take(&mut self.group_recreated)).then_some(grace);
+        self.keys
+            .retire_all_except(&candidates, now, switchover, grace);
+        self.keys.postpone_newer_keys(&candidates, now);
         let ids = registration.sender_ids().iter().copied();
         let senders = AssignedSenderIds {
             ids: ids.map(SenderId).collect(),

@@ -137,7 +137,8 @@ fn build_payloads(
         // Use the shortest activation delay among the new keys, because GDOI signals one delay for
         // all of them. This is safe, because receivers accept a key even before it activates.
         let first_activation_ms = u32::try_from(first_activation_ms).unwrap_or(u32::MAX);
-        let delay = first_activation_ms.max(policy.activation_delay_ms);
+        // A late rekey must use a shorter delay than the policy's, or the old keys expire first.
+        let delay = first_activation_ms.max(1);
         payloads.set_key_rollover_delays(delay, policy.deactivation_delay_ms);
     }
     let has_keys = payloads.policy.kek.is_some() || !payloads.policy.teks.is_empty();
