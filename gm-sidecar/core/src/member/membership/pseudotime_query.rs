@@ -20,6 +20,7 @@ const MAX_QUERY_RETRIES: u8 = 2;
 /// An outstanding pseudotime query.
 pub(super) struct TimeQuery {
     nonce: u64,
+    message: Vec<u8>,
     sent_at: Instant,
     local: SocketAddr,
     remote: SocketAddr,
@@ -87,8 +88,9 @@ impl Membership {
         let Some(message) = receiver.build_pseudotime_query(nonce, estimate_ms) else {
             return;
         };
-        self.send(local, remote, message);
+        self.send(local, remote, message.clone());
         self.time_query = Some(TimeQuery {
+            message,
             nonce,
             sent_at: now,
             local,
@@ -118,8 +120,30 @@ impl Membership {
         let corrected = self
             .pseudotime
             .apply_time_response(query.sent_at, now, milliseconds);
-        self.time_query = None;
+        if let Some(query) = self.time_query.take()
+            && matches!(corrected, Some(ClockCorrection::Later(lead)) if lead > TIME_QUERY_TIMEOUT)
+        {
+            self.repeat_query_to_other_key_servers(&query);
+        }
         self.correct_deadlines(now, corrected);
+    }
+
+    /// Shows the other key servers that this member's clock was ahead. Only the primary can
+    /// resynchronise the group, and the member does not know which key server that is.
+    fn repeat_query_to_other_key_servers(&mut self, query: &TimeQuery) {
+        let Some(registered) = &self.registered else {
+            return;
+        };
+        let paths = self
+            .settings
+            .key_servers
+            .iter()
+            .filter(|it| it.is_ipv4() == registered.local.is_ipv4())
+            .map(|it| registered.local_and_remote_addresses(*it))
+            .filter(|(_, remote)| *remote != query.remote);
+        for (local, remote) in Vec::from_iter(paths) {
+            self.send(local, remote, query.message.clone());
+        }
     }
 
     /// Applies a clock correction to the key deadlines, unless a group reset is pending. Members
