@@ -109,12 +109,6 @@ impl Server {
             + self.uptime(now).as_millis() as u64
     }
 
-    /// Returns whether the wall clock is off by more than a second.
-    pub(super) fn has_wrong_clock(&self, now: Instant) -> bool {
-        let correct = START_UNIX_MS + (now - self.start).as_millis() as u64;
-        self.unix_ms(now).abs_diff(correct) > 1_000
-    }
-
     /// Compares the host's clocks with their last readings and reports any detected suspension to
     /// the key server.
     pub(super) fn check_for_suspension(&mut self, now: Instant, entropy: &mut dyn Entropy) {

@@ -92,8 +92,6 @@ pub(super) struct World {
     expected_packets: BTreeMap<u64, (usize, usize, Instant)>,
     /// Whether all packets must arrive, not only those between healthy members.
     expect_no_loss: bool,
-    /// Whether a key server's wall clock has been wrong since the last manual rekey for that reason.
-    had_wrong_clock: bool,
     /// The time at which the last key reset was committed.
     last_reset: Option<Instant>,
     /// The members whose eviction was requested. Only committed evictions exempt from checks.
@@ -164,7 +162,6 @@ impl World {
             packets: 0,
             expected_packets: BTreeMap::new(),
             expect_no_loss: false,
-            had_wrong_clock: false,
             last_reset: None,
             evicted: BTreeSet::new(),
             rekey_senders: BTreeMap::new(),
@@ -271,7 +268,6 @@ impl World {
             if self.now >= deadline {
                 return Err((Invariant::Converges, reason));
             }
-            self.rekey_after_wrong_clocks();
             self.run_until(self.now + step)?;
         }
         Ok(())
@@ -301,7 +297,6 @@ impl World {
         self.network.blocked_links.clear();
         for number in 0..self.servers.len() {
             self.servers[number].resume(self.now);
-            self.had_wrong_clock |= self.servers[number].has_wrong_clock(self.now);
             if !self.servers[number].up {
                 self.inject_fault(Fault::Restart(number));
             }

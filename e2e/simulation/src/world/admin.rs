@@ -44,27 +44,6 @@ impl World {
         }
     }
 
-    /// Rekeys once if wrong clocks have left members with another time, as the runbook for pseudotime drift says. Short keys are replaced soon enough without it.
-    pub(super) fn rekey_after_wrong_clocks(&mut self) {
-        let Some(leader) = self
-            .acting_leader()
-            .filter(|_| self.had_wrong_clock && self.scenario.long_keys)
-        else {
-            return;
-        };
-        if (0..self.sites.len()).any(|site| {
-            !self.checker.is_evicted(site) && !self.has_primary_time(site, &self.read_keys(leader))
-        }) {
-            self.had_wrong_clock = !self.policies.clone().into_iter().all(|policy| {
-                self.send_admin_request(AdminRequest::Rekey {
-                    group: policy.name,
-                    replace: false,
-                    key_encryption_key: false,
-                })
-            });
-        }
-    }
-
     /// Sends an admin request to the primary and returns whether it was accepted.
     pub(super) fn send_admin_request(&mut self, request: AdminRequest) -> bool {
         let Some(leader) = self.acting_leader() else {

@@ -113,7 +113,6 @@ impl World {
             }
             Fault::Suspend(duration, corrected) => {
                 self.coverage.record("all key servers suspended");
-                self.had_wrong_clock |= !corrected;
                 (0..self.sites.len()).for_each(|site| self.set_healthy(site, false));
                 self.checker.record_suspension(duration);
                 for server in &mut self.servers {
@@ -122,7 +121,6 @@ impl World {
             }
             Fault::ClockJump(number, milliseconds) => {
                 self.coverage.record("wall clocks set");
-                self.had_wrong_clock = true;
                 self.servers[number].clock_offset_ms = milliseconds;
             }
             Fault::RestartMember(number) => {

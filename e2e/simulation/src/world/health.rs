@@ -209,7 +209,7 @@ impl World {
         }
     }
 
-    pub(super) fn has_primary_time(&self, site: usize, keys: &PrimaryKeys) -> bool {
+    fn has_primary_time(&self, site: usize, keys: &PrimaryKeys) -> bool {
         if self.scenario.uses_gdoi(site) {
             // GDOI has no pseudotime, so compare the expiry times of keys.
             let lasts_until_rollover = |(spi, rollover): &(u32, Instant)| {

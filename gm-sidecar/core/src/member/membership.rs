@@ -106,6 +106,10 @@ pub struct Membership {
     /// The member's position in the sequence of rekeys when the current registration attempt
     /// started.
     position_at_attempt: Option<RekeyPosition>,
+    /// Time at which the current registration attempt started.
+    attempt_started: Option<Instant>,
+    /// Whether a Message ID was skipped since the last accepted rekey or registration.
+    missed_rekey: bool,
     could_send: bool,
     changed: bool,
     statistics: MembershipStatistics,
@@ -127,6 +131,16 @@ struct RegistrationInfo {
 }
 
 impl RegistrationInfo {
+    /// Returns the key server of this registration, followed by the other key servers of the same
+    /// address family.
+    fn reachable_key_servers(&self, all: &[SocketAddr]) -> Vec<SocketAddr> {
+        let others = all
+            .iter()
+            .copied()
+            .filter(|it| *it != self.key_server && it.is_ipv4() == self.local.is_ipv4());
+        std::iter::once(self.key_server).chain(others).collect()
+    }
+
     /// Returns the `(local, remote)` addresses to use when sending to `key_server` without an IKE
     /// SA.
     fn local_and_remote_addresses(&self, mut key_server: SocketAddr) -> (SocketAddr, SocketAddr) {
@@ -192,6 +206,8 @@ impl Membership {
             added_later: false,
             reported_teks: Vec::new(),
             position_at_attempt: None,
+            attempt_started: None,
+            missed_rekey: false,
             could_send: false,
             changed: true,
             statistics: MembershipStatistics::default(),

@@ -2,7 +2,7 @@
 //! server includes in every message.
 //!
 //! A registration sets the estimate. A rekey can only increase it, because the rekey might have
-//! been sent some time ago.
+//! been sent some time ago. Between rekeys, the periodic registration checks correct clock drift.
 //!
 //! A rekey timestamp below the estimate has two possible causes. The estimate might be too high. Or
 //! the network, retransmission or an attacker might have delayed the rekey. The member queries a
@@ -56,7 +56,7 @@ impl ClockCorrection {
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct PseudotimeEstimate {
     current: Option<Pseudotime>,
-    /// How far the estimate was ahead of the last periodic sample. Negative if it was behind.
+    /// The estimate minus the last periodic sample.
     sampled_lead_ms: i128,
 }
 
@@ -104,6 +104,11 @@ impl PseudotimeEstimate {
             return None;
         }
         self.apply_time_response(sent_at, now, milliseconds)
+    }
+
+    /// Returns whether the estimate is so far ahead that only a rekey may correct it.
+    pub(super) fn needs_group_resync(&self) -> bool {
+        self.sampled_lead_ms > MAX_SAMPLED_LEAD_MS
     }
 
     /// Corrects the local pseudotime with a key server's response. `sent_at` is the time at which

@@ -196,7 +196,38 @@ impl TrafficKeys {
             }
             None => {
                 new.senders = self.senders.clone();
+                // A key that was activated early must still sort before its successor.
+                for old in &mut self.keys {
+                    if old.association_and_family() == new.association_and_family()
+                        && old.is_active(now)
+                        && old.expires < new.expires
+                        && old.activate_at > new.activate_at
+                    {
+                        old.activate_at = old.effective_activation_time();
+                    }
+                }
                 self.keys.push(new);
+            }
+        }
+    }
+
+    /// Activates the keys received at `now` early if their predecessors would expire first. A GDOI
+    /// rekey has no timestamp, so its activation delay is too long if the rekey arrives late.
+    pub(super) fn activate_before_expiry(&mut self, now: Instant, deactivation_delay: Duration) {
+        for index in 0..self.keys.len() {
+            let new = &self.keys[index];
+            let older = self.keys.iter().filter(|old| {
+                old.association_and_family() == new.association_and_family()
+                    && old.activate_at < new.activate_at
+            });
+            let expiry = older.map(|old| old.expires).max().unwrap_or(now);
+            if new.received == now
+                && expiry > now
+                && expiry < new.activate_at + REKEY_PROPAGATION_TIME
+            {
+                let on_time = expiry.checked_sub(deactivation_delay).unwrap_or(now);
+                self.keys[index].early_activation =
+                    Some(on_time.max(now + REKEY_PROPAGATION_TIME).min(expiry));
             }
         }
     }

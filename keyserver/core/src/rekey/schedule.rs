@@ -61,19 +61,22 @@ pub fn next_task(group: &Group, time: LogTime) -> Option<(LogTime, RekeyTask)> {
     if group.eviction_pending {
         return Some((now, RekeyTask::EvictionTrafficKeys));
     }
-    let signing_key = next_signing_key_step(group);
-    if signing_key.is_some_and(|(due, _)| due <= time) {
-        return signing_key;
-    }
-    if group.epoch_wanted {
-        return Some((now, RekeyTask::Epoch));
-    }
     let chains = || {
         group
             .associations
             .required_key_chains()
             .map(|slot| slot.chain)
     };
+    // Replace expired traffic keys first, because members reject a rekey that lists no key.
+    let keys_expired = chains().next().is_some()
+        && crate::group_policy::current_and_staged_keys(&group.associations, time).is_empty();
+    let signing_key = next_signing_key_step(group).filter(|_| !keys_expired);
+    if signing_key.is_some_and(|(due, _)| due <= time) {
+        return signing_key;
+    }
+    if group.epoch_wanted {
+        return Some((now, RekeyTask::Epoch));
+    }
     if chains().any(|chain| needs_volume_rekey(group, chain, time)) {
         return Some((now, RekeyTask::TrafficKeyVolume));
     }

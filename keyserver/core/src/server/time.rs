@@ -29,7 +29,7 @@ const CLOCK_SKEW_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Minimum delay after a rekey before the members' anti-replay clocks are resynchronised, in
 /// milliseconds. The delay lets members finish correcting their clocks.
-const PSEUDOTIME_RESYNC_COOLDOWN_MS: u64 = 60_000;
+const PSEUDOTIME_RESYNC_COOLDOWN_MS: u64 = 30_000;
 
 /// The wall clock, extrapolated with the monotonic clock between readings.
 #[derive(Clone, Copy)]

@@ -225,6 +225,9 @@ impl Membership {
             },
         };
         self.apply_rekey(now, update, entropy);
+        self.keys
+            .activate_before_expiry(now, self.policy.deactivation_delay.unwrap_or_default());
+        self.refresh_keys_and_rules(now);
         self.block_gdoi_traffic(now, unprotected);
         if let Some(error) = errors.first() {
             self.reject_policy(now, error, entropy);

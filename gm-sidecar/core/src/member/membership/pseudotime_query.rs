@@ -69,6 +69,19 @@ impl Membership {
         }
     }
 
+    /// Returns the nonce and the message of a new query.
+    fn build_time_query(&self, now: Instant, entropy: &mut dyn Entropy) -> Option<(u64, Vec<u8>)> {
+        let mut nonce = [0; 8];
+        entropy.fill(&mut nonce);
+        let nonce = u64::from_be_bytes(nonce);
+        let estimate = self.pseudotime.get();
+        let estimate_ms = estimate.map_or(0, |estimate| estimate.milliseconds_at(now));
+        let Some(RekeyReceiver::GIkev2(receiver)) = &self.receiver else {
+            return None;
+        };
+        Some((nonce, receiver.build_pseudotime_query(nonce, estimate_ms)?))
+    }
+
     fn send_time_query(
         &mut self,
         now: Instant,
@@ -77,15 +90,7 @@ impl Membership {
         retries_left: u8,
         entropy: &mut dyn Entropy,
     ) {
-        let mut nonce = [0; 8];
-        entropy.fill(&mut nonce);
-        let nonce = u64::from_be_bytes(nonce);
-        let estimate = self.pseudotime.get();
-        let estimate_ms = estimate.map_or(0, |estimate| estimate.milliseconds_at(now));
-        let Some(RekeyReceiver::GIkev2(receiver)) = &self.receiver else {
-            return;
-        };
-        let Some(message) = receiver.build_pseudotime_query(nonce, estimate_ms) else {
+        let Some((nonce, message)) = self.build_time_query(now, entropy) else {
             return;
         };
         self.send(local, remote, message.clone());
@@ -123,26 +128,32 @@ impl Membership {
         if let Some(query) = self.time_query.take()
             && matches!(corrected, Some(ClockCorrection::Later(lead)) if lead > TIME_QUERY_TIMEOUT)
         {
-            self.repeat_query_to_other_key_servers(&query);
+            self.send_to_key_servers(&query.message, Some(query.remote));
         }
         self.correct_deadlines(now, corrected);
     }
 
-    /// Shows the other key servers that this member's clock was ahead. Only the primary can
-    /// resynchronise the group, and the member does not know which key server that is.
-    fn repeat_query_to_other_key_servers(&mut self, query: &TimeQuery) {
+    /// Tells the key servers that this member's clock is ahead. The member ignores the responses
+    /// and waits for the rekey that corrects all members at once.
+    pub(super) fn report_clock_lead(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        if let Some((_, query)) = self.build_time_query(now, entropy) {
+            self.send_to_key_servers(&query, None);
+        }
+    }
+
+    /// Sends a query to every key server but `except`. Only the primary can resynchronise the
+    /// group, and the member does not know which key server that is.
+    fn send_to_key_servers(&mut self, query: &[u8], except: Option<SocketAddr>) {
         let Some(registered) = &self.registered else {
             return;
         };
-        let paths = self
-            .settings
-            .key_servers
-            .iter()
-            .filter(|it| it.is_ipv4() == registered.local.is_ipv4())
-            .map(|it| registered.local_and_remote_addresses(*it))
-            .filter(|(_, remote)| *remote != query.remote);
+        let paths = registered
+            .reachable_key_servers(&self.settings.key_servers)
+            .into_iter()
+            .map(|it| registered.local_and_remote_addresses(it))
+            .filter(|(_, remote)| Some(*remote) != except);
         for (local, remote) in Vec::from_iter(paths) {
-            self.send(local, remote, query.message.clone());
+            self.send(local, remote, query.to_vec());
         }
     }
 

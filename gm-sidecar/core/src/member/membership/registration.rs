@@ -11,6 +11,7 @@ use super::{Membership, RegistrationInfo};
 use crate::esp::SenderId;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::policy::GroupPolicy;
+use crate::member::pseudotime::TIME_QUERY_TIMEOUT;
 use crate::member::traffic_keys::{AssignedSenderIds, CandidateKey, KeyDelays, UnusablePolicy};
 
 impl Membership {
@@ -100,6 +101,7 @@ impl Membership {
         self.reset_received = false;
         self.reset_activation = None;
         self.registration_lost = false;
+        self.missed_rekey = false;
         self.registration_check.schedule_next_check(now, entropy);
         let group_wide = registration.gsa().group_wide.as_ref();
         if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
@@ -128,6 +130,14 @@ impl Membership {
         self.statistics.last_error = None;
         self.statistics.last_failure = None;
         self.refresh_keys_and_rules(now);
+        // The response to a slow registration may have waited in a queue, so its time may be old.
+        if self
+            .attempt_started
+            .take()
+            .is_some_and(|at| now > at + TIME_QUERY_TIMEOUT)
+        {
+            self.resync_pseudotime(now, entropy);
+        }
         self.events.push_back(MemberEventKind::Registered {
             key_server,
             identity: registration.peer_identity().to_string(),

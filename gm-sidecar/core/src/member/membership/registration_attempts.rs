@@ -52,6 +52,7 @@ impl Membership {
         self.pending_connect = None;
         self.reported_teks = self.keys.exhausted_spis();
         self.position_at_attempt = self.rekey_position();
+        self.attempt_started = Some(now);
         let initiator = match &self.settings.protocol {
             Protocol::GIkev2 => {
                 let config = self.build_initiator_config();
@@ -110,6 +111,7 @@ impl Membership {
         }
         self.reported_teks = self.keys.exhausted_spis();
         self.position_at_attempt = self.rekey_position();
+        self.attempt_started = Some(now);
         let parameters = self.registration_parameters();
         let retransmission = self.retransmission_policy();
         if let Some(session) = &mut self.session

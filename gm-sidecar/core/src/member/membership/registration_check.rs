@@ -80,10 +80,7 @@ impl Membership {
         else {
             return;
         };
-        let mut key_servers = vec![registered.key_server];
-        key_servers.extend(self.settings.key_servers.iter().filter(|other| {
-            **other != registered.key_server && other.is_ipv4() == registered.local.is_ipv4()
-        }));
+        let key_servers = registered.reachable_key_servers(&self.settings.key_servers);
         check.unresponsive += usize::from(check.request.is_some());
         // Wait for the next interval if all key servers have timed out, or if a registration is
         // already scheduled.
@@ -134,6 +131,9 @@ impl Membership {
                 .pseudotime
                 .apply_periodic_sample(sent_at, now, pseudotime_ms);
             self.correct_deadlines(now, corrected);
+            if self.pseudotime.needs_group_resync() {
+                self.report_clock_lead(now, entropy);
+            }
         } else {
             self.registration_lost = true;
             self.events

@@ -112,12 +112,14 @@ impl Membership {
                     // timestamp to show that.
                     let reset = update.message_id == RESET_MESSAGE_ID;
                     self.reset_received |= reset;
-                    let skipped = expected_id.is_some_and(|id| id < update.message_id) && !reset;
+                    self.missed_rekey |= expected_id.is_some_and(|id| id < update.message_id);
+                    let skipped = std::mem::take(&mut self.missed_rekey) && !reset;
                     let listed = Vec::from_iter(update.data.iter().map(|(spi, _)| Spi(spi.0)));
                     needs_time_query = pseudotime::exceeds_normal_network_delay(
                         self.apply_rekey(now, update, entropy),
                     ) || reset;
-                    // A later rekey repeats the keys of a missed one, but not its deletions. Key servers also do not delete keys that expired because their clock jumped.
+                    // A later rekey repeats the keys of a missed one, but not its deletions. Key
+                    // servers also do not delete keys that expired because their clock jumped.
                     let clock_jumped =
                         self.pseudotime
                             .get()
@@ -144,6 +146,8 @@ impl Membership {
                 Ok(RekeyOutcome::Incomplete) => None,
                 Err(error) => {
                     let rejected = receiver.take_rejected_policy();
+                    self.missed_rekey |=
+                        receiver.rekey_position().and_then(|it| it.next_message_id) != expected_id;
                     self.block_rejected_flows(now, rejected.as_ref());
                     needs_time_query = matches!(error, RekeyError::TooOld { .. });
                     self.handle_rejected_rekey(now, &error, entropy);
@@ -205,6 +209,11 @@ impl Membership {
             let group_wide = gsa.group_wide.as_ref();
             if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
                 age = self.pseudotime.advance_to_timestamp(now, milliseconds);
+                // Pseudotime starts at the group's first registration. A rekey that was built
+                // earlier has an unknown age, so its lifetimes may be wrong.
+                if milliseconds == 0 && !age.is_zero() {
+                    self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
+                }
             }
             let rules = self.policy.rules.clone();
             self.policy.merge_gsa(gsa);
