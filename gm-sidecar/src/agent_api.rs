@@ -49,10 +49,8 @@ pub(crate) enum Request {
     /// Tells the old node agent to stop starting member processes. The new agent sends this request
     /// before it replaces those processes.
     HandOver,
-    /// Moves the NAT entries of a pod's open Service connections. They move from the node to the
-    /// pod's network namespace.
-    ///
-    /// `pod` is the pod's UID. The response is the result of
+    /// Moves the NAT entries of a pod's open Service connections from the node to the pod's network
+    /// namespace. `pod` is the pod's UID. The response is the result of
     /// [`crate::open_connections::take_over_node_nat`].
     AdoptConnections {
         pod: String,

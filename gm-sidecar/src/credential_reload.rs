@@ -40,7 +40,8 @@ impl CredentialWatcher {
         }
     }
 
-    /// Polls the files and `keyServerNames`, and sends changes to `updates` until the channel closes.
+    /// Polls the credential files and resolves the DNS names in `keyServerNames`. Sends changes to
+    /// `updates` until the channel closes.
     pub async fn run(mut self, updates: mpsc::Sender<ConfigUpdate>) {
         let [mut poll, mut resolve] = [POLL_INTERVAL, RESOLVE_INTERVAL].map(tokio::time::interval);
         loop {

@@ -225,7 +225,7 @@ fn run_pod() -> Result<(), ExitError> {
     // replacement process can bind the same ports.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
     handed_over.map_err(|error| {
-        ExitError::runtime_error(format!("cannot hand over to the next process: {error}"))
+        ExitError::runtime_error(format!("cannot hand over traffic to the new member process: {error}"))
     })
 }
 
@@ -275,7 +275,7 @@ fn run_cleanup(path: &Path) -> Result<(), ExitError> {
     let socket = config.control_socket();
     if let Some(process) = client::describe_listener(&socket) {
         return Err(ExitError::runtime_error(format!(
-            "the member `{}` is running: {process} is listening on {}. Without its firewall rules protected traffic would leave unencrypted. Stop the member first, for example with `systemctl stop gm-sidecar`",
+            "the member `{}` is running: {process} is listening on {}. Cleanup would remove its firewall rules, so protected traffic would leave unencrypted. Stop the member first, for example with `systemctl stop gm-sidecar`",
             config.name,
             socket.display()
         )));
@@ -323,7 +323,7 @@ fn resolve_control_socket_path(member: &MemberArgs) -> Result<PathBuf, ExitError
             .map_err(ExitError::usage_error)?
             .control_socket()),
         (None, None) => Err(ExitError::usage_error(
-            "give --config FILE or --socket PATH",
+            "no member selected; give --config FILE or --socket PATH",
         )),
     }
 }

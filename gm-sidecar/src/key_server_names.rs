@@ -9,7 +9,7 @@ use crate::config::Config;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_ADDRESSES_PER_NAME: usize = 8;
 
-/// The last known addresses of each name. A failed lookup does not remove them.
+/// The last resolved addresses of each key server's DNS name. They are kept if a lookup fails.
 #[derive(Default)]
 pub(crate) struct ResolvedNames {
     addresses: BTreeMap<String, Vec<SocketAddr>>,

@@ -114,7 +114,8 @@ pub struct RoutingManager {
     taking_over: bool,
     /// Interface index and original value of each `rp_filter` setting that was relaxed.
     saved_rp_filters: Vec<(u32, i32)>,
-    /// Whether this is a pod whose NAT rules may redirect connections, as those of a mesh do.
+    /// Whether the member runs in a pod whose NAT rules may redirect connections, for example to a
+    /// service mesh proxy.
     pub(crate) pod_has_nat: bool,
 }
 
@@ -463,8 +464,10 @@ impl RoutingManager {
         self.preference.saturating_add(2 * MAX_ROUTING_RULES)
     }
 
-    /// Replaces `lookup main` with a jump past our rules. A lookup would ignore the host's policy
-    /// routing, and would fall through to the TUN device while the main table has no route.
+    /// Converts a `lookup main` routing rule into a `goto` that skips the member's remaining rules.
+    ///
+    /// `lookup main` would bypass the host's policy routing. If the main table had no route, the
+    /// packet would also fall through to the TUN device.
     fn resolve_goto(&self, rule: &RoutingRule, preference: u32) -> RoutingRule {
         let to_end =
             (rule.table == MAIN_TABLE_ID).then(|| self.end_preference().saturating_sub(preference));

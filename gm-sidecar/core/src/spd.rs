@@ -223,9 +223,9 @@ impl AccessList {
 
 /// Returns the verdict of the first matching rule, with one exception.
 ///
-/// A member-to-member rule gives way to the first matching rule with explicit addresses, if that
-/// rule encrypts. This is needed because gateways ignore member-to-member rules. The data path
-/// cannot tell whether the peer is a gateway or a pod.
+/// If that is a member-to-member rule, the first matching rule with explicit addresses is checked
+/// too, and wins if it encrypts. Gateways ignore member-to-member rules, and the data path cannot
+/// tell whether the peer is a gateway or a pod.
 fn select_verdict<'a>(mut matching: impl Iterator<Item = &'a CompiledRule>) -> Verdict {
     let Some(first) = matching.next() else {
         return Verdict::NoRule;

@@ -41,18 +41,22 @@ const SPARSE_TRAFFIC_MIN_GAP: Duration = Duration::from_micros(30);
 /// Largest read, in bytes, that counts as a single packet rather than a GSO or GRO batch.
 const MAX_SINGLE_PACKET_LEN: u64 = 2048;
 
-/// A busy poll that takes this long has lost the CPU to another process. A sleeping thread would
-/// have been woken at once, so busy polling pauses for a multiple of the lost time.
+/// Minimum duration of a busy poll that indicates preemption by another process.
+///
+/// Busy polling then pauses for a multiple of the poll's duration. Sleeping is faster on a
+/// contended CPU, because the kernel wakes a sleeping thread immediately.
 const CONTENTION_THRESHOLD: Duration = Duration::from_millis(1);
 const CONTENTION_PAUSE_FACTOR: u32 = 32;
 const MAX_CONTENTION_PAUSE: Duration = Duration::from_secs(1);
 
-/// Longest wait that counts as short. It includes the time to wake up.
+/// Maximum wait for a packet, including wakeup latency, for traffic to count as steady. Steady
+/// traffic enables busy polling.
 const SHORT_WAIT: Duration = Duration::from_micros(300);
-/// Number of short waits after which a thread busy-polls. A long wait cancels as many.
+/// Number of short waits for a packet after which a thread starts to busy-poll. Each long wait
+/// subtracts this number from the count.
 const MIN_SHORT_WAITS: u32 = 8;
 
-/// What a thread read after one wakeup.
+/// Statistics about the packets that a thread read after one wakeup.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct BatchStats {
     /// Number of packets. A GSO or GRO batch counts as one.
@@ -145,7 +149,8 @@ pub(super) struct BusyPoll {
     /// Whether only one CPU is available. Busy polling is then disabled because it would only delay
     /// other threads.
     single_cpu: bool,
-    /// Number of recent short waits, less the penalty for long ones.
+    /// Number of recent waits for a packet that were shorter than `STEADY_TRAFFIC_MAX_GAP`. Each
+    /// longer wait subtracts `MIN_SHORT_WAITS_TO_BUSY_POLL`.
     short_waits: u32,
     paused_until: Instant,
 }
@@ -169,9 +174,11 @@ impl BusyPoll {
         }
     }
 
-    /// Records a round of reads, of which `arrivals` came from the network.
+    /// Updates the traffic estimate after a batch of reads. `batch` covers both the TUN device and
+    /// the sockets. `arrivals` counts only the packets from the sockets.
     pub(super) fn record(&mut self, now: Instant, arrivals: u32, batch: BatchStats) {
-        // Each sent packet cancels an arrival, because sleeping would only delay requests and responses.
+        // Subtract sent packets from the arrival count. Request/response traffic must not trigger
+        // receive coalescing, which would only add latency.
         self.rate.arrivals = self.rate.arrivals.saturating_sub(batch.reads - arrivals);
         self.rate.record_arrivals(now, arrivals);
         self.backlogged = batch.more;
@@ -184,7 +191,8 @@ impl BusyPoll {
         self.last_read_single && self.last_wait_long
     }
 
-    /// Calls `poll` until it reports ready descriptors, and returns their number, or 0 on timeout.
+    /// Waits until `poll` reports a ready file descriptor. Returns the number of ready descriptors,
+    /// or 0 on timeout.
     pub(super) fn wait(
         &mut self,
         is_high_load: bool,

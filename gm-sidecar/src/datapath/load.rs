@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 use gm_core::sad::TrafficTotals;
 
 const WINDOW: Duration = Duration::from_millis(8);
-/// About 1 Gbit/s.
+/// Throughput at which a queue's load counts as high, about 1 Gbit/s.
 const HIGH_BYTES_PER_MILLISECOND: u64 = 131_072;
 const HIGH_PACKETS_PER_MILLISECOND: u64 = 200;
-/// How long the load counts as high afterwards. This limits how often a thread is started.
+/// Time that a queue stays in the high-load state after its traffic drops. This hysteresis limits
+/// how often the send thread is spawned.
 pub(super) const HOLD_MILLISECONDS: u16 = 100;
 
 /// Meter for the traffic of both directions of a queue.
@@ -16,7 +17,7 @@ pub(super) struct LoadMeter {
     window_start: Instant,
     packets: u64,
     bytes: u64,
-    /// Whether every read in this window left packets queued in the kernel.
+    /// Whether every read in the current measurement interval left packets queued in the kernel.
     saturated: bool,
     high_until: Instant,
 }
@@ -32,9 +33,10 @@ impl LoadMeter {
         }
     }
 
-    /// Records a round of reads, and returns whether the load is high. `backlogged` means that the
-    /// reads left packets queued. A congested uplink counts too, because a blocked send must not
-    /// delay receiving.
+    /// Updates the load measurement after a batch of reads, and returns whether the load is high.
+    ///
+    /// `backlogged` means that packets are still queued in the kernel. A congested uplink also
+    /// counts as high load, because a blocked send must not delay receiving.
     pub(super) fn update(
         &mut self,
         now: Instant,

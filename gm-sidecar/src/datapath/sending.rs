@@ -23,7 +23,7 @@ const MAX_READ_AHEAD_PACKETS: u32 = 4;
 /// busy loop.
 const READ_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The sending half of a queue.
+/// The outbound half of a packet queue. It encrypts packets from the TUN device and sends them.
 pub(super) struct Sender {
     pub(super) shared: Arc<DatapathState>,
     pub(super) queue: usize,
@@ -59,8 +59,8 @@ impl Sender {
         }
     }
 
-    /// Reads a batch from the TUN device, or one packet if `is_sparse`, then encrypts and sends it.
-    /// Large packets may remain in the backlog for the next call.
+    /// Reads a batch of packets from the TUN device, encrypts them and sends them. If `is_sparse`
+    /// is set, reads only one packet. Large packets may stay queued until the next call.
     pub(super) fn send(&self, state: &mut SendState<'_>, is_sparse: bool) -> BatchStats {
         let SendState {
             outbound,

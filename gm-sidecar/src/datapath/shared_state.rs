@@ -75,7 +75,8 @@ struct PendingPmtuReports {
     reports: Mutex<Vec<IcmpPacketTooBig>>,
 }
 
-/// Selector for a queue's main thread (`In`), or the one that sends under high load (`Out`).
+/// The role of a packet thread. `In` is a queue's main thread. `Out` is the extra thread that takes
+/// over sending under high load.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ThreadRole {
     Out = 0,

@@ -69,7 +69,7 @@ impl Worker {
                     &mut busy_poll,
                     &mut load,
                 );
-                // This fails only for a descriptor that was not added.
+                // Ignore errors. Removal from epoll fails only if the descriptor was never added.
                 let _ = self.epoll.delete(&self.sender.tun);
             }
             let done = AtomicBool::new(false);
@@ -79,20 +79,24 @@ impl Worker {
                     .spawn_scoped(scope, || self.send_until(&done, &mut sending))
                     .is_err()
                 {
-                    // A limit on threads only costs throughput.
+                    // The send thread could not be spawned. Continue with one thread, which only
+                    // reduces throughput.
                     load = LoadMeter::new(Instant::now());
                     return;
                 }
                 self.serve(&mut receiving, None, &mut busy_poll, &mut load);
                 done.store(true, Ordering::Release);
-                // This fails only if a wakeup is already pending.
+                // Wake the send thread so that it exits. The write fails only if a wakeup is
+                // already pending.
                 let _ = shared.wake_fd(*queue, ThreadRole::Out).write(1);
             });
         }
     }
 
-    /// With `sending`, serves both directions until the load is high. Without it, receives until
-    /// the load is low.
+    /// Forwards packets until the load changes between low and high.
+    ///
+    /// Under low load, `sending` is `Some` and this thread handles both directions. Under high
+    /// load, `sending` is `None` and this thread only receives.
     fn serve(
         &self,
         receiving: &mut ReceiveState,
@@ -166,7 +170,8 @@ impl Worker {
                 }
             }
         }
-        // The C library keeps the stack for the next thread, and it may hold copies of keys.
+        // Erase this thread's stack, which may hold copies of keys. The C library keeps the stack
+        // for reuse after the thread exits.
         runtime::memory::erase_stack();
     }
 }

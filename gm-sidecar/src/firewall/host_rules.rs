@@ -15,15 +15,17 @@ use super::rule_order::{Direction, ordered_entries};
 /// The addresses of the protected interfaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UplinkAddresses {
-    /// Each address with its prefix length.
+    /// The addresses of the protected interfaces, with their prefix lengths.
     pub subnets: Vec<IpNet>,
-    /// The IPv4 address that masquerading would choose without the member, by destination.
+    /// The IPv4 source address that masquerading would choose for each destination network if the
+    /// member were not running.
     pub masquerade_sources: BTreeMap<IpNet, IpAddr>,
     /// The address that masquerading chooses on the TUN device: the host's first IPv4 address.
     pub tun_masquerade_source: Option<IpAddr>,
 }
 
-/// Accepts DHCP requests that stay on the link. The host needs an address before it can register.
+/// Returns nftables rules that accept on-link DHCP requests. The host needs an address before it
+/// can register.
 pub(super) fn build_dhcp_request_rules(uplinks: &UplinkAddresses) -> Vec<String> {
     let subnets = uplinks
         .subnets
@@ -43,7 +45,7 @@ pub(super) fn build_dhcp_request_rules(uplinks: &UplinkAddresses) -> Vec<String>
     renewals.chain(discovery.map(str::to_owned)).collect()
 }
 
-/// Responses to this host's DHCP client.
+/// Firewall rules that accept responses to this host's DHCP client.
 pub(super) const DHCP_RESPONSE_RULES: [&str; 2] = [
     "meta nfproto ipv4 udp sport 67 udp dport 68 accept",
     "ip6 daddr fe80::/10 udp dport 546 accept",
@@ -56,8 +58,9 @@ pub(super) fn build_chains(
     protected: &str,
     mark: u32,
 ) -> [(&'static str, Vec<String>); 3] {
-    // At priority 10, firewalld drops an IPv6 packet unless the route back uses the same interface.
-    // For ESP, that is true only with the member's mark, so set the mark around that check.
+    // Set the member's firewall mark before firewalld's IPv6 reverse path filter (priority 10), and
+    // clear it afterwards. Without the mark, the route back to an ESP sender uses another
+    // interface, so firewalld would drop the packet.
     let before = vec![
         "type filter hook prerouting priority 9; policy accept;".to_owned(),
         format!("ip frag-off & 0x3fff != 0 ip protocol udp iifname {protected} jump esp_fragment"),
@@ -74,9 +77,11 @@ pub(super) fn build_chains(
     ]
 }
 
-/// Marks fragments of UDP-encapsulated ESP, so that a gateway intercepts and reassembles them.
+/// Returns rules that mark fragments of UDP-encapsulated ESP, so that a gateway intercepts and
+/// reassembles them.
 ///
-/// Later fragments have no port. They are marked if the firewall would otherwise drop them.
+/// Non-initial fragments have no UDP port to match. They are marked if the firewall would otherwise
+/// drop them.
 fn build_fragment_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let mut rules = vec!["ip frag-off & 0x1fff == 0 udp dport != 4500 return".to_owned()];
     for (selector, entry) in ordered_entries(plan, Direction::Inbound) {

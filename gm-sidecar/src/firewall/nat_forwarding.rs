@@ -96,11 +96,14 @@ pub(super) fn build_chains(
     chains
 }
 
-/// Corrects masquerading of sources that the policy already covers, such as Podman's 10.88.0.0/16.
+/// Returns chains that fix the source address of packets masqueraded on the TUN device.
 ///
-/// The host masquerades these as they enter the TUN device, which has no address to offer. If the
-/// kernel's fallback can be wrong, the first packet is dropped and its source is recorded. Later
-/// packets get the address of the uplink.
+/// This affects sources that match the policy before NAT, such as Podman's 10.88.0.0/16. The TUN
+/// device has no address for masquerading, so the kernel falls back to the host's first IPv4
+/// address. The chains drop the first such packet and record its source. Later packets from that
+/// source get the uplink's address.
+///
+/// Returns `None` if the fallback address is correct for every destination.
 fn build_masquerade_chains(
     device: &str,
     uplinks: &UplinkAddresses,
@@ -118,7 +121,7 @@ fn build_masquerade_chains(
         "type nat hook postrouting priority 97; policy accept;".to_owned(),
         other_devices.clone(),
     ];
-    // In reverse order, a subnet precedes the network that contains it.
+    // Iterate in reverse, so that the most specific destination prefix matches first.
     translate.extend(
         uplinks
             .masquerade_sources

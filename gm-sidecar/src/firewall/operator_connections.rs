@@ -11,16 +11,18 @@ use crds::pod::PROBE_PORT;
 use super::match_expressions::format_address_match;
 use super::rule_order::Direction;
 
-/// Source ports of the connections. They are outside the kernel's default ephemeral range.
+/// Source ports for connections to the operator. They are outside the kernel's default ephemeral
+/// range.
 pub(crate) const OPERATOR_SOURCE_PORTS: Range<u16> = 63_000..64_000;
 
-/// Size of an IPv6 SYN with Linux's TCP options and no data.
+/// Maximum size of a connectivity probe packet. This is an IPv6 SYN with Linux's TCP options and no
+/// data.
 const MAX_PROBE_BYTES: u16 = 80;
 
-/// Returns two alternative expressions that match the connections.
+/// Returns two alternative `nft` expressions that match connections to the operator.
 ///
-/// The second matches by address. It is for a member of an earlier release, which uses any source
-/// port and enrols through these rules during a rollback.
+/// The first matches by source port, and the second by the operator's address. The second lets a
+/// member of an earlier release enrol during a rollback. Such a member can use any source port.
 pub(super) fn build_matches(operator: SocketAddr, direction: Direction) -> [String; 2] {
     let (address, remote, local) = match direction {
         Direction::Outbound => ("daddr", "dport", "sport"),
@@ -34,11 +36,13 @@ pub(super) fn build_matches(operator: SocketAddr, direction: Direction) -> [Stri
     ]
 }
 
-/// Returns chains that hide the connections from conntrack, and therefore from NAT. A service mesh
-/// would otherwise redirect them to its proxy, which starts only after the member.
+/// Returns chains that exempt connections to the operator from conntrack, which also disables NAT
+/// for them. A service mesh would otherwise redirect them to its proxy, which starts only after the
+/// member.
 ///
-/// The SYN and reset of a connectivity probe are hidden too. Other segments between the probe's
-/// ports are dropped, so that no application can use them to bypass a mesh or a NetworkPolicy.
+/// The SYN and RST packets of connectivity probes are exempt too. All other TCP packets between the
+/// probe ports are dropped, so that no application can use these ports to bypass a mesh or a
+/// NetworkPolicy.
 pub(super) fn build_notrack_chains(
     operator: SocketAddr,
     mark: u32,

@@ -196,10 +196,12 @@ const SEND_PLAINTEXT_ACCEPT_BOTH: FlowAction = FlowAction::Protect {
     inbound: false,
 };
 
-/// Merges the old and new access lists for use during a policy change.
+/// Merges the old and new access lists for use during a policy change. `ours` is this member's
+/// list, and `other` is the list that peers may be using.
 ///
-/// Returns two lists. The first has the rules of `ours`, split and marked wherever `other` differs
-/// in what it encrypts. The second has the flows that `other` encrypts and `ours` does not cover.
+/// Returns two lists. The first has the rules of `ours`, split so that `accepts_both` marks the
+/// flows that only one list encrypts. The second has the flows that `other` encrypts and `ours`
+/// does not cover.
 fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<AccessListEntry>, Vec<Selector>) {
     let encrypts = |rule: &Rule| rule.action != Action::Clear;
     let reverse = build_return_traffic_rules(other);
@@ -227,8 +229,8 @@ fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<AccessListEntry>, V
         if !complete {
             parts.push(entry(rule.selector.clone(), false));
         }
-        // Remove redundant parts. The last part covers the whole rule. The parts just before it are
-        // redundant if they have the same `accepts_both` value.
+        // Remove redundant entries for this rule. The last entry covers the whole rule. The entries
+        // just before it are redundant if they have the same `accepts_both` value.
         if let Some(rest) = parts.pop() {
             while parts
                 .last()

@@ -242,10 +242,9 @@ impl GroupMember {
             .iter()
             .any(|membership| membership.is_known_spi(spi))
         {
-            // Query the key servers for the pseudotime (the group's anti-replay clock). The packet
-            // uses a retired key, which has two possible causes. Either the sender missed a rekey,
-            // or the key servers and newly registered members have a slow clock. The query lets the
-            // key servers detect a slow clock.
+            // Query the key servers for the pseudotime (the group's anti-replay clock), so that
+            // they can detect a slow clock. The packet uses a retired key. Either its sender missed
+            // a rekey, or the key servers and newly registered members have a slow clock.
             if self.skew.try_start_time_query() {
                 for membership in &mut self.memberships {
                     membership.resync_pseudotime(now, entropy);

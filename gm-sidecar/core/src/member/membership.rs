@@ -122,8 +122,8 @@ struct RegistrationInfo {
     key_server: SocketAddr,
     /// The local address on which the key server's response arrived.
     local: SocketAddr,
-    /// A local address that differs from the registered address, with the number of consecutive
-    /// checks that found it.
+    /// A new local address that is not registered yet, and the number of times in a row that it was
+    /// seen.
     changed_address: Option<(IpAddr, u8)>,
     identity: Identification,
     proposal: String,

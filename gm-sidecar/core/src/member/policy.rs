@@ -21,8 +21,8 @@ pub(super) struct GroupPolicy {
     /// Whether the rules come from an explicit access list. Otherwise they are derived from the
     /// SAs' traffic selectors.
     pub(super) has_access_list: bool,
-    /// Traffic selectors of the SAs that the key server did not number. Rules refer to SAs by an
-    /// association number. For these SAs, that number is the index into this list.
+    /// Traffic selectors of the SAs that arrived without an association number (the ID that links
+    /// rules to SAs). Each SA's index in this list serves as its number.
     implicit_associations: Vec<(TrafficSelector, TrafficSelector)>,
     /// Whether the group is receive-only, so that its members send plaintext.
     pub(super) receive_only: bool,

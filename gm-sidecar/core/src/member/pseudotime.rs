@@ -23,11 +23,14 @@ const MAX_NORMAL_NETWORK_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a pseudotime query. A slower response is too imprecise to use.
 pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The skew that periodic samples tolerate, and the difference up to which two samples agree.
+/// Maximum clock skew that the periodic registration checks ignore. Two skew measurements also
+/// count as equal if they differ by at most this much.
 const SAMPLE_TOLERANCE_MS: i128 = 500;
-/// The largest lead that periodic samples correct. It is below the default anti-replay window,
-/// because members sample at different times. After the key servers were suspended for longer, a
-/// rekey must correct all members at once.
+/// Maximum clock skew that a periodic registration check corrects if the local pseudotime is ahead.
+///
+/// Members run their checks at different times, so the limit is below the default anti-replay
+/// window. A long suspend of the key servers causes a larger skew. A rekey must then correct all
+/// members at once.
 const MAX_SAMPLED_LEAD_MS: i128 = 4_000;
 
 /// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.
@@ -56,7 +59,8 @@ impl ClockCorrection {
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct PseudotimeEstimate {
     current: Option<Pseudotime>,
-    /// The estimate minus the last periodic sample.
+    /// Clock skew measured by the last periodic registration check. Positive if the local
+    /// pseudotime is ahead of the key server's.
     sampled_lead_ms: i128,
 }
 
@@ -88,9 +92,10 @@ impl PseudotimeEstimate {
         }
     }
 
-    /// Records the pseudotime from a periodic registration check. Corrects the estimate if two
-    /// consecutive samples show the same skew, because a key server's clock can be wrong for a few
-    /// seconds after a failover.
+    /// Records the key server's pseudotime from a periodic registration check.
+    ///
+    /// Corrects the local pseudotime only if two consecutive checks show the same skew. One check
+    /// is not enough, because a key server's clock can be wrong for a few seconds after a failover.
     pub(super) fn apply_periodic_sample(
         &mut self,
         sent_at: Instant,
@@ -106,7 +111,8 @@ impl PseudotimeEstimate {
         self.apply_time_response(sent_at, now, milliseconds)
     }
 
-    /// Returns whether the estimate is so far ahead that only a rekey may correct it.
+    /// Returns whether the local pseudotime is too far ahead for this member to correct alone. A
+    /// rekey must then correct all members at once.
     pub(super) fn needs_group_resync(&self) -> bool {
         self.sampled_lead_ms > MAX_SAMPLED_LEAD_MS
     }

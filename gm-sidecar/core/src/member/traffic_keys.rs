@@ -50,7 +50,8 @@ pub(super) struct VolumeLifetime {
     nearly_exhausted: bool,
     /// The time at which a key server was last notified that the key is nearly exhausted.
     reported_at: Option<Instant>,
-    /// The number of notifications, not counting those in quick succession.
+    /// Number of times that the key was reported as nearly exhausted. Reports in quick succession
+    /// count as one.
     reports: u32,
 }
 
@@ -161,7 +162,8 @@ impl TrafficKeys {
             && self.keys.iter().any(succeeds)
     }
 
-    /// Returns whether a key outside `listed` is current or staged, and not scheduled for deletion.
+    /// Returns whether this member has an active or staged key whose SPI is not in `listed`.
+    /// Ignores keys that are scheduled for deletion.
     pub(super) fn would_send_with_other_keys(&self, listed: &[Spi], now: Instant) -> bool {
         self.keys.iter().any(|key| {
             key.deleted.is_none() && now < key.stop_sending_at && !listed.contains(&key.spi)
@@ -196,7 +198,8 @@ impl TrafficKeys {
             }
             None => {
                 new.senders = self.senders.clone();
-                // A key that was activated early must still sort before its successor.
+                // If an older key was activated early, store its actual activation time. Keys are
+                // sorted by activation time, and the older key must precede the new key.
                 for old in &mut self.keys {
                     if old.association_and_family() == new.association_and_family()
                         && old.is_active(now)
@@ -211,8 +214,10 @@ impl TrafficKeys {
         }
     }
 
-    /// Activates the keys received at `now` early if their predecessors would expire first. A GDOI
-    /// rekey has no timestamp, so its activation delay is too long if the rekey arrives late.
+    /// Activates newly received keys early if the old keys would otherwise expire first.
+    ///
+    /// This can happen when a GDOI rekey arrives late. The rekey has no timestamp, so the member
+    /// cannot subtract its age from the activation delay.
     pub(super) fn activate_before_expiry(&mut self, now: Instant, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let new = &self.keys[index];

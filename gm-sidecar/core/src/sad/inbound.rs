@@ -153,8 +153,9 @@ impl Inbound {
             u64::from_be_bytes(esp_header.iv),
             esp_header.sequence_number(),
         );
-        // Linux XORs the sequence number with a random value, so its IV has neither a Sender-ID nor
-        // a counter. The low half of our own IV always equals the sequence number.
+        // Detect whether the IV holds a Sender-ID and a counter. In getvpn's IVs, the low 32 bits
+        // equal the ESP sequence number. The Linux kernel's IVs have neither field: they are the
+        // sequence number XORed with a random value.
         let has_counter = iv as u32 == sequence;
         if has_counter && sa.senders.iter().any(|(own, _)| *own == sender) {
             return Err(DropReason::OwnPacket);
@@ -200,7 +201,8 @@ impl Inbound {
         }
         if sa.anti_replay.sender_window {
             let (stream, number) = match sa.numbering {
-                // Sequence numbers continue across Sender-ID changes.
+                // Ignore the Sender-ID when selecting the replay window, because sequence numbers
+                // continue across Sender-ID changes.
                 SequenceNumbering::Sequential => (SenderId(0).into(), sequence.into()),
                 SequenceNumbering::PerSender if has_counter => (sender.into(), counter),
                 SequenceNumbering::PerSender => (

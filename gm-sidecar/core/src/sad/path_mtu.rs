@@ -36,8 +36,8 @@ impl PathMtuCache {
         }
         self.paths.insert(destination, (mtu, now + ENTRY_LIFETIME));
         if self.paths.len() > MAX_CACHED_DESTINATIONS {
-            // Evict a pseudorandom entry. Evicting the oldest would always remove the next
-            // destination of a sender that visits them in turn.
+            // Evict a pseudorandom entry. With round-robin traffic, the oldest entry is always the
+            // one that is needed next.
             self.eviction_index = (self.eviction_index + 7919) % self.paths.len();
             if let Some(&evicted) = self.paths.keys().nth(self.eviction_index) {
                 self.paths.remove(&evicted);

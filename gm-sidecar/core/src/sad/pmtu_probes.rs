@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 
 use crate::ip::flow::address_to_u128;
 
-/// Minimum time between two probes of one bucket.
+/// Minimum interval between path MTU probes to destinations in the same hash bucket.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum number of large packets per probe. It limits the loss if routers send no ICMP errors.
+/// At most one in this many large packets becomes a path MTU probe. This limits packet loss if
+/// routers drop the probes without sending ICMP errors.
 const PACKETS_PER_PROBE: u8 = 31;
 const BUCKET_COUNT: usize = 64;
 

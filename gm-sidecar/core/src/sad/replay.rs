@@ -118,15 +118,17 @@ impl From<Spi> for ReplaySaId {
     }
 }
 
-/// The packets of one SA that share a replay window.
+/// Identifier that selects one of an SA's replay windows, by sender and DSCP.
 ///
 /// Each DSCP has its own window, because priority queues reorder packets of different classes. Only
-/// authenticated fields select the window, so a replayed packet always meets the same one.
+/// authenticated fields select the window, so a replayed packet is checked against the same window
+/// as the original.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplayStream(u64);
 
 impl ReplayStream {
-    /// Identifies a sender that does not count in its IV by the IV's high half.
+    /// Identifies a sender by the high 32 bits of its IV. Used for senders whose IVs have no
+    /// Sender-ID or counter.
     pub(super) fn from_iv_prefix(prefix: u32) -> Self {
         Self(1 << 40 | u64::from(prefix))
     }

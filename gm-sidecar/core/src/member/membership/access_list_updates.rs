@@ -18,9 +18,9 @@ impl Membership {
             return false;
         }
         if !self.policy.has_access_list {
-            // If already registered, switch to the new rules immediately. A delay would let newly
-            // protected traffic leave as plaintext until its key activates. These rules come from
-            // SA selectors, because the policy has no access list.
+            // The policy has no access list, so its rules come from SA selectors. A registered
+            // member switches to these rules immediately. A delay would let newly protected traffic
+            // leave as plaintext until its key activates.
             if self.registered.is_some() {
                 self.list.switch_immediately(at);
             }

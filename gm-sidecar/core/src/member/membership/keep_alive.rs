@@ -33,7 +33,8 @@ impl Membership {
     pub(super) fn configure_nat_keepalives(&mut self, now: Instant, local: SocketAddr) {
         self.keep_alive = (local.port() == NAT_TRAVERSAL_PORT).then_some(KeepAlive {
             local,
-            // Open the NAT for the primary at once, because a rekey may follow at any time.
+            // Send the first keepalives now to create the NAT mappings. The primary key server may
+            // send a rekey at any time.
             due: now,
         });
     }

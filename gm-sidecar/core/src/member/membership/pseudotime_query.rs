@@ -69,7 +69,7 @@ impl Membership {
         }
     }
 
-    /// Returns the nonce and the message of a new query.
+    /// Builds a pseudotime query. Returns its nonce and the encoded message.
     fn build_time_query(&self, now: Instant, entropy: &mut dyn Entropy) -> Option<(u64, Vec<u8>)> {
         let mut nonce = [0; 8];
         entropy.fill(&mut nonce);
@@ -141,8 +141,8 @@ impl Membership {
         }
     }
 
-    /// Sends a query to every key server but `except`. Only the primary can resynchronise the
-    /// group, and the member does not know which key server that is.
+    /// Sends a pseudotime query to all key servers, skipping `except`. Only the primary key server
+    /// can resynchronise the group, and the member does not know which server is the primary.
     fn send_to_key_servers(&mut self, query: &[u8], except: Option<SocketAddr>) {
         let Some(registered) = &self.registered else {
             return;

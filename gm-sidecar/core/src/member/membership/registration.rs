@@ -130,7 +130,8 @@ impl Membership {
         self.statistics.last_error = None;
         self.statistics.last_failure = None;
         self.refresh_keys_and_rules(now);
-        // The response to a slow registration may have waited in a queue, so its time may be old.
+        // Query the pseudotime again if the registration was slow. The response may have waited in
+        // a queue, which would make its timestamp stale.
         if self
             .attempt_started
             .take()

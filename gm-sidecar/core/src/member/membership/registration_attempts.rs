@@ -119,7 +119,8 @@ impl Membership {
             && !ike_sa.is_closed()
             && ike_sa.register(now, parameters, entropy)
         {
-            // The IKE SA may date from an outage and have a long timeout, which would delay the failover if the key server has lost the SA.
+            // Reset the retransmission policy. An IKE SA created during an outage may have a long
+            // timeout. That timeout would delay failover if the key server has lost the SA.
             ike_sa.set_retransmission_policy(retransmission);
             session.registering = true;
             session.reused = true;

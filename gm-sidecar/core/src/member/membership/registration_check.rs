@@ -22,9 +22,9 @@ use crate::member::jitter;
 /// Time to wait for a response before the next key server is tried.
 const KEY_SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Number of "register again" responses before exponential backoff starts. The member then polls
-/// its registration status less often, because an on-path attacker can forge these responses. A
-/// rekey resets the count.
+/// Number of "register again" responses after which the member polls its registration status with
+/// exponential backoff. The backoff is needed because an on-path attacker can forge these
+/// responses. A rekey resets the count.
 const MAX_REREGISTRATIONS_WITHOUT_BACKOFF: u32 = 3;
 /// Maximum number of times that the polling interval doubles. This caps the interval at 80 seconds.
 const MAX_BACKOFF_EXPONENT: u32 = 3;

@@ -22,8 +22,8 @@ use crate::member::traffic_keys::{CandidateKey, KeyDelays, UnusablePolicy};
 
 /// Maximum activation delay of a group.
 ///
-/// This also tells apart the new SAs in a rekey. An SA that activates within this time replaces the
-/// SAs that the rekey deletes. An SA that activates later belongs to a scheduled rollover.
+/// If a rekey's new SA activates within this time, it replaces the SAs that the rekey deletes. If
+/// it activates later, it belongs to a scheduled rollover.
 const MAX_ACTIVATION_DELAY: Duration = Duration::from_secs(60);
 
 /// The smallest advance of the pseudotime that counts as a clock jump instead of drift.
@@ -118,8 +118,10 @@ impl Membership {
                     needs_time_query = pseudotime::exceeds_normal_network_delay(
                         self.apply_rekey(now, update, entropy),
                     ) || reset;
-                    // A later rekey repeats the keys of a missed one, but not its deletions. Key
-                    // servers also do not delete keys that expired because their clock jumped.
+                    // Re-register if this member may still send with an obsolete key. This can
+                    // happen after a missed rekey, because later rekeys do not repeat its
+                    // deletions. It can also happen after a key server's clock jumps, because no
+                    // deletions are sent for keys that expire in the jump.
                     let clock_jumped =
                         self.pseudotime
                             .get()
@@ -209,8 +211,9 @@ impl Membership {
             let group_wide = gsa.group_wide.as_ref();
             if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
                 age = self.pseudotime.advance_to_timestamp(now, milliseconds);
-                // Pseudotime starts at the group's first registration. A rekey that was built
-                // earlier has an unknown age, so its lifetimes may be wrong.
+                // Re-register if the rekey was built before the group's first registration, when
+                // the pseudotime was still 0. The rekey's age is unknown, so its key lifetimes may
+                // be wrong.
                 if milliseconds == 0 && !age.is_zero() {
                     self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
                 }

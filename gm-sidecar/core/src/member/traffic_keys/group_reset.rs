@@ -79,8 +79,8 @@ impl TrafficKeys {
 
     /// Retires a pending key if a newer key will activate before it.
     ///
-    /// This affects keys left over from before a group reset. The newer key can result from a
-    /// member's eviction, for example.
+    /// The pending key is left over from before a group reset. The newer key might have been issued
+    /// to evict a member, for example.
     pub(super) fn retire_superseded_keys(&mut self, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let old = &self.keys[index];

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use super::{MAX_PACKETS_PER_SA, REKEY_PROPAGATION_TIME, SaUsage, TrafficKeys, VolumeLifetime};
 use crate::esp::Spi;
 
-/// The delay before a report that had no effect is repeated. It doubles with each report.
+/// Initial delay before the member reports a nearly exhausted key again if the key has not been
+/// replaced. The delay doubles with each report.
 const REPORT_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 impl TrafficKeys {
@@ -43,7 +44,8 @@ impl TrafficKeys {
         volume.nearly_exhausted.then_some(*volume)
     }
 
-    /// Returns the SPIs of nearly exhausted SAs. Every registration lists them, because a key server without a quorum cannot store a report.
+    /// Returns the SPIs of nearly exhausted SAs. The member repeats them in every registration,
+    /// because a key server cannot store them while it has no Raft quorum.
     pub(in crate::member) fn exhausted_spis(&self) -> Vec<Spi> {
         self.keys
             .iter()
@@ -55,8 +57,10 @@ impl TrafficKeys {
     /// Returns whether the member must register to report a nearly exhausted SA.
     ///
     /// Key servers ignore a report that arrives more than `activation_delay` before the key's
-    /// activation. The member repeats such a report when the key activates. It also repeats a report
-    /// if no successor is activated, because a failover or a restore can lose it.
+    /// activation. The member repeats such a report when the key activates.
+    ///
+    /// Key servers can also lose a report in a failover or a restore. The member therefore repeats
+    /// the report if no replacement key activates.
     pub(in crate::member) fn must_report_exhaustion(
         &self,
         now: Instant,
