@@ -15,7 +15,7 @@ use crate::credentials;
 use crate::key_server_names::ResolvedNames;
 use crate::runner::ConfigUpdate;
 
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Watcher for the credential files that a configuration references.
 pub struct CredentialWatcher {
@@ -43,7 +43,7 @@ impl CredentialWatcher {
     /// Polls the credential files and resolves the DNS names in `keyServerNames`. Sends changes to
     /// `updates` until the channel closes.
     pub async fn run(mut self, updates: mpsc::Sender<ConfigUpdate>) {
-        let [mut poll, mut resolve] = [POLL_INTERVAL, RESOLVE_INTERVAL].map(tokio::time::interval);
+        let [mut poll, mut resolve] = [POLL_INTERVAL, DNS_REFRESH_INTERVAL].map(tokio::time::interval);
         loop {
             let update = tokio::select! {
                 _ = poll.tick() => {

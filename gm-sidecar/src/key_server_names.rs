@@ -25,7 +25,7 @@ impl ResolvedNames {
             .iter()
             .flat_map(|group| &group.key_server_names)
         {
-            match look_up(name).await {
+            match resolve_dns_name(name).await {
                 Ok(addresses) => {
                     self.failing.remove(name);
                     if self.addresses.get(name) != Some(&addresses) {
@@ -61,7 +61,7 @@ impl ResolvedNames {
     }
 }
 
-async fn look_up(name: &str) -> std::io::Result<Vec<SocketAddr>> {
+async fn resolve_dns_name(name: &str) -> std::io::Result<Vec<SocketAddr>> {
     let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name)).await??;
     let unicast = addresses.filter(|it| !it.ip().is_unspecified() && !it.ip().is_multicast());
     // Sort the addresses, because name servers rotate them.

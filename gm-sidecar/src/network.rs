@@ -313,7 +313,7 @@ impl RoutingManager {
             if let (Some(rule), Ok(offset)) = (old_rules.get(index), u32::try_from(index)) {
                 let preference = old_first.saturating_add(offset);
                 self.kernel
-                    .delete_rule(&self.resolve_goto(rule, preference), preference)
+                    .delete_rule(&self.replace_main_lookup_with_goto(rule, preference), preference)
                     .await?;
             }
         }
@@ -450,7 +450,7 @@ impl RoutingManager {
             if let (Some(rule), Ok(offset)) = (desired.get(index), u32::try_from(index)) {
                 let preference = first.saturating_add(offset);
                 self.kernel
-                    .add_rule(&self.resolve_goto(rule, preference), preference)
+                    .add_rule(&self.replace_main_lookup_with_goto(rule, preference), preference)
                     .await?;
             }
         }
@@ -468,7 +468,7 @@ impl RoutingManager {
     ///
     /// `lookup main` would bypass the host's policy routing. If the main table had no route, the
     /// packet would also fall through to the TUN device.
-    fn resolve_goto(&self, rule: &RoutingRule, preference: u32) -> RoutingRule {
+    fn replace_main_lookup_with_goto(&self, rule: &RoutingRule, preference: u32) -> RoutingRule {
         let to_end =
             (rule.table == MAIN_TABLE_ID).then(|| self.end_preference().saturating_sub(preference));
         RoutingRule {

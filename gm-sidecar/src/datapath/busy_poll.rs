@@ -45,16 +45,16 @@ const MAX_SINGLE_PACKET_LEN: u64 = 2048;
 ///
 /// Busy polling then pauses for a multiple of the poll's duration. Sleeping is faster on a
 /// contended CPU, because the kernel wakes a sleeping thread immediately.
-const CONTENTION_THRESHOLD: Duration = Duration::from_millis(1);
+const CPU_CONTENTION_THRESHOLD: Duration = Duration::from_millis(1);
 const CONTENTION_PAUSE_FACTOR: u32 = 32;
 const MAX_CONTENTION_PAUSE: Duration = Duration::from_secs(1);
 
 /// Maximum wait for a packet, including wakeup latency, for traffic to count as steady. Steady
 /// traffic enables busy polling.
-const SHORT_WAIT: Duration = Duration::from_micros(300);
+const STEADY_TRAFFIC_MAX_GAP: Duration = Duration::from_micros(300);
 /// Number of short waits for a packet after which a thread starts to busy-poll. Each long wait
 /// subtracts this number from the count.
-const MIN_SHORT_WAITS: u32 = 8;
+const MIN_SHORT_WAITS_TO_BUSY_POLL: u32 = 8;
 
 /// Statistics about the packets that a thread read after one wakeup.
 #[derive(Debug, Clone, Copy, Default)]
@@ -224,14 +224,14 @@ impl BusyPoll {
     }
 
     fn should_spin(&mut self, is_high_load: bool, now: Instant) -> bool {
-        (is_high_load || self.short_waits >= MIN_SHORT_WAITS)
+        (is_high_load || self.short_waits >= MIN_SHORT_WAITS_TO_BUSY_POLL)
             && !self.single_cpu
             && now >= self.paused_until
             && self.budget.has_poll_budget(now)
     }
 
     fn record_spin(&mut self, start: Instant, elapsed: Duration, found: bool) {
-        if elapsed >= CONTENTION_THRESHOLD {
+        if elapsed >= CPU_CONTENTION_THRESHOLD {
             self.paused_until = start
                 + elapsed
                     .saturating_mul(CONTENTION_PAUSE_FACTOR)
@@ -244,10 +244,10 @@ impl BusyPoll {
 
     fn record_wait(&mut self, elapsed: Duration) {
         self.last_wait_long = elapsed >= SPARSE_TRAFFIC_MIN_GAP;
-        self.short_waits = if elapsed < SHORT_WAIT {
-            (self.short_waits + 1).min(4 * MIN_SHORT_WAITS)
+        self.short_waits = if elapsed < STEADY_TRAFFIC_MAX_GAP {
+            (self.short_waits + 1).min(4 * MIN_SHORT_WAITS_TO_BUSY_POLL)
         } else {
-            self.short_waits.saturating_sub(MIN_SHORT_WAITS)
+            self.short_waits.saturating_sub(MIN_SHORT_WAITS_TO_BUSY_POLL)
         };
     }
 }

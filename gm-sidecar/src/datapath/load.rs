@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use gm_core::sad::TrafficTotals;
 
-const WINDOW: Duration = Duration::from_millis(8);
+const LOAD_SAMPLE_INTERVAL: Duration = Duration::from_millis(8);
 /// Throughput at which a queue's load counts as high, about 1 Gbit/s.
-const HIGH_BYTES_PER_MILLISECOND: u64 = 131_072;
-const HIGH_PACKETS_PER_MILLISECOND: u64 = 200;
+const HIGH_LOAD_BYTES_PER_MS: u64 = 131_072;
+const HIGH_LOAD_PACKETS_PER_MS: u64 = 200;
 /// Time that a queue stays in the high-load state after its traffic drops. This hysteresis limits
 /// how often the send thread is spawned.
-pub(super) const HOLD_MILLISECONDS: u16 = 100;
+pub(super) const HIGH_LOAD_HOLD_TIME_MS: u16 = 100;
 
 /// Meter for the traffic of both directions of a queue.
 pub(super) struct LoadMeter {
@@ -46,17 +46,17 @@ impl LoadMeter {
     ) -> bool {
         self.saturated &= backlogged;
         let elapsed = now.saturating_duration_since(self.window_start);
-        if elapsed >= WINDOW {
+        if elapsed >= LOAD_SAMPLE_INTERVAL {
             let totals = totals();
             let packets = totals.sent_packets.wrapping_add(totals.received_packets);
             let bytes = totals.sent_bytes.wrapping_add(totals.received_bytes);
             let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
             if self.saturated
-                || packets.wrapping_sub(self.packets) / milliseconds >= HIGH_PACKETS_PER_MILLISECOND
-                || bytes.wrapping_sub(self.bytes) / milliseconds >= HIGH_BYTES_PER_MILLISECOND
+                || packets.wrapping_sub(self.packets) / milliseconds >= HIGH_LOAD_PACKETS_PER_MS
+                || bytes.wrapping_sub(self.bytes) / milliseconds >= HIGH_LOAD_BYTES_PER_MS
                 || is_congested()
             {
-                self.high_until = now + Duration::from_millis(HOLD_MILLISECONDS.into());
+                self.high_until = now + Duration::from_millis(HIGH_LOAD_HOLD_TIME_MS.into());
             }
             *self = Self {
                 window_start: now,

@@ -12,14 +12,14 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 
 use super::busy_poll::{BatchStats, BusyPoll};
-use super::load::{HOLD_MILLISECONDS, LoadMeter};
+use super::load::{HIGH_LOAD_HOLD_TIME_MS, LoadMeter};
 use super::receiving::{ReceiveState, Receiver};
 use super::sending::{SendState, Sender};
 use super::shared_state::ThreadRole;
 
 // Each descriptor's epoll token is one bit. The sockets use the low bits.
-const TUN_TOKEN: u64 = 1 << 62;
-const WAKE_TOKEN: u64 = 1 << 63;
+const TUN_EPOLL_TOKEN: u64 = 1 << 62;
+const WAKE_EPOLL_TOKEN: u64 = 1 << 63;
 /// Time without traffic after which the thread frees its spare packet buffers.
 const BUFFER_IDLE_TIMEOUT_MS: u16 = 1000;
 
@@ -38,7 +38,7 @@ impl Worker {
         }
         epoll.add(
             receiver.shared.wake_fd(receiver.queue, ThreadRole::In),
-            readable(WAKE_TOKEN),
+            readable(WAKE_EPOLL_TOKEN),
         )?;
         Ok(Self {
             receiver,
@@ -59,7 +59,7 @@ impl Worker {
                 .epoll
                 .add(
                     &self.sender.tun,
-                    EpollEvent::new(EpollFlags::EPOLLIN, TUN_TOKEN),
+                    EpollEvent::new(EpollFlags::EPOLLIN, TUN_EPOLL_TOKEN),
                 )
                 .is_ok()
             {
@@ -76,7 +76,7 @@ impl Worker {
             thread::scope(|scope| {
                 let builder = thread::Builder::new().name(format!("getvpn-send-{queue}"));
                 if builder
-                    .spawn_scoped(scope, || self.send_until(&done, &mut sending))
+                    .spawn_scoped(scope, || self.run_send_loop(&done, &mut sending))
                     .is_err()
                 {
                     // The send thread could not be spawned. Continue with one thread, which only
@@ -115,7 +115,7 @@ impl Worker {
                 _ if has_work => Some(0),
                 Some(it) => (it.backlog.has_spare_buffers() || receiving.queue.has_spare_buffers())
                     .then_some(BUFFER_IDLE_TIMEOUT_MS),
-                None => Some(HOLD_MILLISECONDS),
+                None => Some(HIGH_LOAD_HOLD_TIME_MS),
             };
             // An interrupted wait counts as a timeout.
             let count = busy_poll.wait(is_high_load, timeout.into(), |timeout| {
@@ -125,17 +125,17 @@ impl Worker {
                 .iter()
                 .take(count)
                 .fold(0, |all, event| all | event.data());
-            if ready & WAKE_TOKEN != 0 {
+            if ready & WAKE_EPOLL_TOKEN != 0 {
                 shared.handle_wake(*queue, ThreadRole::In);
             }
             let (now, is_sparse) = (Instant::now(), busy_poll.is_traffic_sparse());
             let mut batch = BatchStats::default();
-            if ready != TUN_TOKEN || has_work {
+            if ready != TUN_EPOLL_TOKEN || has_work {
                 batch = self.receiver.receive(receiving, ready, is_sparse, now);
             }
             let arrivals = batch.reads;
             if let Some(sending) = &mut sending {
-                if ready & TUN_TOKEN != 0 || has_unsent || arrivals > 1 {
+                if ready & TUN_EPOLL_TOKEN != 0 || has_unsent || arrivals > 1 {
                     batch += self.sender.send(sending, is_sparse);
                 } else if ready == 0 && !has_work {
                     sending.backlog.free_spare_buffers();
@@ -153,7 +153,7 @@ impl Worker {
         }
     }
 
-    fn send_until(&self, done: &AtomicBool, sending: &mut SendState<'_>) {
+    fn run_send_loop(&self, done: &AtomicBool, sending: &mut SendState<'_>) {
         let Sender {
             shared, queue, tun, ..
         } = &self.sender;

@@ -23,7 +23,7 @@ const MAX_PROBE_BYTES: u16 = 80;
 ///
 /// The first matches by source port, and the second by the operator's address. The second lets a
 /// member of an earlier release enrol during a rollback. Such a member can use any source port.
-pub(super) fn build_matches(operator: SocketAddr, direction: Direction) -> [String; 2] {
+pub(super) fn build_match_expressions(operator: SocketAddr, direction: Direction) -> [String; 2] {
     let (address, remote, local) = match direction {
         Direction::Outbound => ("daddr", "dport", "sport"),
         Direction::Inbound => ("saddr", "sport", "dport"),
@@ -48,7 +48,7 @@ pub(super) fn build_notrack_chains(
     mark: u32,
 ) -> [(&'static str, [String; 4]); 2] {
     let chain = |hook: &str, direction, condition: &str| {
-        let [ports, _] = build_matches(operator, direction);
+        let [ports, _] = build_match_expressions(operator, direction);
         let probe = format!("tcp sport {PROBE_PORT} tcp dport {PROBE_PORT}");
         [
             format!("type filter hook {hook} priority raw; policy accept;"),

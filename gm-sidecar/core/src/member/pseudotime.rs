@@ -25,13 +25,13 @@ pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum clock skew that the periodic registration checks ignore. Two skew measurements also
 /// count as equal if they differ by at most this much.
-const SAMPLE_TOLERANCE_MS: i128 = 500;
+const SKEW_TOLERANCE_MS: i128 = 500;
 /// Maximum clock skew that a periodic registration check corrects if the local pseudotime is ahead.
 ///
 /// Members run their checks at different times, so the limit is below the default anti-replay
 /// window. A long suspend of the key servers causes a larger skew. A rekey must then correct all
 /// members at once.
-const MAX_SAMPLED_LEAD_MS: i128 = 4_000;
+const MAX_CORRECTABLE_SKEW_MS: i128 = 4_000;
 
 /// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub(super) struct PseudotimeEstimate {
     current: Option<Pseudotime>,
     /// Clock skew measured by the last periodic registration check. Positive if the local
     /// pseudotime is ahead of the key server's.
-    sampled_lead_ms: i128,
+    last_skew_ms: i128,
 }
 
 impl PseudotimeEstimate {
@@ -72,7 +72,7 @@ impl PseudotimeEstimate {
 
     /// Sets the estimate to the pseudotime received in a registration.
     pub(super) fn set(&mut self, now: Instant, milliseconds: u64) {
-        self.sampled_lead_ms = 0;
+        self.last_skew_ms = 0;
         self.current = Some(Pseudotime {
             at: now,
             milliseconds,
@@ -103,9 +103,9 @@ impl PseudotimeEstimate {
         milliseconds: u64,
     ) -> Option<ClockCorrection> {
         let lead = i128::from(self.current?.milliseconds_at(now)) - i128::from(milliseconds);
-        let previous = std::mem::replace(&mut self.sampled_lead_ms, lead);
-        let is_confirmed = (lead - previous).abs() <= SAMPLE_TOLERANCE_MS;
-        if !is_confirmed || lead.abs() <= SAMPLE_TOLERANCE_MS || lead > MAX_SAMPLED_LEAD_MS {
+        let previous = std::mem::replace(&mut self.last_skew_ms, lead);
+        let is_confirmed = (lead - previous).abs() <= SKEW_TOLERANCE_MS;
+        if !is_confirmed || lead.abs() <= SKEW_TOLERANCE_MS || lead > MAX_CORRECTABLE_SKEW_MS {
             return None;
         }
         self.apply_time_response(sent_at, now, milliseconds)
@@ -114,7 +114,7 @@ impl PseudotimeEstimate {
     /// Returns whether the local pseudotime is too far ahead for this member to correct alone. A
     /// rekey must then correct all members at once.
     pub(super) fn needs_group_resync(&self) -> bool {
-        self.sampled_lead_ms > MAX_SAMPLED_LEAD_MS
+        self.last_skew_ms > MAX_CORRECTABLE_SKEW_MS
     }
 
     /// Corrects the local pseudotime with a key server's response. `sent_at` is the time at which

@@ -164,7 +164,7 @@ impl TrafficKeys {
 
     /// Returns whether this member has an active or staged key whose SPI is not in `listed`.
     /// Ignores keys that are scheduled for deletion.
-    pub(super) fn would_send_with_other_keys(&self, listed: &[Spi], now: Instant) -> bool {
+    pub(super) fn has_outbound_key_not_in(&self, listed: &[Spi], now: Instant) -> bool {
         self.keys.iter().any(|key| {
             key.deleted.is_none() && now < key.stop_sending_at && !listed.contains(&key.spi)
         })

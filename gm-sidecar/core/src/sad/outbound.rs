@@ -12,7 +12,7 @@ use super::icmp_rate_limit::{IPV6_MIN_MTU, IcmpRateLimiter};
 use super::pmtu_black_hole::{
     BlackHoleDetector, LARGE_PACKET_THRESHOLD, SegmentAction, TcpSequenceRange,
 };
-use super::pmtu_probes::PmtuProbes;
+use super::pmtu_probes::PmtuProbeLimiter;
 use super::send_stats::SendStats;
 use super::{InstalledDataPlane, InstalledSa, PacketSink, Route, SenderCounter};
 use crate::drop_reason::{DropCounters, DropReason};
@@ -49,7 +49,7 @@ pub struct Outbound {
     queue: usize,
     stats: SendStats,
     black_holes: BlackHoleDetector,
-    pmtu_probes: PmtuProbes,
+    pmtu_probes: PmtuProbeLimiter,
     icmp_errors: IcmpRateLimiter,
     datagram: Box<[u8]>,
 }
@@ -89,7 +89,7 @@ impl Outbound {
             queue: 0,
             stats: SendStats::new(drops),
             black_holes: BlackHoleDetector::new(),
-            pmtu_probes: PmtuProbes::new(),
+            pmtu_probes: PmtuProbeLimiter::new(),
             icmp_errors: IcmpRateLimiter::new(),
             datagram: vec![0; MAX_PACKET_LEN].into_boxed_slice(),
         }

@@ -18,7 +18,7 @@ const PACKETS_PER_PROBE: u8 = 31;
 const BUCKET_COUNT: usize = 64;
 
 /// Rate limiter for path MTU probes. Destinations that share a bucket also share its limit.
-pub(super) struct PmtuProbes(Box<[Bucket; BUCKET_COUNT]>);
+pub(super) struct PmtuProbeLimiter(Box<[Bucket; BUCKET_COUNT]>);
 
 #[derive(Clone, Copy, Default)]
 struct Bucket {
@@ -26,7 +26,7 @@ struct Bucket {
     last_probe: Option<Instant>,
 }
 
-impl PmtuProbes {
+impl PmtuProbeLimiter {
     pub(super) fn new() -> Self {
         Self(Box::new([Bucket::default(); BUCKET_COUNT]))
     }

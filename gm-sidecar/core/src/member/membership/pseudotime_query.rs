@@ -130,12 +130,12 @@ impl Membership {
         {
             self.send_to_key_servers(&query.message, Some(query.remote));
         }
-        self.correct_deadlines(now, corrected);
+        self.adjust_key_deadlines(now, corrected);
     }
 
     /// Tells the key servers that this member's clock is ahead. The member ignores the responses
     /// and waits for the rekey that corrects all members at once.
-    pub(super) fn report_clock_lead(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+    pub(super) fn report_clock_ahead(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if let Some((_, query)) = self.build_time_query(now, entropy) {
             self.send_to_key_servers(&query, None);
         }
@@ -159,7 +159,7 @@ impl Membership {
 
     /// Applies a clock correction to the key deadlines, unless a group reset is pending. Members
     /// that missed the reset still use the old deadlines, and this member must match them.
-    pub(super) fn correct_deadlines(&mut self, now: Instant, corrected: Option<ClockCorrection>) {
+    pub(super) fn adjust_key_deadlines(&mut self, now: Instant, corrected: Option<ClockCorrection>) {
         if let Some(correction) = corrected.filter(|_| !self.reset_received) {
             self.keys.apply_correction(correction, now);
             self.list.apply_clock_correction(correction, now);

@@ -130,9 +130,9 @@ impl Membership {
             let corrected = self
                 .pseudotime
                 .apply_periodic_sample(sent_at, now, pseudotime_ms);
-            self.correct_deadlines(now, corrected);
+            self.adjust_key_deadlines(now, corrected);
             if self.pseudotime.needs_group_resync() {
-                self.report_clock_lead(now, entropy);
+                self.report_clock_ahead(now, entropy);
             }
         } else {
             self.registration_lost = true;

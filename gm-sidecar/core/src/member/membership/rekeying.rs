@@ -131,7 +131,7 @@ impl Membership {
                             });
                     if (skipped || clock_jumped)
                         && self.policy.revision.is_some()
-                        && self.keys.would_send_with_other_keys(&listed, now)
+                        && self.keys.has_outbound_key_not_in(&listed, now)
                     {
                         self.register_with_jitter(
                             now,

@@ -7,7 +7,7 @@ use crate::esp::Spi;
 
 /// Initial delay before the member reports a nearly exhausted key again if the key has not been
 /// replaced. The delay doubles with each report.
-const REPORT_RETRY_DELAY: Duration = Duration::from_secs(15);
+const EXHAUSTION_REPORT_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 impl TrafficKeys {
     /// Records the total usage of an SA. Returns `Some` once, when the SA becomes nearly exhausted.
@@ -77,7 +77,7 @@ impl TrafficKeys {
                 })
             };
             let was_lost = |at: Instant| {
-                let delay = REPORT_RETRY_DELAY * (1 << (key.volume.reports - 1).min(10));
+                let delay = EXHAUSTION_REPORT_RETRY_DELAY * (1 << (key.volume.reports - 1).min(10));
                 now >= at + delay && !is_replaced()
             };
             let reported_at = key.volume.reported_at;
@@ -91,7 +91,7 @@ impl TrafficKeys {
         for key in self.keys.iter_mut().filter(|key| spis.contains(&key.spi)) {
             let previous = key.volume.reported_at.replace(now);
             key.volume.reports +=
-                u32::from(previous.is_none_or(|at| now >= at + REPORT_RETRY_DELAY));
+                u32::from(previous.is_none_or(|at| now >= at + EXHAUSTION_REPORT_RETRY_DELAY));
         }
     }
 
