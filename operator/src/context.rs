@@ -35,8 +35,8 @@ pub struct Context {
     /// The publish/subscribe topics for membership updates, keyed by the group's `NAMESPACE/NAME`.
     /// Only the operator's leader replica publishes updates.
     pub topics: Arc<Mutex<BTreeMap<String, MembershipTopic>>>,
-    /// UIDs of the GroupMembers for which this operator replica issued a gateway certificate. The
-    /// set bridges the delay until the GroupMember's status gets the `Gateway` condition.
+    /// UIDs of the GroupMembers that received a gateway certificate from this operator replica. The
+    /// set identifies new gateways whose status does not have the `Gateway` condition yet.
     pub certified_gateways: Arc<Mutex<HashSet<String>>>,
     pub ca_store: CaStore,
     /// Publishes Kubernetes Events on user resources.

@@ -248,7 +248,7 @@ fn requeue_delay(error: &Error, backoff: Duration) -> Duration {
     }
 }
 
-/// Hashes an object's kind, namespace and name into its backoff key.
+/// Returns the key for an object's retry backoff: a hash of its kind, namespace and name.
 fn backoff_key(kind: &str, object: &impl StaticResource) -> u64 {
     watch_store::hash((kind, &object.meta().namespace, &object.meta().name))
 }

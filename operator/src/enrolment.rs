@@ -55,8 +55,8 @@ const MAX_REQUEST_BYTES: usize = 64 << 10;
 const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Long-poll timeout, in seconds, for a member that has no keys yet.
 ///
-/// Each poll reports why the member's pod is not starting. Only the operator leader acts on these
-/// reports, but a poll can reach any replica. A short timeout gets a report to the leader sooner.
+/// Each poll reports why the member's pod is not starting. Only the operator's leader replica acts
+/// on the report. A short timeout lets a member that reached another replica retry sooner.
 const POLL_TIMEOUT_SECONDS_WITHOUT_KEYS: u32 = 10;
 
 /// State shared by the enrolment request handlers.

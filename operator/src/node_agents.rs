@@ -63,8 +63,8 @@ pub(crate) async fn run_controller(context: Context) {
                             .await
                             .is_err()
                     }
-                    // Reconcile if a deleted pod was a node agent, or possibly an agent's last
-                    // user. The node's getvpn label may need removing.
+                    // Reconcile if the deleted pod was a node agent, or may have been the last pod
+                    // to use an agent. The node's getvpn label may now be obsolete.
                     WatchEvent::Deleted(pod) => {
                         is_agent(pod) || (!agents_needed && uses_node_agent(pod))
                     }
@@ -74,8 +74,9 @@ pub(crate) async fn run_controller(context: Context) {
                 }
             }
         };
-        // Wait until the need for node agents changes. Check the event before scanning all
-        // GroupMembers. One group update causes many events, and a scan per event would be slow.
+        // Wait until the first GroupMember needs node agents, or the last one stops needing them.
+        // Filter events before the slow scan of all GroupMembers, because one group update causes
+        // many events.
         let member_changed = wait_for_change(&mut members, |event| {
             let uses_agent =
                 matches!(event, WatchEvent::Applied(it) if running_pods::has_node_placement(it));
@@ -149,8 +150,8 @@ async fn update_node_labels(context: &Context, agents_needed: bool) -> Result<()
         let has_label = node.labels().get(NODE_LABEL).map(String::as_str) == Some(READY);
         let value = match has_label {
             false if agents_needed && ready.contains(&name) => json!(READY),
-            // Remove the label only if no pod on the node needs the agent. Such pods have the label
-            // in their `nodeSelector`. Without the label, a restarted kubelet would reject them.
+            // Keep the node label while any pod on the node needs the agent. The label is in the
+            // pod's `nodeSelector`, so a restarted kubelet would otherwise reject the pod.
             true if !needed.contains(&name) => json!(null),
             _ => continue,
         };

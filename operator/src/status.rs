@@ -68,7 +68,7 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
 
 /// Returns a short requeue delay if a migration is in progress or its status has just changed.
 ///
-/// A changed status needs a requeue because [`write_if_changed`] skips the write on a conflict.
+/// The requeue also retries the status update, which [`write_if_changed`] drops on a conflict.
 pub(crate) fn migration_requeue_delay(
     before: Option<&MigrationStatus>,
     after: Option<&MigrationStatus>,

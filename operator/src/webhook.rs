@@ -128,9 +128,8 @@ async fn handle_admission_review(
         );
         StatusCode::SERVICE_UNAVAILABLE
     };
-    // Treat the cache as current if the API server reports the same number of GroupMembers. Most
-    // pods are not members and reach this code. Listing all resources for each pod would be slow in
-    // large namespaces.
+    // Trust the cache if the API server reports the same number of GroupMembers. This check runs
+    // for every non-member pod, so listing all resources would be too slow in large namespaces.
     let cached_count = || cache.members.in_namespace(&namespace).len();
     let live_count = webhook.live_namespaces.count_members(&namespace);
     let is_current = !rejected && live_count.await.map_err(unavailable)? == Some(cached_count());

@@ -46,7 +46,7 @@ impl ValidatedManifests {
         }
         let validation = resources.validate_resources();
         let mut errors: Vec<_> = validation.rejections().collect();
-        // Sort `NoSecurityAssociations` errors last, so that their root causes are shown first.
+        // List `NoSecurityAssociations` errors last, because they can result from the other errors.
         errors.sort_by_key(|rejection| rejection.reason == RejectionReason::NoSecurityAssociations);
         let errors: Vec<String> = errors
             .into_iter()

@@ -104,7 +104,7 @@ pub(super) fn parse_sites(
                             Ok(Site::new(name, sites.len()))
                         }
                         (Some(_), Some(_)) => Err(
-                            "assigns a network to an existing node, whose subnet is fixed; choose another name or omit the network",
+                            "is invalid: cannot assign a CIDR to an existing node; remove `=CIDR`, or use a name that is not a node name",
                         ),
                         (Some(_), None) => Err(
                             "must begin with a name of 1 to 15 lower-case letters, digits and `-`",

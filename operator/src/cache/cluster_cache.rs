@@ -37,8 +37,8 @@ pub struct ClusterCache {
     pub endpoint_slices: WatchStore<EndpointSlice>,
     /// All NetworkPolicies, which members enforce on the traffic inside ESP.
     pub network_policies: WatchStore<NetworkPolicy>,
-    /// ResourceQuotas and LimitRanges only explain rejected pods, so operator readiness does not
-    /// wait for them.
+    /// All ResourceQuotas. The operator reads quotas and LimitRanges only to explain why a pod was
+    /// rejected. Its readiness does not depend on these watches.
     pub quotas: WatchStore<ResourceQuota>,
     pub limit_ranges: WatchStore<LimitRange>,
     /// All Nodes. They provide the source addresses of kubelet probes.
@@ -119,7 +119,8 @@ impl ClusterCache {
             && self.owned.network_policies.is_namespace_synced(namespace)
     }
 
-    /// Returns a message if a quota in `namespace` rejects a sidecar with these resources.
+    /// Returns an error message if the sidecar's `resources` violate a ResourceQuota or LimitRange
+    /// in `namespace`.
     pub fn find_quota_conflict(&self, namespace: &str, resources: &Resources) -> Option<String> {
         let (quotas, ranges) = (
             self.quotas.in_namespace(namespace),

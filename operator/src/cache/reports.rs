@@ -9,10 +9,10 @@ use crds::node_member::PodName;
 use operator_core::group_member::pods::MemberPod;
 use tokio::sync::broadcast;
 
-/// Maximum age of a member's status report.
+/// Time after which a member's status report expires.
 ///
-/// A member sends a report every minute, and any operator replica may receive it. After reaching
-/// the elected leader, the member reports only every five minutes.
+/// A member reports every five minutes when connected to the operator's leader replica, and every
+/// minute otherwise.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(900);
 
 #[derive(Debug, Default)]

@@ -18,8 +18,8 @@ use crate::error::{Error, KubeResultExt as _};
 /// Lifetime of a cached pod list. A change to one group can trigger a thousand GroupMember
 /// reconciles. The cache lets them share one API request.
 const CACHE_TTL: Duration = Duration::from_secs(2);
-/// Lifetime of a cached pod list that has no active pods. This long lifetime applies only if a pod
-/// watch invalidates the cache on pod creation.
+/// Cache TTL for a pod list with no active pods. Applies only while a watch invalidates the cache
+/// whenever a pod is created.
 const EMPTY_POD_LIST_TTL: Duration = Duration::from_secs(120);
 
 /// Field selector that matches pods that have not finished ([`PodListing::active`]).

@@ -85,12 +85,12 @@ struct CacheEntry {
     validated: Arc<ValidatedNamespace>,
 }
 
-/// An extra cache key for a namespace's validation results. It covers the relevant status fields
-/// and groups in other namespaces. The main key tracks neither.
+/// The part of the validation cache key that a namespace's change counters do not cover: status
+/// fields, and groups in other namespaces.
 #[derive(PartialEq, Eq)]
 struct ValidationDependencies {
-    /// Total number of Raft state losses in this namespace's groups. Each loss forced the key
-    /// servers to form a new Raft cluster.
+    /// Number of times that key servers lost their state and formed a new Raft cluster, summed over
+    /// the namespace's groups.
     state_losses: i64,
     /// Number of GroupMembers that represent gateways.
     gateways: usize,

@@ -209,8 +209,8 @@ async fn create_resource<K: NamespacedResource + Serialize>(
     Ok(())
 }
 
-/// Maintains a companion `getvpn-` policy, which admits encrypted traffic, for each NetworkPolicy
-/// in a protected namespace.
+/// Allows encrypted traffic through the NetworkPolicies of protected namespaces. Each policy gets a
+/// companion NetworkPolicy with the name prefix `getvpn-`.
 pub(super) async fn reconcile_companion_network_policies(context: Context, applier: Applier) {
     let cache = &context.cache;
     // Add NetworkPolicies that admit ESP only if getvpn enforces the user's NetworkPolicies itself.

@@ -66,7 +66,7 @@ impl<K: StaticResource> WorkQueue<K> {
 /// batched.
 const MIN_RECOUNT_DELAY: Duration = Duration::from_millis(500);
 
-/// Per-pod factor of the delay between member count updates.
+/// Delay before member counts are updated, per watched pod.
 ///
 /// Counting visits every watched pod, so larger clusters wait longer: 20 seconds with 5,000 pods.
 const RECOUNT_DELAY_PER_POD: Duration = Duration::from_millis(4);

@@ -58,8 +58,8 @@ impl AuthenticatedPod {
                 let key = pod_from_token_claims(&user)
                     .ok_or_else(|| invalid_token_error("the token is not bound to a pod"))?;
                 let pod = find_pod(context, &key).await?;
-                // Reject pods that use a node agent or have no sidecar. Any pod can obtain a valid
-                // token, so a token alone must not give access to the group's keys.
+                // Allow only pods with a sidecar to enrol directly. A valid token is not enough to
+                // get the group's keys, because any pod can obtain a token.
                 if uses_node_agent(&pod) {
                     return Err(not_node_agent_error());
                 }

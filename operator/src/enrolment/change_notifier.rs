@@ -33,7 +33,7 @@ pub(super) const API_SERVER_SERVICE: (&str, &str) = ("default", "kubernetes");
 /// A set of objects whose changes a request can subscribe to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum ChangeScope {
-    /// Everything in a namespace.
+    /// All objects in a namespace.
     Namespace(String),
     /// The slow-changing objects in a namespace: everything except member pods and EndpointSlices.
     Settings(String),
@@ -65,7 +65,8 @@ struct NotifierState {
 struct ScopeState {
     /// Sequence number of the latest change in this `ChangeScope`.
     last_change: watch::Sender<u64>,
-    /// Cache of the Services that may need DNAT, tagged with the `last_change` value at build time.
+    /// The cached Services that may need DNAT, and the value of `last_change` when they were
+    /// cached.
     services: Option<(u64, Arc<[DnatCandidateService]>)>,
 }
 

@@ -140,7 +140,7 @@ pub(super) async fn subscribe(
             IDLE_TIMEOUT,
             |request| {
                 let queued = events.try_send((id, StreamEvent::Request(request)));
-                queued.map_err(|_| std::io::Error::other("cannot queue a request from an update stream: the operator's leader replica is overloaded or has stopped"))
+                queued.map_err(|_| std::io::Error::other("cannot queue a subscriber's request: the operator's leader replica is overloaded or has stopped"))
             },
         )
         .await;
@@ -339,8 +339,8 @@ impl FeedServer {
     }
 
     async fn list_service_networks(&mut self) {
-        // Skip the Service CIDRs if `watchNamespaces` is set. Members drop packets to unknown
-        // addresses in those CIDRs, which would break Services in unwatched namespaces.
+        // Do not send Service CIDRs to members if `watchNamespaces` is set. Members drop packets to
+        // unknown Service IPs, so Services in unwatched namespaces would become unreachable.
         if !self.context.arguments.watch_namespaces.is_empty() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Builds the configuration of a pod's member from the watch caches.
+//! Builds a pod's member configuration from the watch caches.
 
 use std::borrow::Cow;
 use std::cell::{LazyCell, RefCell};
@@ -125,8 +125,8 @@ pub(super) fn build_config_and_subscribe(
             subscription.subscribe(ChangeScope::Namespace(name.clone()));
         }
     }
-    // Subscribe to each IP address that is checked against the pod cache. Traffic from a node
-    // address may bypass encryption. The bypass must end if a member pod is assigned that address.
+    // Rebuild the configuration if a member pod acquires any address that is looked up here. Node
+    // addresses may bypass encryption, but the address of a member pod must not.
     let shared = RefCell::new(&mut *subscription);
     let is_pod_ip = |address| {
         shared.borrow_mut().subscribe(ChangeScope::Address(address));
@@ -142,7 +142,8 @@ pub(super) fn build_config_and_subscribe(
         })
         .collect::<Result<Vec<_>, _>>()?;
     let networks = networks_matched_by_rules(&validated);
-    // Only rules with networks can cover the DNS pods, which are not members.
+    // Look up the DNS pods only if there are CIDR-based rules. DNS pods are not group members, so
+    // no other rule can match them.
     if !networks.is_empty() {
         for name in DNS_NAMESPACES {
             shared
@@ -423,7 +424,7 @@ fn resolve_bypass_pods<'a>(
             .resolve_pod_addresses(context, member, node_addresses);
     let mut peer_addresses = peer_addresses.ok_or_else(|| {
         EnrolmentError::service_unavailable(
-            "the pods selected by `bypassPods` have not been listed yet; the member will retry",
+            "the operator is still loading the pods selected by `bypassPods`; the member will retry",
         )
     })?;
     let member_ips = member_addresses(context, group);

@@ -119,8 +119,8 @@ pub(super) fn source_addresses_of_node(
         return Vec::new();
     };
     let mut sources = node_source_addresses(&node, is_pod_ip);
-    // Exclude the first addresses of the node's pod CIDR, unless the CNI plugin assigns them to the
-    // node. To detect such a plugin, check whether the pod uses such an address as its next hop.
+    // Some CNI plugins assign the first addresses of each pod CIDR to the node. Keep those
+    // addresses only if the pod's next hop shows that the cluster uses such a plugin.
     if !first_pod_cidr_addresses(&own_node).any(|it| next_hops.contains(&it)) {
         sources.retain(|it| first_pod_cidr_addresses(&node).all(|first| first != *it));
     }

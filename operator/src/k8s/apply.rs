@@ -174,9 +174,9 @@ impl Applier {
                 Err(kube::Error::Api(status)) if status.code == 409 => {
                     existing = fetch_metadata(&api, key).await.api_context(operation)?;
                 }
-                // On a 403, retry with the existing owner references. Some clusters require delete
-                // permission to change them. Stale owner references, such as after a backup
-                // restore, do not stop the object from working.
+                // On a 403, retry without changing the owner references. Some clusters require
+                // delete permission for that change. The object still works if its owner references
+                // are stale, for example after a restore from backup.
                 Err(kube::Error::Api(status))
                     if status.code == 403
                         && !keep_owners

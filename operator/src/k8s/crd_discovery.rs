@@ -23,13 +23,13 @@ use kube::{Api, Client};
 use operator_core::key_server::build::build_group_owner_reference;
 use operator_core::rbac;
 
-/// Maximum time for an API server to discover a new CRD. Discovery runs every 30 seconds. The
-/// remainder allows for serving and listing the new resource.
+/// Maximum time for an API server to discover a new CRD. This is the 30-second discovery interval,
+/// plus a margin for serving and listing the new resource.
 const MAX_DISCOVERY_DELAY: Duration = Duration::from_secs(35);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive dry-run requests that must succeed before the CRD counts as discovered.
 ///
-/// The first success can be a false positive. The admission policy under test takes about a second
+/// One success is not enough. The check relies on an admission policy, which takes about a second
 /// to become active.
 const REQUIRED_PROBE_SUCCESSES: u32 = 2;
 /// Name of the Lease that is created in dry-run mode to test CRD discovery. An admission policy in

@@ -57,8 +57,8 @@ pub(crate) async fn add_pods_to_groups(
 pub(super) async fn remove_opted_out_pods(context: &Context) -> Result<(), Error> {
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
-        // Remove a pod from its groups only after its readiness gate passes. The operator does not
-        // watch removed pods, so the pod would otherwise stay unready.
+        // Remove a pod from its groups only after its readiness gate passes. After removal, the
+        // operator stops watching the pod and would never update the gate.
         if let Some(patch) = injection::build_group_leave_patch(&pod)
             .filter(|_| !readiness_gate::is_blocking_readiness(&pod))
         {

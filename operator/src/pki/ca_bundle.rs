@@ -41,8 +41,8 @@ pub async fn run_ca_bundle_publisher(context: Context, serving: ServingTls, appl
     let backoff = Backoff::default();
     loop {
         let pem = ca_bundle.borrow_and_update().clone();
-        // Record first whether any namespace is unsynced. Publishing skips such a namespace, so a
-        // fast retry is needed even if it syncs meanwhile.
+        // Check for unsynced namespaces before publishing the CA bundle. A namespace that syncs
+        // during publishing may have been skipped, and still needs a fast retry.
         let pending = has_unsynced_namespaces(&context);
         let errors = publish_ca_bundle(&context, &applier, &pem).await;
         for error in &errors {

@@ -296,8 +296,8 @@ impl SecretReconciler {
         created.api_context(|| format!("create Secret {namespace}/{name}"))
     }
 
-    /// Updates the owner references of the volume encryption key's Secret to match the current
-    /// volume retention policy.
+    /// Applies the volume retention policy to the Secret with the volume encryption key, by
+    /// updating its owner references.
     ///
     /// If the volumes are retained, the key must be retained too.
     async fn sync_sealing_key_owner(

@@ -1,5 +1,5 @@
-//! Parses only the AdmissionReview fields that injection needs, because any client can send a
-//! review of arbitrary size and shape.
+//! Parses only the AdmissionReview fields that sidecar injection needs. The input is untrusted and
+//! can have any size or shape.
 
 use std::cell::Cell;
 use std::fmt;

@@ -66,8 +66,8 @@ impl UncachedNamespaceReader {
         Ok(remaining.map(|remaining| listed.items.len() + remaining))
     }
 
-    /// Fetches a namespace's getvpn resources from the API server. Reuses a concurrent request only
-    /// if it started after this call.
+    /// Fetches a namespace's getvpn resources from the API server. Concurrent callers may share a
+    /// request, but the result is never older than the call.
     ///
     /// The `add_shared` callback adds shared groups from other namespaces.
     pub(super) async fn fetch_resources(

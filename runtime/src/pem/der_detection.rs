@@ -3,7 +3,7 @@
 /// The type of a DER file, inferred from its first elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DerKind {
-    /// Any other DER structure, such as a certificate.
+    /// A DER structure that is neither a private key nor PKCS#12, such as a certificate.
     Other,
     /// A private key as PKCS#8, SEC1 or PKCS#1.
     PrivateKey,

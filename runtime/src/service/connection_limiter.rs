@@ -90,8 +90,8 @@ impl ConnectionLimiter {
         let limit = self
             .max_connections
             .min(connections.len() + MAX_PENDING_CONNECTIONS.saturating_sub(pending));
-        // Prune again after the connection count grows by 1/16. Closed connections use memory until
-        // they are pruned.
+        // Prune closed connections again once the connection count has grown by 1/16. They use
+        // memory until then.
         self.rescan_threshold.store(
             limit.min(connections.len() + connections.len() / 16),
             Ordering::Relaxed,
@@ -202,9 +202,9 @@ pub enum AdmitOutcome {
 
 /// Picks a connection to evict and returns its index in `connections`.
 ///
-/// The `weight` callback scores each connection. The client address with the highest total score
-/// loses its oldest connection. Ties go to the older connection. Connections that score zero are
-/// never picked.
+/// Finds the client address with the highest total `weight`, and picks its oldest connection. If
+/// several addresses tie, picks the oldest of all their connections. Ignores connections with zero
+/// weight.
 fn pick_eviction_candidate(
     connections: &[TrackedConnection],
     weight: impl Fn(&TrackedConnection) -> usize,

@@ -29,13 +29,12 @@ pub fn apply() -> HardeningStatus {
     }
 }
 
-/// Locks the process's memory to prevent swapping. Returns whether locking succeeded. Also locks
-/// future mappings, because keys are allocated later.
+/// Locks all current and future memory mappings, so that keys are never swapped out. Returns
+/// whether locking succeeded.
 ///
-/// Skips locking unless `RLIMIT_MEMLOCK` can be set to unlimited. Each mapping counts in full
-/// against a finite limit, so later allocations could fail.
-///
-/// `CAP_IPC_LOCK` would bypass the limit, but a group member process drops its capabilities later.
+/// Requires that `RLIMIT_MEMLOCK` can be set to unlimited. Each mapping counts in full against a
+/// finite limit, so later allocations could fail. `CAP_IPC_LOCK` is no substitute, because group
+/// members later drop their capabilities.
 fn lock_memory() -> bool {
     // Lock pages on first access (`MCL_ONFAULT`). Otherwise unused stack and heap pages would
     // become resident.

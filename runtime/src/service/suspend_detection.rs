@@ -36,13 +36,13 @@ impl ClockSnapshot {
         }
     }
 
-    /// Estimates how long the machine was suspended between `earlier` and this snapshot.
+    /// Estimates how long the machine was suspended since the clock reading `earlier`.
     ///
-    /// The monotonic clock stops during suspension, so it falls behind the other two clocks. The
-    /// estimate is the larger of the two gaps.
+    /// The monotonic clock stops during suspension. It falls behind the boot clock after system
+    /// sleep. It falls behind the wall clock once a saved or migrated VM corrects its time. The
+    /// estimate is the larger of these two gaps.
     ///
-    /// The boot clock reveals system sleep. The wall clock reveals a VM save or migration, after
-    /// the VM corrects its time. A manual forward clock change is also counted as a suspension.
+    /// Setting the wall clock forward also counts as a suspension.
     pub fn estimate_suspend_duration(&self, earlier: &Self) -> Duration {
         let monotonic_elapsed = self.monotonic.saturating_duration_since(earlier.monotonic);
         let wall = self.wall.saturating_sub(earlier.wall);

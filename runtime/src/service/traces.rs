@@ -1,9 +1,9 @@
 //! Optional OpenTelemetry tracing, exported with OTLP over HTTP.
 //!
-//! Spans are recorded retroactively, when an operation finishes. They reuse the start time kept for
-//! metrics. An unfinished operation, such as an abandoned registration, therefore leaks no state.
+//! A span is created only when its operation finishes, using the start time kept for metrics. An
+//! abandoned operation never has a span to leak.
 //!
-//! The exporter thread starts lazily with the first span, so it does not retain the process's
+//! The exporter thread starts with the first span, so that it does not inherit the process's
 //! startup privileges. One-shot commands never start the thread.
 
 mod collector;

@@ -1,4 +1,4 @@
-//! Detects that this virtual machine was cloned, or restored from a snapshot with its memory.
+//! Detects that this virtual machine was cloned or restored from a memory snapshot.
 //!
 //! Linux 6.8 and later send a uevent when the hypervisor changes the machine's generation ID.
 

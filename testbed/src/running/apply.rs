@@ -29,8 +29,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Applies the manifests in `files` and waits until every member has the new policy.
 ///
-/// Validates first, and changes nothing if a manifest is invalid or needs a new lab. After
-/// validation, any error names the failed step.
+/// Changes nothing if a manifest is invalid or would require recreating the lab. Any later error
+/// names the step that failed.
 pub fn apply(
     lab: &mut Lab,
     files: &[PathBuf],

@@ -70,7 +70,7 @@ pub fn enter(namespace: &str) -> Result<(), LabError> {
     let path = netns_path(namespace);
     let file = File::open(&path).map_err(LabError::wrap_file_error("open", &path))?;
     setns(file, CloneFlags::CLONE_NEWNET).map_err(LabError::wrap_syscall_error(format!(
-        "enter the namespace {namespace}"
+        "enter network namespace {namespace}"
     )))
 }
 

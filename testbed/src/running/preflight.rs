@@ -69,8 +69,8 @@ pub fn check_host_requirements() -> Result<LabBinaries, LabError> {
 
 /// Obtains the privileges to manage network namespaces.
 ///
-/// A non-root process enters a user namespace, so it must still be single-threaded. Call
-/// [`user_namespace::destroy_if_unused`] before exiting.
+/// A non-root process enters a user namespace, which the kernel allows only for single-threaded
+/// processes. Call [`user_namespace::destroy_if_unused`] before exiting.
 ///
 /// Fails with [`LabError::Environment`] if user namespaces are disabled or a required capability is
 /// missing.

@@ -144,8 +144,8 @@ impl Lab {
     pub fn reserve_name(name: &LabName) -> Result<(), LabError> {
         let root = Path::new(STATE_ROOT);
         let directory = name.directory();
-        // Create the lab's directory, with retries. A concurrent `lab down` can remove the empty
-        // parent directory in between.
+        // Retry creating the lab's directory, because a concurrent `lab down` can remove the parent
+        // directory while it is still empty.
         for _ in 0..10 {
             fs::DirBuilder::new()
                 .recursive(true)

@@ -158,8 +158,8 @@ fn join_namespaces(holder: ProcessRecord) -> io::Result<()> {
     for (namespace, kind) in namespaces {
         setns(namespace, kind)?;
     }
-    // Restore the working directory, using the saved file descriptor if the path fails. The mount
-    // namespace hides the host's `/run` and any newer mounts.
+    // Restore the working directory by path, or else by file descriptor. The path may be missing,
+    // because the mount namespace hides the host's `/run` and any later host mounts.
     if working_directory.is_none_or(|path| std::env::set_current_dir(path).is_err())
         && let Ok(outside) = outside
     {

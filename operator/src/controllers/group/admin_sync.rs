@@ -102,8 +102,7 @@ pub(super) async fn sync_group(
     };
     let server = observed.servers.get(&ordinal);
     let cluster_id = server.and_then(|server| server.formation.clone());
-    // Restore the list of evicted members on the key servers first, before those members can
-    // register again.
+    // Restore any lost evictions first, so that evicted members cannot register again.
     primary
         .restore_evictions(cluster_id.as_deref(), &view)
         .await?;
@@ -226,8 +225,8 @@ impl PrimaryAdminSession<'_> {
             return Ok(Some(("SecretNotFound", message)));
         };
         let version = secret.resource_version();
-        // Use the new signing key if a rotation is in progress. That key is already imported, even
-        // if some members have not received it yet.
+        // During a signing key rotation, compare against the next key. The key servers have already
+        // imported that key, even if some members still lack it.
         let current = view.next_signing_key.as_ref().or(view.signing_key.as_ref());
         let fingerprint = current.map(|key| key.fingerprint.clone());
         let seen = Some((version, fingerprint));
@@ -396,11 +395,11 @@ pub(super) async fn remove_stale_groups(
     server.groups.retain(|group| !removed.contains(&group.name));
 }
 
-/// Returns whether `object` is the GetVpnGroup behind a group stored on the key servers. `group_id`
-/// is the stored group's ID. `host` names the GetVpnGroup that owns the key servers.
+/// Returns whether a group stored on the key servers corresponds to the GetVpnGroup `object`.
+/// `group_id` is the stored group's ID. `host` names the GetVpnGroup that owns the key servers.
 ///
-/// `spec.groupID` is immutable. If the IDs differ, the stored group is a leftover from a deleted
-/// GetVpnGroup whose volumes were retained.
+/// A GetVpnGroup cannot change its ID. A different ID means that a deleted GetVpnGroup left the
+/// stored group on retained volumes.
 fn matches_stored_group(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
     let from = object.spec.key_servers_from.as_ref();
     object.metadata.deletion_timestamp.is_none()

@@ -28,8 +28,9 @@ impl From<Error> for KeyServerSetError {
 
 /// Checks the key server settings against the operator's security restrictions.
 ///
-/// If `is_restricted` is set, fails on the first violation. Otherwise returns each violation as an
-/// `(object name, message)` warning. Older installations default to warnings.
+/// If `--restrict-groups` is enabled, fails on the first violation. Otherwise returns each
+/// violation as an `(object name, message)` warning. Installations that predate the flag default to
+/// warnings.
 pub(super) async fn check_key_server_restrictions(
     state: &ControllerState,
     host: &GetVpnGroup,

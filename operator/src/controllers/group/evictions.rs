@@ -20,7 +20,7 @@ const MAX_IDENTITY_LEN: usize = 1_024;
 /// Returns whether the key servers may have lost their list of evicted members. `recorded` is the
 /// backup of that list in the group's status.
 ///
-/// If this returns false, any member missing from the list was readmitted on purpose.
+/// If nothing was lost, a member that appears only in the backup was readmitted on purpose.
 fn may_have_lost_evictions(
     recorded: &EvictedStatus,
     cluster_id: &str,

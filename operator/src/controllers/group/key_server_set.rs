@@ -83,8 +83,8 @@ pub(super) async fn reconcile(
     group_state: &mut CachedGroupState,
 ) -> Result<(), KeyServerSetError> {
     let (namespace, group) = (owner.namespace().unwrap_or_default(), owner.name_any());
-    // Fetch the key servers' state first. Then running key servers appear in the status and receive
-    // their policy even if a later step fails.
+    // Fetch the key servers' state first, so that a later failure does not block the status update
+    // or the policy push.
     let observe_result = fetch_key_server_state(state, &namespace, &group, set_state).await;
     let inputs = KeyServerInputs::new(owner, sharing_groups, &state.defaults)
         .map_err(KeyServerSetError::Rejected)?;
@@ -118,8 +118,8 @@ pub(super) async fn reconcile(
         .iter()
         .all(ConflictingObject::affects_only_optional_object)
     {
-        // Stop before applying the StatefulSet. An unrelated object has a name that the key servers
-        // need, and new pods would use that object. Running key servers are unaffected.
+        // Do not apply the StatefulSet during a name conflict, because new pods would use the
+        // unrelated object. Running key servers are unaffected.
         return Err(Error::NameConflict(conflicts).into());
     }
     let mut goal = build_rollout_goal(owner, &inputs, &set_state.observed, group_state);

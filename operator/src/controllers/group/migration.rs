@@ -1,4 +1,4 @@
-//! Advances a group's migration between plaintext and encryption for CIDR-based rules.
+//! Migrates a group's traffic between plaintext and encryption. Applies to CIDR-based rules.
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
@@ -29,7 +29,8 @@ pub(super) fn current_migration_status(
     stored.or_else(|| networks::initial_status(&create_planner(group, &now())?, group, policy?))
 }
 
-/// Builds the group's status, advancing the migration from `current`.
+/// Builds the group's status, including its next migration status. `current` is the migration
+/// status before this update.
 pub(super) fn build_group_status(
     cache: &ClusterCache,
     inputs: &GroupStatusInputs<'_>,

@@ -16,9 +16,8 @@ use crate::error::{AdminResultExt as _, Error};
 impl PrimaryAdminSession<'_> {
     /// Evicts the members outside `allowed_namespaces` and returns the remaining members.
     ///
-    /// An eviction normally also blocks re-registration. This block is lifted if the active policy
-    /// already denies the namespace. The pods can then rejoin once their namespace is allowed
-    /// again.
+    /// If the active policy already denies their namespaces, the members are not kept on the
+    /// eviction list. They can then register again when their namespace is allowed.
     pub(super) async fn evict_disallowed_members(
         &mut self,
         mut rows: Arc<RegisteredMembersByName>,

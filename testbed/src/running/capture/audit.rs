@@ -38,8 +38,8 @@ pub struct AuditReport {
     pub clear_protected: u64,
     /// Number of packets that contain the canary string in plaintext.
     pub canary: u64,
-    /// Number of other packets, such as Raft traffic, neighbour discovery and flows exempt from
-    /// encryption.
+    /// Number of packets that are not ESP, IKE or plaintext leaks. Examples are Raft traffic,
+    /// neighbour discovery and flows exempt from encryption.
     pub other: u64,
     /// Number of IV reuses: ESP packets with an already seen SPI and IV but different content.
     pub iv_reused: u64,
@@ -156,7 +156,8 @@ pub fn contains_subslice(mut haystack: &[u8], needle: &[u8]) -> bool {
     let Some((first, rest)) = needle.split_first() else {
         return false;
     };
-    // These searches are precompiled in the standard library, so they are fast in debug builds too.
+    // Search with `contains` and `skip_until`. They use precompiled standard library code, which is
+    // fast even in debug builds.
     while haystack.contains(first) && std::io::BufRead::skip_until(&mut haystack, *first).is_ok() {
         if haystack.starts_with(rest) {
             return true;

@@ -40,9 +40,9 @@ impl<'a> Packet<'a> {
     /// field is 0. Oversized GSO packets set that field to 0. AH and ESP headers count as payload.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
         let (ip, _) = LaxIpSlice::from_slice(frame.get(ETHERNET_HEADER_LEN..)?).ok()?;
-        // Find the payload offset (`start`). Also find etherparse's payload offset (`skipped`), to
-        // compute the end of the packet. The two can differ, for example because etherparse skips
-        // AH headers.
+        // `start` is the payload offset. `skipped` is the number of header bytes that etherparse
+        // consumed, and is needed to find the end of the packet. The two can differ, for example
+        // because etherparse also consumes AH headers.
         let (protocol, later_fragment, start, skipped) =
             match (EtherType(read_be_u16(frame, 12)?), &ip) {
                 (EtherType::IPV4, LaxIpSlice::Ipv4(ip)) => {
@@ -117,8 +117,8 @@ fn skip_extension_headers(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usiz
             Authentication(_) => break,
         }
     }
-    // Reject the packet if an extension header was left unparsed. The numbers are hop-by-hop,
-    // routing, fragment and destination options (RFC 8200 §4).
+    // Reject the packet if an IPv6 extension header was left unparsed: hop-by-hop (0), routing
+    // (43), fragment (44) or destination options (60). See RFC 8200 §4.
     let has_unparsed_header = matches!(next.0, 0 | 43 | 44 | 60);
     (!has_unparsed_header).then_some((next, false, start))
 }

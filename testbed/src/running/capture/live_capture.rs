@@ -86,7 +86,8 @@ impl<J: Send + 'static> LiveCapture<J> {
     /// Returns the caller's state and the number of packets that the kernel dropped. Fails if the
     /// capture thread failed.
     pub fn finish(self) -> Result<(J, u64), LabError> {
-        // Reject further packets. On a busy machine, the queue might otherwise never become empty.
+        // Attach a filter that drops all new packets. On a busy machine, the socket's receive queue
+        // might otherwise never drain.
         let reject_all = SockFilter::new(libc::BPF_RET as u16, 0, 0, 0);
         self.socket
             .attach_filter(&[reject_all])

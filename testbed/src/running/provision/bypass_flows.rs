@@ -1,4 +1,4 @@
-//! Flows that a gateway forwards without ESP. They cover key server traffic and registrations from
+//! Builds the flows that a gateway forwards without ESP: key server traffic, and registrations from
 //! other members.
 
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};

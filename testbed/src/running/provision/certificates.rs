@@ -35,8 +35,8 @@ pub struct CertificateSubject {
     pub addresses: Vec<IpAddr>,
 }
 
-/// Formats a certificate subject as `CN=<common_name>,O=getvpn lab`. RFC 4514 lists the RDNs in
-/// reverse order.
+/// Formats a certificate subject as `CN=<common_name>,O=getvpn lab`. An RFC 4514 string reverses
+/// the certificate's RDN order.
 pub(super) fn distinguished_name(common_name: &str) -> String {
     format!("CN={common_name},O={ORGANIZATION}")
 }
