@@ -33,7 +33,7 @@ use uncached_reader::UncachedNamespaceReader;
 
 /// Size limit of an AdmissionReview. etcd limits a pod to about 1.5 MiB, and a review duplicates
 /// parts of the pod.
-const MAX_REVIEW_BYTES: usize = 8 << 20;
+const MAX_ADMISSION_REVIEW_BYTES: usize = 8 << 20;
 
 /// Maximum number of AdmissionReviews processed concurrently. The time and memory per review are
 /// bounded for any input.
@@ -69,7 +69,7 @@ pub fn router(context: Context, identity: watch::Receiver<Arc<OperatorIdentity>>
             post(handle_admission_review).with_state(protected),
         )
         .route(WEBHOOK_PATH, post(handle_admission_review))
-        .layer(DefaultBodyLimit::max(MAX_REVIEW_BYTES))
+        .layer(DefaultBodyLimit::max(MAX_ADMISSION_REVIEW_BYTES))
         .with_state(webhook)
 }
 
@@ -164,7 +164,7 @@ impl WebhookState {
             StatusCode::BAD_REQUEST
         })?;
         let namespace = namespace_from_admission_review(&review);
-        if !is_valid_name_prefix(namespace) || namespace.contains('.') {
+        if !is_valid_pod_name_prefix(namespace) || namespace.contains('.') {
             // Reject an invalid namespace, because it would become part of the operator's own API
             // request paths.
             return Err(StatusCode::BAD_REQUEST);
@@ -270,7 +270,7 @@ fn pod_name(pod: &Value) -> &str {
 
 /// Returns whether `text` is a valid pod name or name prefix (an RFC 1123 subdomain, as restricted
 /// by Kubernetes).
-fn is_valid_name_prefix(text: &str) -> bool {
+fn is_valid_pod_name_prefix(text: &str) -> bool {
     let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let is_valid_label = |label: &str, last: bool| {
         let bytes = label.as_bytes();
@@ -293,7 +293,7 @@ fn report_injection_failure(
     message: &'static Message,
 ) {
     let name = pod_name(pod);
-    if !is_valid_name_prefix(name) {
+    if !is_valid_pod_name_prefix(name) {
         // Skip the log line and Event if the pod name is invalid. The API server never creates such
         // a pod, so the admission request is forged.
         return;
@@ -323,14 +323,14 @@ mod tests {
     #[test]
     fn validates_pod_name_prefixes() {
         for name in ["web", "web-", "web-0.a", "0"] {
-            assert!(is_valid_name_prefix(name), "{name}");
+            assert!(is_valid_pod_name_prefix(name), "{name}");
         }
         let long = "a".repeat(254);
         let invalid_names = [
             "", "Web", "-a", "a.-b", "a-.b", "a..b", "call 555", "a\nb", &long,
         ];
         for text in invalid_names {
-            assert!(!is_valid_name_prefix(text), "{text}");
+            assert!(!is_valid_pod_name_prefix(text), "{text}");
         }
     }
 }

@@ -13,7 +13,7 @@ use std::path::Path;
 /// that the reader has exited.
 pub fn write(text: fmt::Arguments<'_>) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    out.write_all(escape_controls(&text.to_string()).as_bytes())?;
+    out.write_all(escape_control_chars(&text.to_string()).as_bytes())?;
     out.flush()
 }
 
@@ -36,7 +36,7 @@ pub fn print_error(line: fmt::Arguments<'_>) {
     let _ = writeln!(
         io::stderr().lock(),
         "{}",
-        escape_controls(&line.to_string())
+        escape_control_chars(&line.to_string())
     );
 }
 
@@ -47,7 +47,7 @@ macro_rules! print_error {
 }
 
 /// Escapes control characters except newlines and tabs. The escapes are also valid in JSON strings.
-fn escape_controls(text: &str) -> String {
+fn escape_control_chars(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() && !matches!(character, '\n' | '\t') {
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn terminal_escapes_become_json_escapes() {
         assert_eq!(
-            escape_controls("a\t\x1b[1m\u{9b}\r\n"),
+            escape_control_chars("a\t\x1b[1m\u{9b}\r\n"),
             "a\t\\u001b[1m\\u009b\\u000d\n"
         );
     }

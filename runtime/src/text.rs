@@ -39,16 +39,16 @@ pub fn read(path: &Path) -> io::Result<Zeroizing<String>> {
 
 /// Like [`read`], but for any reader, such as standard input.
 pub fn read_from(reader: impl Read) -> io::Result<Zeroizing<String>> {
-    decode(&read_limited(reader)?)
+    decode(&read_with_size_limit(reader)?)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Reads a file without decoding it. Fails if the file is larger than 16 MiB.
 pub fn read_bytes(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
-    read_limited(File::open(path)?)
+    read_with_size_limit(File::open(path)?)
 }
 
-fn read_limited(mut reader: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
+fn read_with_size_limit(mut reader: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(Vec::new());
     while bytes.len() <= MAX_FILE_BYTES {
         // Copy into a larger buffer, because reallocation could leave a secret in freed memory.
@@ -285,9 +285,9 @@ mod tests {
 
     #[test]
     fn input_above_the_size_limit_is_rejected() {
-        let largest = read_limited(io::repeat(b'a').take(MAX_FILE_BYTES as u64));
+        let largest = read_with_size_limit(io::repeat(b'a').take(MAX_FILE_BYTES as u64));
         assert_eq!(largest.expect("within the limit").len(), MAX_FILE_BYTES);
-        let error = read_limited(io::repeat(b'a')).expect_err("endless");
+        let error = read_with_size_limit(io::repeat(b'a')).expect_err("endless");
         assert!(error.to_string().contains("16 MiB"), "{error}");
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn read(files: &[PathBuf]) -> Result<LoadedManifests, LabError> {
     let mut loaded = LoadedManifests::default();
     let mut messages = Vec::new();
     for (name, text) in read_files(files)? {
-        let (filtered, skipped) = blank_unrelated_documents(&text);
+        let (filtered, skipped) = blank_out_non_getvpn_documents(&text);
         let all_skipped = !skipped.is_empty()
             && filtered
                 .lines()
@@ -101,7 +101,7 @@ fn read_files(files: &[PathBuf]) -> Result<Vec<(String, Zeroizing<String>)>, Lab
 
 /// Replaces non-getvpn documents with blank lines, so that errors keep their line numbers. Returns
 /// the resulting text and the names of the skipped objects.
-fn blank_unrelated_documents(text: &str) -> (String, Vec<String>) {
+fn blank_out_non_getvpn_documents(text: &str) -> (String, Vec<String>) {
     let lines: Vec<&str> = text.lines().collect();
     let mut kept = Vec::new();
     let mut skipped = Vec::new();

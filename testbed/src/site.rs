@@ -100,7 +100,7 @@ pub(super) fn parse_sites(
                         (None, Some((_, addresses))) => {
                             Ok(Site::for_existing_node(name, *addresses))
                         }
-                        (Some(_), None) if is_valid_host_name(name) => {
+                        (Some(_), None) if is_valid_site_name(name) => {
                             Ok(Site::new(name, sites.len()))
                         }
                         (Some(_), Some(_)) => Err(
@@ -136,7 +136,7 @@ pub(super) fn parse_sites(
     Ok(sites)
 }
 
-fn is_valid_host_name(name: &str) -> bool {
+fn is_valid_site_name(name: &str) -> bool {
     let is_valid_char =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=MAX_NAME_LEN).contains(&name.len())

@@ -23,14 +23,14 @@ pub fn inspect_certificate(pem: &str, ca: &str) -> Option<ExistingCertificate> {
         dns_names,
         not_before: certificate.validity().not_before.timestamp(),
         not_after: certificate.validity().not_after.timestamp(),
-        issued_by_current_ca: has_issuer_key_id(&certificate, ca),
+        issued_by_current_ca: authority_key_id_matches(&certificate, ca),
     })
 }
 
 /// Returns whether the Authority Key Identifier of `certificate` matches the key of `ca`
 /// (RFC 5280 §4.2.1.1). Comparing names is not enough, because a recreated CA has the same name and
 /// a new key.
-fn has_issuer_key_id(certificate: &X509Certificate<'_>, ca: &str) -> bool {
+fn authority_key_id_matches(certificate: &X509Certificate<'_>, ca: &str) -> bool {
     let found = pem::parse_certificates(ca.as_bytes(), "ca.crt").unwrap_or_default();
     let Some(Ok((_, ca))) = found.first().map(|der| X509Certificate::from_der(der)) else {
         return false;

@@ -24,7 +24,7 @@ use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests::{self, NamespacedResource};
 
 /// The term that error messages use for a PersistentVolumeClaim.
-pub(crate) const CLAIM_DISPLAY_NAME: &str = "volume claim";
+pub(crate) const PVC_DISPLAY_NAME: &str = "volume claim";
 
 /// The GetVpnGroups, SecurityAssociations and GroupMembers of one namespace. Objects that are being
 /// deleted no longer apply and are excluded.
@@ -168,7 +168,7 @@ pub async fn fetch_volume_claims(
     for ordinal in 0..MAX_REPLICAS {
         let name = names::volume_claim_name(group, ordinal);
         let claim: Option<PersistentVolumeClaim> =
-            kube_requests::read(client, CLAIM_DISPLAY_NAME, namespace, &name).await?;
+            kube_requests::read(client, PVC_DISPLAY_NAME, namespace, &name).await?;
         let claim = claim.filter(|claim| ownership::is_key_server_claim(group, &claim.metadata));
         views.extend(claim.and_then(|claim| summarize_volume_claim(name, &claim)));
     }
@@ -180,7 +180,7 @@ pub async fn fetch_volume_claims(
 ///
 /// # Errors
 /// Returns [`Error::NameConflict`] with the unrelated PVCs. Also fails if an API request fails.
-pub async fn check_claim_ownership(
+pub async fn check_pvc_ownership(
     client: &Client,
     namespace: &str,
     group: &str,
@@ -191,7 +191,7 @@ pub async fn check_claim_ownership(
         let name = names::volume_claim_name(group, ordinal);
         let claim = kube_requests::read_metadata::<PersistentVolumeClaim>(
             client,
-            CLAIM_DISPLAY_NAME,
+            PVC_DISPLAY_NAME,
             namespace,
             &name,
         )
@@ -226,7 +226,7 @@ pub async fn infer_replicas_from_volumes(
         let name = names::volume_claim_name(group, ordinal);
         let claim = kube_requests::read_metadata::<PersistentVolumeClaim>(
             client,
-            CLAIM_DISPLAY_NAME,
+            PVC_DISPLAY_NAME,
             namespace,
             &name,
         )

@@ -48,7 +48,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of pods whose labels are inspected to diagnose a selector that matches nothing.
-const MAX_SAMPLED_PODS: usize = 100;
+const MAX_PODS_FOR_DIAGNOSIS: usize = 100;
 
 pub(super) async fn reconcile(
     object: Arc<GroupMember>,
@@ -230,7 +230,7 @@ pub(super) async fn reconcile(
 /// Picks sample pods for diagnosing a selector that matches no active pod.
 ///
 /// Returns a single matching pod if there is one, even if it has terminated. Otherwise returns up
-/// to `MAX_SAMPLED_PODS` pods from the namespace.
+/// to `MAX_PODS_FOR_DIAGNOSIS` pods from the namespace.
 fn pick_pods_for_selector_diagnosis(
     member: &GroupMember,
     other_pods: &PodListing,
@@ -248,7 +248,7 @@ fn pick_pods_for_selector_diagnosis(
     let matches_selector = |pod: &&ObjectMeta| selector.matches(labels::get_all(pod));
     match all.clone().find(matches_selector) {
         Some(pod) => vec![pod.clone()],
-        None => all.take(MAX_SAMPLED_PODS).cloned().collect(),
+        None => all.take(MAX_PODS_FOR_DIAGNOSIS).cloned().collect(),
     }
 }
 

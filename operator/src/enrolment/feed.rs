@@ -214,7 +214,7 @@ impl FeedServer {
         let mut received = Vec::new();
         loop {
             if clock::now() >= next_list {
-                self.list_service_networks().await;
+                self.refresh_service_cidrs().await;
                 next_list = clock::now() + SERVICE_CIDR_POLL_INTERVAL;
             }
             let now = clock::now();
@@ -338,7 +338,7 @@ impl FeedServer {
         }
     }
 
-    async fn list_service_networks(&mut self) {
+    async fn refresh_service_cidrs(&mut self) {
         // Do not send Service CIDRs to members if `watchNamespaces` is set. Members drop packets to
         // unknown Service IPs, so Services in unwatched namespaces would become unreachable.
         if !self.context.arguments.watch_namespaces.is_empty() {

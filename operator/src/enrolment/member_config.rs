@@ -91,7 +91,7 @@ pub(super) fn build_config_and_subscribe(
     let catalog = &validated.borrow_dependent().catalog;
     let joined = resolve_memberships(pod, &find_members_selecting_pod(catalog, pod)?, catalog);
     if let Some(member) = joined.skipped.first()
-        && (joined.members.is_empty() || would_lose_group(current_group_ids, &joined, catalog))
+        && (joined.members.is_empty() || omits_current_group(current_group_ids, &joined, catalog))
     {
         return Err(EnrolmentError::service_unavailable(
             match catalog.resolve_group(member) {
@@ -284,7 +284,7 @@ fn networks_matched_by_rules(validated: &ValidatedNamespace) -> Vec<IpNet> {
 ///
 /// This happens when a group is deleted or changed. The pod would then send that group's traffic
 /// unencrypted.
-fn would_lose_group(
+fn omits_current_group(
     current_group_ids: &[u32],
     joined: &PodMemberships<'_>,
     catalog: &ResourceIndex<'_>,

@@ -100,7 +100,7 @@ impl Applier {
         let desired_fingerprint = fingerprint::hash_hex(object);
         let to_last_applied = |meta: &ObjectMeta| LastAppliedManifest {
             fingerprint: desired_fingerprint.clone(),
-            version: content_version(meta),
+            version: version_ignoring_status(meta),
         };
         if let Some(existing) = existing
             && lock(&self.applied).get(&key) == Some(&to_last_applied(existing))
@@ -269,7 +269,7 @@ async fn fetch_metadata<K: NamespacedResource>(
 ///
 /// The string is a hash of the UID, generation, labels, annotations and owner references. For kinds
 /// without a generation, it is the resource version.
-fn content_version(meta: &ObjectMeta) -> Option<String> {
+fn version_ignoring_status(meta: &ObjectMeta) -> Option<String> {
     if meta.generation.is_none() {
         return meta.resource_version.clone();
     }

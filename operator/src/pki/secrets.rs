@@ -26,7 +26,7 @@ use crate::ca::{
     Ca, CaError, CaStore, CertificateUsage, IssuanceError, IssuedCertificate, Subject,
     inspect_certificate,
 };
-use crate::cache::fetch::CLAIM_DISPLAY_NAME;
+use crate::cache::fetch::PVC_DISPLAY_NAME;
 use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::apply::{Applier, check_ownership, collect_name_conflicts};
 use crate::k8s::kube_requests;
@@ -272,7 +272,7 @@ impl SecretReconciler {
         for ordinal in 0..MAX_REPLICAS {
             let claim = names::volume_claim_name(group, ordinal);
             let found =
-                kube_requests::read(&self.client, CLAIM_DISPLAY_NAME, namespace, &claim).await?;
+                kube_requests::read(&self.client, PVC_DISPLAY_NAME, namespace, &claim).await?;
             let holds_state = |claim: PersistentVolumeClaim| {
                 claim.metadata.deletion_timestamp.is_none()
                     && ownership::is_key_server_claim(group, &claim.metadata)

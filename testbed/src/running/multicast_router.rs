@@ -106,7 +106,7 @@ impl AddressFamily {
     }
 
     /// Encodes a `struct vifctl` (IPv4) or `struct mif6ctl` (IPv6).
-    fn encode_interface(self, number: u16, index: u16) -> Vec<u8> {
+    fn encode_vifctl(self, number: u16, index: u16) -> Vec<u8> {
         let mut value = Vec::with_capacity(16);
         value.extend(number.to_ne_bytes());
         match self {
@@ -227,7 +227,7 @@ impl MrouteTable {
             &1_i32.to_ne_bytes(),
         )?;
         for (number, index) in (0_u16..).zip(indices) {
-            let value = family.encode_interface(number, *index);
+            let value = family.encode_vifctl(number, *index);
             socket_option::set(&socket, family.socket_option_level(), MRT_ADD_VIF, &value)?;
         }
         socket.set_nonblocking(true)?;
@@ -271,8 +271,8 @@ mod tests {
 
     #[test]
     fn encoded_structs_have_kernel_sizes() {
-        assert_eq!(AddressFamily::Ipv4.encode_interface(0, 1).len(), 16);
-        assert_eq!(AddressFamily::Ipv6.encode_interface(0, 1).len(), 12);
+        assert_eq!(AddressFamily::Ipv4.encode_vifctl(0, 1).len(), 16);
+        assert_eq!(AddressFamily::Ipv6.encode_vifctl(0, 1).len(), 12);
         assert_eq!(AddressFamily::Ipv4.encode_route(&upcall(0, 4), 3).len(), 60);
         assert_eq!(
             AddressFamily::Ipv6.encode_route(&upcall(0, 16), 3).len(),

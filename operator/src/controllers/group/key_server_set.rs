@@ -390,7 +390,7 @@ async fn apply_stateful_set(
     // Before scaling up, check that unrelated PVCs do not already use the new PVC names. A key
     // server would mount such a PVC, and Kubernetes would later delete the PVC with the key server.
     let (client, new_ordinals) = (&state.context.client, current_replicas..next.replicas);
-    fetch::check_claim_ownership(client, &inputs.namespace, &inputs.group, new_ordinals).await?;
+    fetch::check_pvc_ownership(client, &inputs.namespace, &inputs.group, new_ordinals).await?;
     let desired = with_replicas(desired, next.replicas);
     let existing = existing.as_deref().map(|set| &set.metadata);
     state

@@ -11,7 +11,7 @@ use crate::cache::member_lists::RegisteredMembersByName;
 use crate::cache::sharing;
 use crate::status::now;
 
-fn create_planner<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<MigrationPlanner<'a>> {
+fn create_migration_planner<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<MigrationPlanner<'a>> {
     Some(MigrationPlanner {
         spec: group.spec.migration.as_ref()?,
         object: &group.metadata,
@@ -26,7 +26,7 @@ pub(super) fn current_migration_status(
     policy: Option<&GroupPolicy>,
 ) -> Option<MigrationStatus> {
     let stored = networks::migration_status(group).cloned();
-    stored.or_else(|| networks::initial_status(&create_planner(group, &now())?, group, policy?))
+    stored.or_else(|| networks::initial_status(&create_migration_planner(group, &now())?, group, policy?))
 }
 
 /// Builds the group's status, including its next migration status. `current` is the migration
@@ -39,7 +39,7 @@ pub(super) fn build_group_status(
 ) -> GetVpnGroupStatus {
     let group = inputs.group;
     let (mut migration, mut conditions) = (None, Vec::new());
-    if let Some((planner, status)) = create_planner(group, &inputs.now).zip(current) {
+    if let Some((planner, status)) = create_migration_planner(group, &inputs.now).zip(current) {
         let members = sharing::members_in_allowed_namespaces(cache, group);
         let members = &members.iter().map(AsRef::as_ref).collect::<Vec<_>>();
         let observed = networks::GroupMigrationInputs {
