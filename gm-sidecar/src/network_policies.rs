@@ -88,7 +88,8 @@ fn render_ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) ->
                 text,
                 "\t\tudp dport {HELLO_PORT} meta mark {MEMBER_TRAFFIC_MARK:#x} accept"
             );
-            // Accept connectivity probes. The firewall allows no connection between these ports.
+            // Accept TCP connectivity probes. This is safe, because the firewall never lets a
+            // connection from `PROBE_PORT` to `PROBE_PORT` be established.
             let _ = writeln!(
                 text,
                 "\t\ttcp sport {PROBE_PORT} tcp dport {PROBE_PORT} ct state untracked accept"

@@ -31,7 +31,7 @@ pub(crate) use sockets::TcpSockets;
 /// Name of the nftables table that pauses connections while their NAT entries are moved.
 const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
 
-/// The number of connections that are paused at a time.
+/// Maximum number of connections that are paused at once while their NAT entries are moved.
 const MAX_PAUSED_CONNECTIONS: usize = 16;
 
 fn table_name(member: &str) -> String {
@@ -72,8 +72,8 @@ pub(crate) fn start_connection_tracking(member: &str) -> io::Result<()> {
     let chain = "chain keep { type nat hook output priority -99; ct state new accept; }";
     apply_nft_script(&format!("table inet {name} {{\n{chain}\n}}\n")).map_err(io::Error::other)?;
     add_missing()?;
-    // Remove the conntrack entries just added if their sockets have closed meanwhile. Conntrack may
-    // have missed the close.
+    // Remove the new conntrack entry of any socket that has closed in the meantime. Conntrack may
+    // not have seen the connection close.
     for closed in added.difference(&TcpSockets::list()?.open) {
         if conntrack.get(*closed)?.is_some_and(|it| it.is_open()) {
             conntrack.remove(*closed)?;
@@ -149,7 +149,7 @@ pub(crate) fn take_over_node_nat(
             // pod's address, so it treats the client as a non-member.
             Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {}
             // Move the NAT entries of both Service and direct pod-to-pod connections. A direct
-            // connection has one if the node changed its source port to avoid a collision.
+            // connection has a NAT entry if the node changed its source port to avoid a collision.
             Some(entry)
                 if is_service || entry.translated.destination == after_pod_nat.destination =>
             {

@@ -46,8 +46,8 @@ pub(crate) const WAS_RUNNING_ENV: &str = "GETVPN_POD_WAS_RUNNING";
 /// time to obtain keys without dropping requests.
 const PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Longer form of `PLAINTEXT_GRACE_PERIOD` for a pod in the first step of migrating to encryption.
-/// In that step, the pod sends plaintext even if it has keys.
+/// How long a running pod may keep using plaintext if it joins during the first step of a migration
+/// to encryption. The period is long, because in that step the pod sends plaintext even with keys.
 const MIGRATION_PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Settings that a pod's member reads from its environment.

@@ -62,7 +62,7 @@ pub struct RunOptions {
     pub remove_firewall: bool,
     /// See [`GroupMember::open_until`].
     pub open_until: Option<Instant>,
-    /// Additional routes of the metrics endpoint.
+    /// Additional HTTP routes for the metrics server.
     pub extra_routes: axum::Router,
     /// State received from the previous process, which is still handling packets.
     pub inherited: Option<HandoverState>,

@@ -78,8 +78,8 @@ struct TablesState {
     /// IDs of the groups whose member addresses must be in nftables. These are the groups with a
     /// member-to-member rule.
     member_to_member_groups: BTreeSet<u32>,
-    /// Whether address announcements and path probes may be sent to other members. False while they
-    /// would not be encrypted.
+    /// Whether address announcements and path probes may be sent to other members. This is true
+    /// only when they can be encrypted.
     can_send_control_datagrams: bool,
     /// MTU of the TUN device. Path probes have this size, including the IP header.
     mtu: usize,
@@ -111,7 +111,8 @@ impl NftablesTables {
         lock(&self.state)
     }
 
-    /// Runs `change` on the state and writes the returned `ReplicaChanges` to nftables.
+    /// Modifies the state with the `change` closure, then applies the resulting changes to
+    /// nftables.
     fn modify_and_write(
         &self,
         change: impl FnOnce(&mut TablesState) -> ReplicaChanges,

@@ -65,8 +65,9 @@ impl RoutingPlan {
                 self.merge_rules_of_family(list, tunnel_table, &mut tables, has_later_rules)
             };
             let known = compact_family(&by_source);
-            // Omit source-matching rules from this list if `known` is not empty. They would be
-            // unreachable, because `known` handles all packets that have a source address.
+            // `known` holds the rules for packets that already have a source address. If there are
+            // any, the other list never sees such packets, so omit its rules that match on a
+            // source.
             let is_reachable = |rule: &&RoutingRule| known.is_empty() || rule.source.is_none();
             let list: Vec<RoutingRule> = list.iter().filter(is_reachable).cloned().collect();
             let unknown = compact_family(&list);
@@ -93,10 +94,9 @@ impl RoutingPlan {
         tables: &mut impl Iterator<Item = u32>,
         has_later_rules: bool,
     ) -> Vec<RoutingRule> {
-        // Sort the rules by source prefix, so that more of them can be merged. Sort only within a
-        // run of rules that select the same table, where order does not matter. Put a rule first if
-        // it can merge with the previous run. Put other mergeable rules last, next to the following
-        // run.
+        // Reorder the rules so that more of them can be merged. Order does not matter within a run
+        // of rules that select the same table, so sort each run by source prefix. Rules that can
+        // merge with the previous run go first. Other mergeable rules go last, beside the next run.
         let mut previous_source = None;
         let mut remaining = list.len();
         for same in list.chunk_by_mut(|one, next| one.table == next.table) {
@@ -114,7 +114,7 @@ impl RoutingPlan {
                 let count = source.and_then(|source| same_source.get(&source).copied());
                 let rank = match count {
                     Some(_) if source == previous_source => 0,
-                    // If no more rules follow, put the most common source prefix first.
+                    // In the last run of rules, sort the most common source prefix first.
                     _ if remaining == 0 => 1 + all - count.unwrap_or(0),
                     _ => 1 + count.unwrap_or(0),
                 };
@@ -209,10 +209,9 @@ impl RoutingPlan {
 }
 
 impl RoutingRule {
-    /// Returns the rule's optional source prefix, or `None` if the rule cannot become a route.
-    ///
-    /// To become a route, a rule must match only on addresses. It must also select `tunnel_table`
-    /// or the main table.
+    /// Returns `Some(source prefix)` if the rule can be converted to a route. Such a rule matches
+    /// only on addresses, and selects `tunnel_table` or the main table. `Some(None)` means any
+    /// source.
     fn source_if_mergeable(&self, tunnel_table: u32) -> Option<Option<IpNet>> {
         let by_addresses = Self {
             source: self.source,

@@ -17,7 +17,7 @@ pub(super) struct EgressRoute {
     pub(super) unprotected: bool,
     /// Source address that the kernel chooses for this route, if the interface is protected.
     pub(super) source: Option<IpAddr>,
-    /// Source address that masquerading chooses, which ignores the `src` of the route.
+    /// Source address of masqueraded packets. Masquerading ignores the route's `src` attribute.
     pub(super) masquerade_source: Option<IpAddr>,
 }
 

@@ -37,7 +37,7 @@ pub enum NetworkError {
     )]
     Unused(String),
     #[error(
-        "routing rule {preference} sends protected traffic to {destination} past the member, so it is dropped; give the rule a preference above {end}, or lower `network.rulePreference`"
+        "routing rule {preference} overrides getvpn's rules, so protected traffic to {destination} bypasses encryption and is dropped; give the rule a preference above {end}, or lower `network.rulePreference`"
     )]
     OverridingRule {
         preference: u32,
@@ -45,7 +45,7 @@ pub enum NetworkError {
         end: u32,
     },
     #[error(
-        "the host's route to {0} leads into the member's TUN device; add it again with `dev INTERFACE`"
+        "the host's route to {0} wrongly uses getvpn's TUN device; recreate the route with an explicit `dev INTERFACE`"
     )]
     LoopingRoute(ipnet::IpNet),
     /// `localInterface` has no address of the key server's IP version.

@@ -1,4 +1,4 @@
-//! Evaluates the host's own routing rules, to find out where packets would go without the member.
+//! Evaluates the host's own routing rules, to find out how packets would be routed without getvpn.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -19,7 +19,8 @@ pub(super) struct HostRule {
     pub(super) source: IpNet,
     pub(super) destination: IpNet,
     pub(super) table: u32,
-    /// The rule ignores routes with a shorter prefix (`suppress_prefixlength`).
+    /// Minimum prefix length of the routes that this rule can select (from
+    /// `suppress_prefixlength`).
     pub(super) min_prefix_len: u32,
 }
 
@@ -42,7 +43,8 @@ pub(super) struct HostRoutes {
 }
 
 impl HostRoutes {
-    /// Returns the routes that a rule can select, narrowed to the rule's destination.
+    /// Returns the routes in the rule's table that the rule can select. Each route's prefix is
+    /// intersected with the rule's destination prefix.
     fn routes_of(&self, rule: &HostRule) -> impl Iterator<Item = EgressRoute> {
         let routes = self.tables.get(&rule.table).into_iter().flatten();
         let routes =
@@ -67,7 +69,8 @@ impl HostRoutes {
             .filter(|rule| rule.source.prefix_len() == 0)
     }
 
-    /// Merges the tables into one, omitting routes that an earlier rule shadows.
+    /// Flattens the host's routing tables into one list. Omits a route if an earlier routing rule
+    /// already routes its destination.
     pub(super) fn effective_routes(&self) -> Vec<EgressRoute> {
         let mut effective: Vec<EgressRoute> = Vec::new();
         for rule in self.rules_for_any_source() {
@@ -93,7 +96,8 @@ impl HostRoutes {
         effective
     }
 
-    /// Returns whether another VPN captures all traffic with a rule, as `wg-quick` does.
+    /// Returns whether another VPN, such as `wg-quick`, has a routing rule that captures all
+    /// traffic.
     pub(super) fn has_full_tunnel(&self) -> bool {
         self.rules_for_any_source().any(|rule| {
             self.routes_of(rule)
@@ -102,8 +106,9 @@ impl HostRoutes {
         })
     }
 
-    /// Returns the rules before `preference` that route packets through a protected interface, with
-    /// one entry for each destination. These packets never reach the member's rules.
+    /// Returns the host's routing rules that override ours. Such a rule precedes `preference` and
+    /// routes packets through a protected interface. The result has one entry per rule and
+    /// destination.
     pub(super) fn overriding_rules(&self, preference: u32) -> Vec<HostRule> {
         let earlier = self
             .rules

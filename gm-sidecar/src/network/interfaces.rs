@@ -9,8 +9,8 @@ use super::{
 };
 use crate::firewall::UplinkAddresses;
 
-/// Smallest route MTU that sizes the TUN device. Below it, the device would have less than the 1280
-/// bytes that IPv6 needs, so path MTU discovery handles such routes.
+/// Route MTUs below this value are ignored when computing the TUN device's MTU. They would leave
+/// less than the 1280 bytes that IPv6 needs. Path MTU discovery handles those routes instead.
 const MIN_ROUTE_MTU: u32 = 1360;
 
 impl RoutingManager {
@@ -104,7 +104,8 @@ impl RoutingManager {
         inputs.is_some_and(|inputs| !inputs.host.forwarding_families.is_empty())
     }
 
-    /// Checks that protected traffic could reach the member at the last routing update.
+    /// Checks that the host's own routes and rules do not conflict with ours, and that a protected
+    /// interface is in use. Uses the host's state as of the last routing update.
     pub fn check_host_routing(&self) -> Result<(), NetworkError> {
         let Some(RoutingInputs { host, plan, .. }) = &self.applied_inputs else {
             return Ok(());

@@ -93,7 +93,7 @@ pub(super) struct NextHop {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct HostNetwork {
     pub(super) uplinks: UplinkAddresses,
-    /// Destination of a route of the host whose gateway is on the TUN device.
+    /// Destination of a third-party route that wrongly reaches its gateway through the TUN device.
     pub(super) looping_route: Option<IpNet>,
     /// Usable addresses on protected interfaces, best first, excluding link-local addresses.
     pub(super) addresses: Vec<IpAddr>,
@@ -110,11 +110,11 @@ pub(super) struct HostNetwork {
     /// Map from destination prefix to the kind of egress interface, protected or unprotected.
     pub(super) egress: EgressMap,
     /// Routes of the main table, which can be very large on a gateway. They are loaded only if the
-    /// policy has a member-to-member rule, or with `has_full_tunnel`.
+    /// policy has a member-to-member rule, or if `has_full_tunnel` is set.
     pub(super) main_routes: Vec<Route>,
     /// Whether another VPN captures all traffic. The member's own packets bypass that VPN.
     pub(super) has_full_tunnel: bool,
-    /// The host's source address by destination.
+    /// Map from destination prefix to the source address that the host would select.
     pub(super) sources: BTreeMap<IpNet, IpAddr>,
     /// Rules that precede ours and route packets through a protected interface.
     pub(super) overriding_rules: Vec<HostRule>,
@@ -296,7 +296,7 @@ fn build_rules(
         });
     }
     rules.extend([
-        // Route our own ESP packets and decrypted packets as the host would.
+        // Use the host's normal routing for our own ESP packets and for decrypted packets.
         RoutingRule {
             mark: Some(params.mark),
             ..RoutingRule::new(family, MAIN_TABLE_ID)
@@ -417,10 +417,10 @@ pub(super) fn source_prefixes_to_match(
         .collect()
 }
 
-/// Returns whether routing must also match on source addresses, which takes a second rule list.
+/// Returns whether a second list of routing rules is needed to match on source addresses.
 ///
-/// Matching only on the destination can catch packets that the policy does not cover. Such packets
-/// are forwarded or come from another local address.
+/// Rules that match only the destination can capture packets whose source is outside the policy.
+/// This affects forwarded packets and packets from other local addresses.
 fn needs_source_rules(plan: &TrafficPlan, host: &HostNetwork, family: Family) -> bool {
     let own = || host.addresses.iter().chain(&host.other_addresses);
     plan.outbound_rules().any(|(_, selector)| {

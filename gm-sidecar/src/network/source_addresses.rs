@@ -1,4 +1,5 @@
-//! Gives routes into the TUN device the source address that the host would use without the member.
+//! Selects the preferred source address (`src`) of each route into the TUN device. The address is
+//! the one that the host would use without getvpn.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -10,8 +11,8 @@ use super::egress_map::EgressRoute;
 use super::host_routes::{overlaps, supernets};
 use super::routing_plan::{Route, RouteKind};
 
-/// Maximum number of destination prefixes with their own source address. Longer prefixes beyond
-/// this limit use the address of the enclosing prefix.
+/// Maximum size of the map from destination prefix to source address. If there are more prefixes,
+/// the longest are dropped and inherit their parent's source address.
 const MAX_PREFIXES: usize = 1024;
 
 /// Maps destination prefixes to source addresses. Omits a prefix if its parent has the same source.
@@ -40,8 +41,10 @@ pub(super) fn index_by_destination(
     sources.into_iter().take(MAX_PREFIXES).collect()
 }
 
-/// Sets the source address of the TUN routes, and adds a route for each subnet that needs another
-/// address. A route keeps its address if the policy does not cover the host's choice.
+/// Sets the preferred source address of each route into the TUN device, by looking up its
+/// destination in `sources`. Adds a more specific route if a subnet needs a different source.
+///
+/// A route is left unchanged if the policy does not protect traffic from the new source address.
 pub(super) fn apply(
     routes: &mut Vec<Route>,
     sources: &BTreeMap<IpNet, IpAddr>,

@@ -1,21 +1,24 @@
-//! Gives the TUN device an address where the kernel needs one. Otherwise the device has none.
+//! Assigns IP addresses to the TUN device if NAT or reverse-path filtering requires them.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::{NetworkError, RoutingManager, sysctl};
 
-/// An address that the kernel never chooses as the source of a packet.
+/// Dummy address for the TUN device, needed for loose reverse-path filtering. The kernel never
+/// selects it as a source address.
 const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 71));
 
 impl RoutingManager {
-    /// `addresses` are those of the protected interfaces.
+    /// Assigns IP addresses to the TUN device if needed. `addresses` lists the addresses of the
+    /// protected interfaces.
     pub(super) async fn assign_tun_addresses(
         &self,
         tun_index: u32,
         addresses: &[IpAddr],
     ) -> Result<(), NetworkError> {
         if self.pod_has_nat {
-            // `REDIRECT` sends a packet to the first address of the device on which it arrived.
+            // Copy the pod's addresses to the TUN device. The iptables `REDIRECT` target rewrites a
+            // packet's destination to the first address of the ingress device.
             let has_ipv6 = !sysctl::is_ipv6_disabled(&self.params.tun);
             for address in addresses.iter().filter(|it| it.is_ipv4() || has_ipv6) {
                 self.kernel.add_host_address(tun_index, *address).await?;
@@ -24,8 +27,9 @@ impl RoutingManager {
                 .delete_host_address(tun_index, PLACEHOLDER)
                 .await?;
         } else if let Some((_, 1..)) = sysctl::rp_filter(&self.params.tun) {
-            // On a device without an address, loose mode acts like strict mode. That would drop
-            // decrypted packets whose replies reach the TUN device only by a firewall mark.
+            // Add a dummy address, because loose `rp_filter` acts as strict on a device with no
+            // address. Strict filtering drops decrypted packets if their return route depends on an
+            // fwmark.
             self.kernel.add_host_address(tun_index, PLACEHOLDER).await?;
         }
         Ok(())

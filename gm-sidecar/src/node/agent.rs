@@ -138,7 +138,7 @@ impl Agent {
             .map_err(NodeError::with_path(&feed_path))?;
         self.spawn_critical_thread("feed", move |_| {
             feed_relay::serve_members(feeds)
-                .map_err(NodeError::with_operation("relay the operator's updates"))
+                .map_err(NodeError::with_operation("forward address and Service updates to members"))
         });
 
         self.spawn_critical_thread("members", move |agent| {

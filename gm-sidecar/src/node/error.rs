@@ -54,7 +54,7 @@ pub(crate) enum NodeError {
     Cleanup(Box<RunError>),
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// A stored error that is returned to several callers.
+    /// An error in an `Arc`, so that it can be returned to several callers.
     #[error(transparent)]
     Shared(#[from] Arc<NodeError>),
 }
@@ -93,7 +93,7 @@ pub(crate) enum CniConfigError {
     #[error("the CNI configuration has neither `type` nor `plugins`")]
     NoPlugins,
     #[error(
-        "Multus is not supported in node mode, because Multus would delegate to getvpn's copy of the CNI configuration; use sidecars instead of the node agent"
+        "Multus is not supported in node mode, because it would mistake getvpn's CNI configuration file for the default network; use sidecars instead of the node agent"
     )]
     Multus,
     #[error(

@@ -39,14 +39,16 @@ impl CniInstaller {
         let (mut list, mut plugins) =
             split_config(&json).map_err(|error| error.with_path(&primary))?;
         self.inline_plugin_files(&mut list, &mut plugins)?;
-        // The primary file lists getvpn if another plugin copied it from ours, as Cilium does.
+        // Remove any existing getvpn entry from the plugin list. Some CNI plugins, such as Cilium,
+        // copy that entry into their own configuration file.
         plugins.retain(|plugin| plugin["type"] != PLUGIN_NAME);
         let entry = json!({
             "type": PLUGIN_NAME,
             "capabilities": { POD_ANNOTATIONS_CAPABILITY: true },
             "copyOf": runtime::tls::fingerprint(json!([list, plugins]).to_string().as_bytes()),
         });
-        // Earlier releases hashed the file's bytes.
+        // Also accept the plugin entry that earlier releases wrote. They computed `copyOf` from the
+        // raw configuration file instead of the parsed JSON.
         let mut legacy_entry = entry.clone();
         legacy_entry["copyOf"] = runtime::tls::fingerprint(&json).into();
         let copy = self.config_directory.join(CONFIG_FILE);
@@ -68,8 +70,8 @@ impl CniInstaller {
         write_atomically(&copy, format!("{list:#}\n").as_bytes(), 0o600)
     }
 
-    /// Appends the plugins in the directory that is named after the network (CNI 1.1). The runtime
-    /// would otherwise run them after getvpn.
+    /// Appends the plugins from the drop-in files `<network name>/*.conf` (CNI 1.1) to `plugins`.
+    /// Otherwise, the container runtime would run those plugins after getvpn.
     fn inline_plugin_files(
         &self,
         list: &mut Value,
@@ -131,8 +133,8 @@ impl CniInstaller {
 
     /// Removes the CNI plugin's configuration file.
     ///
-    /// The binary stays. CRI-O deletes each pod with the plugin list that created it, and other
-    /// plugins may have copied our list.
+    /// The binary stays, because it may still be invoked. CRI-O deletes a pod with the same plugins
+    /// that created the pod. Other CNI plugins may also have copied our configuration.
     pub(super) fn remove(&self) -> Result<(), NodeError> {
         remove_file(&self.config_directory.join(CONFIG_FILE))
     }

@@ -158,7 +158,7 @@ pub(super) fn move_nat_entries_into_pod(
         .map_err(NodeError::with_operation("open the node's conntrack table"))?;
     netns::run_in_namespace(&sandbox.netns, || {
         open_connections::take_over_node_nat(&node, &sandbox.addresses, services).map_err(
-            NodeError::with_operation("move conntrack entries into the pod"),
+            NodeError::with_operation("preserve the pod's open Service connections (conntrack)"),
         )
     })
 }

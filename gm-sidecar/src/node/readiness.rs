@@ -54,8 +54,8 @@ impl Readiness {
         }
     }
 
-    /// Returns an error unless the node agent is ready. `has_config_file` tells whether getvpn's
-    /// CNI configuration file exists.
+    /// Returns an error unless the node agent is ready. `is_configured` is true if getvpn's CNI
+    /// configuration file exists.
     pub(super) fn check_ready(&self, is_configured: bool, now: Instant) -> Result<(), NodeError> {
         self.installed.clone()?;
         if self.was_config_removed_repeatedly(now) || !is_configured {

@@ -1,4 +1,5 @@
-//! The state files in [`NODE_DIRECTORY`], which agents and plugins of different releases share.
+//! The node agent's state files in [`NODE_DIRECTORY`]. Different releases of the agent and the CNI
+//! plugin use the same files.
 //!
 //! | path | content |
 //! |---|---|
@@ -112,7 +113,7 @@ pub(super) fn remove_file(path: &Path) -> Result<(), NodeError> {
     }
 }
 
-/// Returns the paths in a directory. A missing directory is empty, and other failures are logged.
+/// Lists the paths in a directory. Treats a missing directory as empty, and logs other errors.
 pub(super) fn list_directory(path: &Path) -> Vec<PathBuf> {
     let entries = ok_or_log(path, fs::read_dir(path)).into_iter().flatten();
     entries

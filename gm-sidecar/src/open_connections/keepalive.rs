@@ -1,4 +1,5 @@
-//! Makes idle TCP connections visible to the nodes after encryption is turned off.
+//! Triggers ACKs on idle TCP connections after encryption is turned off, so that the nodes create
+//! conntrack entries.
 //!
 //! The nodes have no conntrack entry for a connection that was opened while encrypted. If the
 //! server sent the first plaintext packet, NetworkPolicies would reject it as a new connection.

@@ -1,7 +1,7 @@
-//! Serves the status, log and connectivity probes of a member on a node to the pod's owner.
+//! HTTP endpoints for a member's status, log and connectivity probes in node mode.
 //!
-//! `kubectl getvpn` reaches these routes through a port forward. The pod's containers can reach
-//! them too, so they reveal no keys and cannot change the member.
+//! The pod's owner reaches them with `kubectl getvpn`, through a port forward. The pod's containers
+//! can also connect, so the endpoints reveal no keys and cannot change the member.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -22,7 +22,8 @@ use crate::metrics::LatestReport;
 use crate::reachability::{ProbeKind, ProbeOutcome, ReachabilityProbe, probe_and_count_plaintext};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay before each probe. A probe runs `nft`, whose CPU time the node agent pays for.
+/// Delay that rate-limits connectivity probes. Each probe runs `nft`, which counts towards the node
+/// agent's CPU usage.
 const PROBE_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) fn router(latest: LatestReport, state_dir: PathBuf) -> Router {
@@ -33,8 +34,8 @@ pub(super) fn router(latest: LatestReport, state_dir: PathBuf) -> Router {
         .route_layer(map_request(require_localhost))
 }
 
-/// Rejects remote clients. Istio forwards them from 127.0.0.6, so other loopback addresses count as
-/// remote.
+/// Accepts requests only from 127.0.0.1 and ::1. Other loopback addresses are rejected, because
+/// Istio proxies remote clients from 127.0.0.6.
 async fn require_localhost(
     Extension(client): Extension<HttpClientInfo>,
     request: Request,
@@ -48,7 +49,7 @@ async fn require_localhost(
 async fn probe(
     Json(request): Json<ProbeRequest>,
 ) -> Result<Json<ProbeOutcome>, (StatusCode, String)> {
-    // Run one probe at a time, because a process has only one table of plaintext counters.
+    // Run one probe at a time, because all probes in a process use the same nftables counter table.
     static RUNNING: Mutex<()> = Mutex::const_new(());
     let guard = RUNNING.lock().await;
     tokio::time::sleep(PROBE_DELAY).await;

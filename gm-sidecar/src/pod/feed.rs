@@ -173,7 +173,7 @@ impl Subscription {
                 Ok(())
             },
         );
-        // Delay the `Join` request until the member writes the operator's updates to nftables.
+        // Send the `Join` request only after the member has started applying updates to nftables.
         // After `Join`, the operator assumes that every acknowledged update is in effect.
         let join = async {
             acknowledged.notified().await;

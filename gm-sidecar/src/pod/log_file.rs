@@ -1,4 +1,5 @@
-//! Keeps the recent log of a member on a node in its state directory, so that it survives restarts.
+//! Log files for a member in node mode. Recent lines are kept in the member's state directory, so
+//! that they survive restarts.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -6,7 +7,7 @@ use std::path::Path;
 
 const CURRENT_FILE: &str = "member.log";
 const PREVIOUS_FILE: &str = "member.log.1";
-/// Size at which the current file replaces the previous one.
+/// Size at which the log file is rotated.
 const ROTATION_BYTES: u64 = 64 << 10;
 
 pub(crate) fn append(directory: &Path, line: &str) -> io::Result<()> {
@@ -19,7 +20,7 @@ pub(crate) fn append(directory: &Path, line: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the saved lines, oldest first.
+/// Returns the contents of the rotated and current log files, oldest line first.
 pub(super) fn read(directory: &Path) -> String {
     [PREVIOUS_FILE, CURRENT_FILE]
         .map(|name| fs::read_to_string(directory.join(name)).unwrap_or_default())

@@ -299,7 +299,8 @@ fn bind_source_port(socket: &Socket, remote: SocketAddr) -> io::Result<()> {
             result => return result,
         }
     }
-    // All ports are taken. An ephemeral port still works unless the socket's address is translated.
+    // Fall back to an ephemeral port, because all of `OPERATOR_SOURCE_PORTS` are in use. The
+    // connection still works unless the socket's address is translated by NAT.
     Ok(())
 }
 

@@ -300,8 +300,8 @@ impl PolicyEnforcer {
                 self.install_firewall();
             }
         }
-        // Always recheck the host's NAT rules. A NAT chain may have been added even if `change`
-        // reports something else.
+        // Recheck the host's NAT rules after every nftables notification. A NAT chain may have been
+        // added, whatever kind of change was reported.
         self.adapt_to_host_nat();
     }
 
@@ -385,7 +385,8 @@ impl PolicyEnforcer {
         {
             let before = self.firewall.build_ruleset(&self.desired_plan);
             self.firewall.uplinks.clone_from(uplinks);
-            // A reinstall also makes the firewall forget the NAT addresses that it learned.
+            // Reinstall the firewall rules if they changed. On a host with NAT, always reinstall
+            // them, to clear the NAT addresses that the firewall has learned.
             self.firewall_stale |= self.firewall.host_has_nat
                 || self.firewall.build_ruleset(&self.desired_plan) != before;
         }

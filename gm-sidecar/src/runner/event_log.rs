@@ -40,7 +40,7 @@ impl EventLog {
         log_member_event(event, left_out);
     }
 
-    /// Counts a datagram that could not be sent, and logs one per second at most.
+    /// Records a failure to send a datagram. Logs at most one failure per second.
     pub(super) fn record_send_failure(
         &self,
         now: Instant,

@@ -193,7 +193,8 @@ pub async fn run(
         .iter()
         .any(|group| !group.key_server_names.is_empty())
     {
-        // Names are resolved later, when the process may no longer bind a privileged port.
+        // Bind the IKE sockets for both IP versions now. Key server hostnames are resolved later,
+        // after the process has lost the capability to bind privileged ports.
         ike.ensure_bound(&[(Ipv4Addr::UNSPECIFIED, 0).into()])?;
         if let Err(error) = ike.ensure_bound(&[(Ipv6Addr::UNSPECIFIED, 0).into()]) {
             tracing::debug!(%error, "cannot reach key servers over IPv6");
@@ -252,7 +253,8 @@ pub async fn run(
         .as_ref()
         .map_or(default, |metrics| metrics.listen);
     match serve_metrics(listen, router, &shutdown).await {
-        // Another member on this host may have the default port.
+        // Continue without metrics if the default port is unavailable. Another member on this host
+        // may be using that port.
         Err(error) if config.metrics.is_none() => {
             tracing::info!(%error, "not serving metrics and health checks")
         }

@@ -152,8 +152,8 @@ fn update_migration_step_sets(
 /// Renders the nftables rules that set the fwmark on member-to-member packets, for one direction.
 /// Appends helper chains to `chains`.
 ///
-/// `own_field` is the keyword for this pod's address (`saddr` or `daddr`), and
-/// `peer_address_keyword` is the other one. No mark is set if either address is in `plaintext_set`.
+/// `own_field` is the keyword for this pod's address (`saddr` or `daddr`), and `peer_field` is the
+/// keyword for the peer's address. No mark is set if either address is in `plaintext_set`.
 fn render_marking_rules(
     chains: &mut String,
     own_field: &str,

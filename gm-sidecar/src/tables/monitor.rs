@@ -24,13 +24,14 @@ use crate::open_connections::{self, TcpSockets};
 /// Interval for probing other members during a migration to encryption. The report to the operator
 /// is refreshed at the same rate.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of ticks between reads of the recorded plaintext flows. A new flow triggers a report to
-/// the operator. During a migration to encryption, flows are read on every tick instead.
+/// Number of ticks between reads of the plaintext flows recorded in nftables. It limits how soon
+/// the operator learns of a new flow. During a migration to encryption, flows are read on every
+/// tick.
 const FLOW_POLL_INTERVAL_TICKS: u32 = 5;
 /// Maximum interval between reports to the operator.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Number of ticks that trigger ACKs on plaintext connections after a migration step changes.
-/// Conntrack keeps an entry for long only after it has seen several packets, in both directions.
+/// Number of TCP keepalives to send, one per tick, after connections switch to plaintext. Conntrack
+/// expires an entry quickly unless it has seen several packets in both directions.
 const KEEPALIVE_ROUNDS: u8 = 5;
 const NODE_AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -173,7 +174,8 @@ impl TablesState {
         })
     }
 
-    /// Keeps idle connections working if a migration step has switched them to plaintext.
+    /// Starts sending TCP keepalives if any connections may have switched to plaintext. Idle
+    /// connections need them to regain their conntrack entries on the nodes.
     pub(super) fn start_keepalives(&mut self) {
         let mut steps = self.kernel.iter().flat_map(|it| it.roster.steps.values());
         if steps.any(|it| *it == MigrationStep::InboundOnly) {

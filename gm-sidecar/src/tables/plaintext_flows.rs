@@ -195,9 +195,8 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
     )
 }
 
-/// Returns whether a bypass selector is meant for a server's replies, meaning that it restricts
-/// only the source port. It must not exempt client packets, because a client can pick any source
-/// port.
+/// Returns whether a bypass selector restricts only the source port. Such a selector is meant for a
+/// server's replies. It must not exempt client packets, because a client can pick any source port.
 fn is_reply_selector(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT && selector.destination_ports == ANY_PORT
 }

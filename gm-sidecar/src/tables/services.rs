@@ -230,8 +230,8 @@ impl ServiceRuleParams {
             let _ = writeln!(lookups, "{condition}{key} vmap @{kind}_targets");
         }
         let mut unknown = String::new();
-        // Add the NAT chain only if needed, because it enables conntrack, which slows down every
-        // packet. It runs after a service mesh has redirected connections at priority -100.
+        // Add the NAT chain only if needed. NAT enables conntrack, which slows down every packet.
+        // The chain runs after a service mesh's redirect rules, which have priority -100.
         if !lookups.is_empty() {
             let _ = writeln!(
                 text,

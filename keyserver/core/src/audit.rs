@@ -42,7 +42,7 @@ pub enum AuditEvent {
         duration: Duration,
     },
     /// All keys of a group were replaced as a precaution. The key server's state may have been
-    /// restored from an outdated snapshot.
+    /// restored from an old disk or VM snapshot.
     KeysReset { group: String },
     /// This key server evicted a member again, because the other key servers had no record of the
     /// first eviction.

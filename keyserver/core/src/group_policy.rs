@@ -51,15 +51,16 @@ pub fn current_and_staged_keys(
             }
         }
     }
-    // Members without an access list match packets against the SAs in this order.
+    // Sort the keys in policy order. A member that has no access list matches packets against the
+    // SAs in the order received.
     keys.sort_by_key(|entry| entry.association.policy.order);
     keys
 }
 
 /// Returns whether every SA has a current or staged key.
 ///
-/// GDOI and third-party members derive their rules from the keys that they receive. They would send
-/// the traffic of an SA without a key unencrypted.
+/// GDOI and third-party members derive their rules from the keys that they receive. If an SA had no
+/// key, they would send its traffic unencrypted.
 pub(crate) fn has_key_for_every_sa(associations: &GroupSaTable, time: LogTime) -> bool {
     let mut chains = associations.required_key_chains().map(|slot| slot.chain);
     chains.all(|chain| {

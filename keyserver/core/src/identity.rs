@@ -8,11 +8,11 @@ use gikev2::crypto::PeerCertificate;
 use gikev2::wire::{IdType, Identification};
 use serde::{Deserialize, Serialize};
 
-/// Private-use ID type (RFC 7296 §3.5) for a pseudo-identity that holds a certificate's expiry
-/// time.
+/// Private-use IKE ID type (RFC 7296 §3.5) that stores a certificate's expiry time.
 ///
-/// A pseudo-identity is metadata stored among a member's alternative names. Every key server
-/// release preserves those names. No member can authenticate with this ID type.
+/// Member metadata is encoded as pseudo-identities in the member's list of alternative names,
+/// because every key server release preserves that list. No member can authenticate with this ID
+/// type.
 const ID_TYPE_CERTIFICATE_EXPIRY: u8 = 201;
 
 /// Private-use IKE ID type that serves only as a flag. It records that the member registered over
@@ -131,8 +131,7 @@ impl MemberIdentity {
             .then(|| u64::from_be_bytes(bytes).saturating_mul(1_000))
     }
 
-    /// Creates a flag that says that a member registered over GDOI. The flag is encoded as an
-    /// identity.
+    /// Creates a pseudo-identity that marks a member as registered over GDOI.
     pub(crate) fn new_gdoi_flag() -> Self {
         Self {
             id_type: ID_TYPE_GDOI_FLAG,
@@ -141,8 +140,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Creates a flag that says that a member could also register over GDOI. The flag is encoded as
-    /// an identity. Such a member might know the GDOI KEK from an earlier registration.
+    /// Creates a pseudo-identity that marks a member whose credentials also work for GDOI. Such a
+    /// member might know the GDOI KEK from an earlier registration.
     pub(crate) fn new_gdoi_capable_flag() -> Self {
         Self {
             id_type: ID_TYPE_GDOI_CAPABLE_FLAG,

@@ -56,11 +56,12 @@ pub const TICK_COMMAND_INTERVAL: Duration = Duration::from_secs(3);
 /// at least once per [`TICK_COMMAND_INTERVAL`].
 const MAX_COMMAND_AGE_MS: u64 = 5_000;
 
-/// A secondary sets its clock back if it is ahead of the primary by more than this.
+/// Maximum clock skew, in milliseconds. A secondary key server that is further ahead of the primary
+/// sets its clock back.
 const MAX_CLOCK_LEAD_MS: u64 = 500;
-/// Minimum interval between the two commands that confirm a secondary's lead.
+/// Minimum interval between the two clock skew samples that are needed to set the clock back.
 const LEAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum difference between the leads that the two commands show.
+/// Maximum difference between two clock skew samples that still count as equal, in milliseconds.
 const LEAD_TOLERANCE_MS: u64 = 100;
 
 /// One key server's estimate of replicated time.
@@ -82,7 +83,7 @@ pub struct LogClock {
     lower_bound: (LogTime, Instant),
     /// The timestamp of the last applied command, and the time at which it was applied.
     last_command: (LogTime, Instant),
-    /// How far the clock was ahead of an earlier command from the primary, in milliseconds, and when.
+    /// The previous clock skew sample: `(milliseconds ahead of the primary, time of measurement)`.
     lead_sample: Option<(u64, Instant)>,
 }
 
@@ -157,7 +158,10 @@ impl LogClock {
         }
     }
 
-    /// Sets the clock back to `applied` if an earlier command showed the same lead. Commands that a partition delayed arrive together, so they show different leads.
+    /// Sets the local clock back to `applied` if it is consistently ahead of the primary's clock.
+    ///
+    /// Two Raft commands must show the same skew. This rules out a network partition, whose delayed
+    /// commands arrive in a burst and show different skews.
     fn correct_lead(&mut self, now: Instant, applied: LogTime) {
         let lead = self.anchor.millis_since(applied);
         match self.lead_sample {
@@ -194,7 +198,9 @@ impl LogClock {
     /// Synchronises the clock to the last applied Raft command. That command must have come from
     /// the current primary (Raft leader), not from log replay.
     pub fn sync_to_primary(&mut self, now: Instant) {
-        // The command's age explains a small lead. A larger one comes from an earlier primary.
+        // Reset `lower_bound` if it is too far ahead of the last command's timestamp. The command's
+        // age explains a skew of up to one tick interval. A larger skew comes from a previous
+        // primary's clock.
         let (time, since) = self.last_command;
         let plausible = extrapolate(time, since, now + TICK_COMMAND_INTERVAL);
         if extrapolate(self.lower_bound.0, self.lower_bound.1, now) > plausible {

@@ -45,7 +45,9 @@ pub enum CommandError {
     #[error("cannot change the ID of an existing group")]
     GroupIdImmutable,
     /// A different signing key with the same label already exists.
-    #[error("a different signing key is in use; approve the overwrite to replace it")]
+    #[error(
+        "a different signing key already has this label; to replace it, run `kubectl getvpn rsa import` with `--overwrite`"
+    )]
     SigningKeyConflict,
     /// The group has no keys yet, because it is waiting for its signing key.
     #[error("the group has no keys yet")]

@@ -204,7 +204,8 @@ pub fn build_registration_response(
         .members
         .get(registration_id)
         .filter(|member| member.epoch == group.epoch)?;
-    // Only third-party members do not acknowledge rekeys.
+    // Fail a third-party member's registration if any SA lacks a key. Third-party members are the
+    // only ones that do not acknowledge rekeys.
     if !member.acknowledges && !group_policy::has_key_for_every_sa(&group.associations, time) {
         return None;
     }

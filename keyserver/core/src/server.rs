@@ -82,8 +82,8 @@ pub struct KeyServer {
     clock_resyncs: PendingPseudotimeResyncs,
     role: Role,
     term: u64,
-    /// Whether the local state is confirmed to be up to date, rather than restored from a stale
-    /// snapshot. See [`Self::is_state_up_to_date`].
+    /// Whether the local state is confirmed to be up to date, rather than restored from an old disk
+    /// or VM snapshot. See [`Self::is_state_up_to_date`].
     state_is_current: bool,
     reset: Option<KeyReset>,
     lost_evictions: LostEvictions,
@@ -118,7 +118,7 @@ struct LocalEndpoint {
 }
 
 impl KeyServer {
-    /// Creates a key server from `state`, which is either empty or loaded from a snapshot.
+    /// Creates a key server from `state`, which is either empty or loaded from a Raft snapshot.
     /// `unix_ms` is the wall clock in milliseconds.
     pub fn new(
         config: Config,

@@ -33,7 +33,7 @@ use crate::state::command::{Action, Command, CommandKey, Rekey};
 const FORMAT_VERSION: u8 = 6;
 
 /// Maximum amount by which one Raft command can advance the cluster-wide clock: 30 days, in
-/// milliseconds. After a longer outage, the clock lags real time. It never leads real time.
+/// milliseconds. After a longer outage, the clock is behind real time, but never ahead.
 const MAX_CLOCK_ADVANCE_MS: u64 = 30 * 86_400_000;
 
 /// The replicated state of a key server cluster.
@@ -105,7 +105,7 @@ impl State {
         self.recent.get(key)
     }
 
-    /// Encodes the state as a snapshot. The result contains secret keys.
+    /// Encodes the state as a Raft snapshot. The result contains secret keys.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         let policies = self.groups.iter().filter_map(|(group_id, group)| {
             let gdoi = group.policy.registration.gdoi?;
@@ -119,8 +119,8 @@ impl State {
         )
     }
 
-    /// Decodes a snapshot. Fails with [`CodecError`] if the format version differs or the data is
-    /// corrupt.
+    /// Decodes a Raft snapshot. Fails with [`CodecError`] if the format version differs or the data
+    /// is corrupt.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let (mut state, rest) =
             crate::snapshot::decode_with_remainder::<Self>(FORMAT_VERSION, bytes)?;

@@ -77,7 +77,9 @@ impl RtnetlinkClient {
                 if route.header.protocol == ROUTE_PROTOCOL {
                     ours += 1;
                 } else if table_of(&route) != LOCAL_TABLE_ID {
-                    // Without `dev`, the kernel finds the device of an IPv6 gateway through our rules.
+                    // Detect third-party routes that point at the TUN device. This can happen if an
+                    // IPv6 route is added without `dev`, because the kernel then resolves the
+                    // gateway through our routing rules.
                     let has_gateway = route
                         .attributes
                         .iter()
@@ -242,7 +244,8 @@ fn classify_route(
     })
 }
 
-/// Returns the rule if it looks up a table for unmarked packets, based only on their addresses.
+/// Parses a netlink routing rule. Returns `None` unless the rule selects a table, applies to
+/// packets without an fwmark, and otherwise matches only on addresses.
 fn parse_rule(message: &RuleMessage) -> Option<HostRule> {
     let header = &message.header;
     let any = default_route_prefix(match header.family {
@@ -268,7 +271,7 @@ fn parse_rule(message: &RuleMessage) -> Option<HostRule> {
             RuleAttribute::Destination(address) => {
                 rule.destination = IpNet::new(address, header.dst_len).ok()?.trunc()
             }
-            // The kernel reports -1 if nothing is suppressed.
+            // If `suppress_prefixlength` is unset, the kernel reports -1, which wraps to 0 here.
             RuleAttribute::SuppressPrefixLen(length) => {
                 rule.min_prefix_len = length.wrapping_add(1)
             }

@@ -140,7 +140,8 @@ impl RtnetlinkClient {
         })
     }
 
-    /// Adds an address without a route to the device, unless the device has it.
+    /// Adds an address to the device without creating a route. Does nothing if the address already
+    /// exists.
     pub(in crate::network) async fn add_host_address(
         &self,
         device: u32,

@@ -53,7 +53,8 @@ pub(super) fn build_rules(
                 ..rule
             }));
         }
-        // Fragments have no ports, so the firewall marks them. Local delivery reassembles them.
+        // Deliver IPv4 fragments locally, so that the kernel reassembles them. Fragments have no
+        // ports, so match them by the fwmark that the firewall sets.
         if family == Family::V4 {
             rules.push(RoutingRule {
                 mark: Some(fragment_mark(params.mark)),
@@ -83,8 +84,8 @@ pub(super) fn build_rules(
     rules
 }
 
-/// Returns the inbound direction of the local bypass entries that cover all protocols. ESP between
-/// these addresses cannot belong to the group.
+/// Returns selectors for inbound traffic that the local bypass list exempts from encryption. Only
+/// entries that cover all protocols count. ESP that matches such an entry is not group traffic.
 fn bypassed_replies(plan: &TrafficPlan) -> impl Iterator<Item = Selector> {
     plan.entries
         .iter()

@@ -21,8 +21,8 @@ use crate::state::membership::Member;
 use crate::state::sent_rekeys::SentRekey;
 use queue::{DeliveryAction, RecipientQueue};
 
-/// Interval between batches of unicast rekey messages. Each acknowledgement frees a slot in the
-/// current batch.
+/// Interval between batches of unicast rekey messages. Each acknowledgement lets one more message
+/// be sent before the next batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The destination of a rekey transmission: one member or the multicast group.
@@ -269,8 +269,8 @@ impl RekeyDelivery {
         removed
     }
 
-    /// Starts sending a member its next rekey, now that `self.rekeys[index]` is done for that
-    /// member. Does nothing if the member is still waiting for an older rekey.
+    /// Starts sending the next rekey to a member, after delivery of `self.rekeys[index]` to that
+    /// member has finished. Does nothing if the member is still waiting for an older rekey.
     fn unblock_next_rekey(&mut self, index: usize, registration_id: u64) {
         let mut pending = self
             .rekeys

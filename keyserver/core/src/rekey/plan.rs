@@ -70,10 +70,10 @@ pub enum KeyChange {
     /// GDOI KEK.
     RotateKekAndResetGdoi,
     /// Replaces all keys and makes all members re-register. Stored counters such as the Message ID
-    /// are not trusted, because they may come from an old snapshot.
+    /// are not trusted, because they may come from an old disk or VM snapshot.
     Reset {
         /// Whether to skip ahead in the SPI sequence. This avoids reusing SPIs that were allocated
-        /// after the restored snapshot was taken.
+        /// after a restored disk or VM snapshot was taken.
         skip_spis: bool,
     },
     /// Evicts the member with this identity, even if it has re-registered in the meantime.
@@ -223,7 +223,7 @@ impl RekeyDraft<'_> {
             KeyChange::Scheduled(RekeyTask::KeyEncryptionKey)
             | KeyChange::RotateKek
             | KeyChange::RotateKekAndResetGdoi => self.replace_rekey_sa(&[])?,
-            // Add nothing. Even an otherwise empty rekey message announces the next signing key.
+            // Leave the rekey empty, because every rekey message announces the next signing key.
             KeyChange::Scheduled(RekeyTask::AnnounceSigningKey) => {}
             KeyChange::ResyncTime { ahead } => {
                 let member_time =
@@ -247,7 +247,7 @@ impl RekeyDraft<'_> {
                     self.skip_spis();
                 }
                 // Delay key activation even if no members are registered. The state may come from
-                // an old snapshot that omits running members.
+                // an old disk or VM snapshot that omits running members.
                 let reset_ms = u64::try_from(COLD_START_ACTIVATION_DELAY.as_millis());
                 self.replace_keys_and_force_reregistration(
                     delay_ms.max(reset_ms.unwrap_or(u64::MAX)),
@@ -338,7 +338,8 @@ impl RekeyDraft<'_> {
     }
 
     fn reregistration_activation_delay_ms(&self) -> u64 {
-        // After a reset, running members have until its keys activate to register again.
+        // If the keys from a recent key reset are not active yet, wait at least until they
+        // activate. Running members have until then to re-register.
         let first_activation = self
             .group
             .associations

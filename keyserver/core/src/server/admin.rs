@@ -120,7 +120,7 @@ pub enum AdminError {
     #[error("{0}")]
     Rejected(CommandError),
     /// The rekey for the requested change could not be built.
-    #[error("failed to plan the rekey: {0}")]
+    #[error("failed to build the rekey: {0}")]
     Plan(String),
 }
 

@@ -31,8 +31,8 @@ pub(super) struct CertificateExpiries {
     /// may no longer exist.
     upcoming: BTreeSet<(u64, u32, u64)>,
     not_before: Option<Instant>,
-    /// Groups whose keys a removed member still holds. Every key server tracks them, so that a new
-    /// primary can finish the rekey.
+    /// Groups that need a rekey, because a member with an expired certificate still holds their
+    /// keys. Every key server tracks these groups, so that a new primary can finish the rekey.
     pending_rekeys: BTreeMap<u32, PendingRekey>,
 }
 
@@ -50,7 +50,8 @@ impl CertificateExpiries {
         }
     }
 
-    /// Rebuilds the expiry set if this key server became the primary, and clears the set otherwise.
+    /// Rebuilds the list of certificate expiry times if this key server became the primary.
+    /// Otherwise clears the list.
     pub(super) fn handle_role_change(&mut self, role: &Role, state: &State) {
         self.upcoming.clear();
         if self.ignored || *role != Role::Primary {
@@ -65,7 +66,8 @@ impl CertificateExpiries {
         }
     }
 
-    /// Records the progress of replacing a group's keys: first the KEK, then the traffic keys.
+    /// Records a committed rekey. After a member's certificate expires, its group stays in
+    /// `pending_rekeys` until the KEK and then the traffic keys have been replaced.
     pub(super) fn track_rekey(&mut self, rekey: &Rekey) {
         let Some(pending) = self.pending_rekeys.get_mut(&rekey.group_id) else {
             return;

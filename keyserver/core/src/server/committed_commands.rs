@@ -1,4 +1,4 @@
-//! Applies committed Raft commands, runs their local side effects, and takes and restores
+//! Applies committed Raft commands, runs their local side effects, and takes and restores Raft
 //! snapshots.
 
 use std::time::{Duration, Instant};
@@ -19,8 +19,8 @@ impl KeyServer {
         self.state.encode()
     }
 
-    /// Restores the replicated state from a snapshot. `index` is the last Raft log index that the
-    /// snapshot includes.
+    /// Restores the replicated state from a Raft snapshot. `index` is the last Raft log index that
+    /// the snapshot includes.
     pub fn restore_snapshot(
         &mut self,
         now: Instant,
@@ -75,8 +75,8 @@ impl KeyServer {
         if command.has_timestamp() {
             self.update_clock_from_command(now, command);
         } else if self.role == Role::Primary && command.proposer != self.endpoint.name {
-            // A secondary has started, and the last command that it has seen can be seconds old.
-            // Publish the time now.
+            // Make the next heartbeat (`Tick`) due immediately. A command without a timestamp comes
+            // from a secondary that has just started, and whose clock may be seconds behind.
             self.last_own_command_at = now.checked_sub(TICK_COMMAND_INTERVAL).unwrap_or(now);
         }
         let is_own = self.proposals.mark_applied(&command.key);

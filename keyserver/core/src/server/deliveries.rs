@@ -273,8 +273,8 @@ impl KeyServer {
 
     /// Returns the rekey that `action` marks as delivered.
     ///
-    /// Call this before applying the action. Afterwards, the state keeps this rekey only if it is
-    /// the newest.
+    /// Call this before applying the action. Applying it removes the rekey from the state, unless
+    /// it is the group's newest rekey.
     pub(super) fn find_finished_delivery(&self, action: &Action) -> Option<FinishedDelivery> {
         let Action::Delivered {
             group_id,

@@ -236,8 +236,8 @@ impl KeyServer {
             remote: offer.request.remote,
             acknowledges: gdoi.is_some_and(|gdoi| gdoi.acknowledgements),
             acknowledgement_key: SecretBytes::new(Vec::new()),
-            // Set this flag although GDOI members never use IKEv2 fragmentation. A single `false`
-            // would disable fragmentation for the whole group.
+            // Claim support for IKEv2 fragmentation, although GDOI members never use it. A single
+            // `false` would disable fragmentation for the whole group.
             fragmentation: true,
             used_traffic_keys: Vec::new(),
             tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),

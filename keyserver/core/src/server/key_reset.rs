@@ -56,8 +56,8 @@ impl KeyServer {
         }
     }
 
-    /// Returns whether the local state is known to be up to date, and not restored from an old
-    /// snapshot. This requires a synchronisation with a working primary (Raft leader) since
+    /// Returns whether the local state is known to be up to date, and not restored from an old disk
+    /// or VM snapshot. This requires a synchronisation with a working primary (Raft leader) since
     /// startup.
     pub fn is_state_up_to_date(&self) -> bool {
         self.state_is_current
@@ -75,10 +75,10 @@ impl KeyServer {
         reset.is_some_and(|reset| !reset.completed_groups.contains(&group_id))
     }
 
-    /// Proposes a heartbeat (`Tick`) command to confirm that this secondary's state is up to date.
+    /// Checks that this secondary's state is up to date, by proposing a heartbeat (`Tick`) command.
     ///
-    /// The primary (Raft leader) rejects the command while it is resetting keys after a possible
-    /// rollback. A commit therefore proves that the state is not stale.
+    /// If the state may have been rolled back, the primary (Raft leader) rejects commands until it
+    /// has replaced all keys. The heartbeat is committed only once the state is safe to use.
     pub(super) fn request_state_confirmation(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if !self.state_is_current
             && matches!(self.role, Role::Secondary { .. })
@@ -146,8 +146,8 @@ impl KeyServer {
 
     /// Handles one of this key server's own Raft commands after it was applied.
     ///
-    /// On a secondary, a heartbeat (`Tick`) confirms that the local state is up to date. During a
-    /// key reset, the method records the progress.
+    /// On a secondary, a heartbeat (`Tick`) confirms that the local state is up to date. On the
+    /// primary, a command of a key reset advances that reset.
     pub(super) fn handle_locally_proposed_command(&mut self, command: &Command, outcome: &Outcome) {
         if matches!(self.role, Role::Secondary { .. }) && matches!(command.action, Action::Tick) {
             self.state_is_current = true;
@@ -168,8 +168,8 @@ impl KeyServer {
 
 /// Builds the action that cancels the group's oldest undelivered rekey, if any.
 ///
-/// Such a rekey is unsafe to send after a snapshot restore. It may have been uncommitted in the
-/// snapshot, and another message may since have used its Message ID.
+/// Such a rekey is unsafe to send after a disk or VM snapshot is restored. It may have been
+/// uncommitted in the snapshot, and another message may since have used its Message ID.
 fn build_cancel_delivery_action(group_id: u32, group: &Group) -> Option<Action> {
     let sent = group.sent.undelivered_rekeys().next()?;
     let addressed = group

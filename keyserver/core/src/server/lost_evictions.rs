@@ -1,4 +1,4 @@
-//! Reapplies member evictions that a snapshot restore has undone (ADR 16).
+//! Reapplies member evictions that were undone by restoring a disk or VM snapshot (ADR 16).
 //!
 //! If the other key servers were restored, this key server discards its Raft log and joins them. It
 //! remembers the evictions and proposes them again, even if it is not the primary (Raft leader).
@@ -22,7 +22,7 @@ pub struct Eviction {
     pub identity: MemberIdentity,
 }
 
-/// Evictions to reapply, because a restore from a snapshot may have removed them from the
+/// Evictions to reapply, because restoring a disk or VM snapshot may have removed them from the
 /// replicated state.
 #[derive(Debug, Default)]
 pub(super) struct LostEvictions {
@@ -31,8 +31,8 @@ pub(super) struct LostEvictions {
 }
 
 impl KeyServer {
-    /// Returns all known evictions. Includes evictions that were lost in a snapshot restore and are
-    /// not reapplied yet.
+    /// Returns all known evictions, including those waiting to be reapplied after a disk or VM
+    /// snapshot was restored.
     pub fn evictions(&self) -> Vec<Eviction> {
         let mut all = self.lost_evictions.pending.clone();
         for group in self.state.groups().values() {
@@ -63,10 +63,10 @@ impl KeyServer {
         !self.lost_evictions.pending.is_empty()
     }
 
-    /// Proposes the next Raft command for reapplying evictions after a snapshot restore.
+    /// Proposes the next Raft command to reapply an eviction that was lost in a state rollback.
     ///
-    /// Only a registered member can be evicted. The command therefore registers the identity if
-    /// necessary. Otherwise the command is the rekey that evicts the member.
+    /// Only a registered member can be evicted. If the identity is not registered, the command
+    /// registers it. Otherwise, the command is the rekey that evicts the member.
     pub(super) fn reapply_lost_evictions(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let lost = &mut self.lost_evictions;
         let in_flight = lost.in_flight.as_ref();

@@ -35,8 +35,8 @@ impl KeyServer {
     /// Proposes a placeholder registration for `identity`, because only registered members can be
     /// evicted.
     ///
-    /// A failover may interrupt the eviction. The placeholder never acknowledges rekeys, so it is
-    /// then removed as unresponsive.
+    /// If a failover interrupts the eviction, the placeholder is later removed as unresponsive,
+    /// because it never acknowledges rekeys.
     pub(super) fn register_placeholder_member(
         &mut self,
         now: Instant,

@@ -172,8 +172,8 @@ impl KeyServer {
     /// Proposes a heartbeat (`Tick`) command, so that the secondaries can synchronise their clocks
     /// with this primary (Raft leader).
     ///
-    /// Does nothing if one of this primary's own commands was applied within `TICK_INTERVAL`.
-    /// Commands from secondaries do not synchronise clocks.
+    /// Does nothing if one of this primary's own commands was applied within
+    /// `TICK_COMMAND_INTERVAL`. Commands from secondaries do not synchronise clocks.
     pub(super) fn propose_tick_if_idle(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if now >= self.last_own_command_at + TICK_COMMAND_INTERVAL
             && !self.proposals.has_pending_heartbeat_command()

@@ -196,7 +196,7 @@ fn build_gdoi_status(group: &Group) -> GdoiStatus {
     }
 }
 
-/// Returns the time until any active SA has no valid traffic key left, in milliseconds.
+/// Returns the time until the first active SA runs out of valid traffic keys, in milliseconds.
 fn remaining_key_lifetime_ms(group: &Group, time: LogTime) -> Option<u64> {
     let chains = group
         .associations

@@ -93,7 +93,7 @@ impl KeyServer {
     /// Handles a jump of this host's clock. `gap` is the size of the jump. Call this every few
     /// seconds, and before handling datagrams.
     ///
-    /// A jump has three possible causes: the host was suspended, the wall clock was set, or a
+    /// A jump has three possible causes: the host was suspended, the wall clock was set, or a VM
     /// memory snapshot was restored. The key server cannot tell which, so it treats its state as
     /// stale. The primary (Raft leader) replaces all keys. This also resynchronises the members'
     /// anti-replay clocks (pseudotime).

@@ -1,5 +1,4 @@
-//! Per-group timers, so that a command or datagram for one group does not cause all groups to be
-//! checked.
+//! Per-group timers. They avoid scanning all groups after every Raft command or datagram.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

@@ -32,19 +32,21 @@ use crate::state::command::{Action, CommandKey};
 use crate::state::group::Group;
 use crate::state::sender_id::{MAX_SENDER_IDS_PER_REGISTRATION, SenderIdAllocator};
 
-/// Time that the Raft quorum must be unavailable before members can register without it. Such
-/// members must register again later. The timeout is therefore longer than a normal failover.
+/// How long the Raft quorum must be lost before members can register without it. The timeout
+/// outlasts a normal failover, which would otherwise make members register twice.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time within which a member's second registration attempt counts as a retry while there is no
-/// quorum. The member tries all other key servers in between, and each attempt may time out.
+/// Retry window for registering without a Raft quorum. A member's first attempt is rejected, and a
+/// retry within this window can succeed. The window lets the member time out on all other key
+/// servers first.
 const REGISTRATION_RETRY_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum number of IKE SAs kept up per member, so that a crash-looping member cannot crowd out
 /// other members.
 const MAX_IKE_SAS_PER_MEMBER: usize = 4;
 
-/// Number of Sender-IDs to reserve per member for use without a Raft quorum. All members may then
-/// register with this key server, some repeatedly. A member needs one Sender-ID per packet queue.
+/// Number of Sender-IDs to reserve per member, for registrations without a Raft quorum. A member
+/// needs one Sender-ID per packet queue. During an outage, every member may register with this key
+/// server, possibly several times.
 const RESERVED_SENDER_IDS_PER_MEMBER: u32 = 16;
 /// Number of Sender-IDs to reserve for a small group.
 const SMALL_GROUP_RESERVED_SENDER_IDS: u32 = 256;

@@ -377,7 +377,7 @@ pub struct RekeyDatagrams {
     pub spi: RekeySaSpi,
     /// Message ID of the GSA_REKEY. The GROUPKEY-PUSH sequence number is this value plus one.
     ///
-    /// After a possible state rollback, one rekey resets all keys. That rekey is sent with
+    /// A rekey that resets all keys after a possible state rollback is sent with
     /// [`RESET_MESSAGE_ID`](gikev2::rekey::RESET_MESSAGE_ID) instead.
     pub message_id: u32,
     /// The datagrams, without non-ESP marker.

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 /// Divisor for the fast retransmission delay: `delay = acknowledgement timeout / divisor`.
 const FAST_RETRANSMIT_DELAY_DIVISOR: u32 = 8;
 
-/// Queue length limit for eagerly removing members that have left the group.
+/// Maximum queue length at which the queue is scanned for members that have left the group.
 ///
-/// Eager removal lets a rekey delivery finish sooner, but scans the whole queue. Above this limit,
-/// a departed member is removed only when its next transmission is due.
+/// Removing those members lets the rekey delivery finish sooner. In a longer queue, such a member
+/// is removed only when its next transmission is due.
 const MAX_QUEUE_LEN_TO_SCAN: usize = 64;
 
 /// Retransmission state for one member.

@@ -100,7 +100,7 @@ fn changes_overlapping_sas(old: &GroupPolicy, new: &GroupPolicy) -> bool {
 }
 
 /// Returns whether the rekey excludes a member that might know the GDOI KEK. An unregistered member
-/// always counts, because it may have used GDOI in the past.
+/// is assumed to know the KEK, because it may have used GDOI in the past.
 fn excludes_kek_holder(group: &Group, rekey: &Rekey) -> bool {
     let mut excluded = rekey.excluded_members();
     let may_know_kek = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
@@ -137,7 +137,8 @@ fn build_payloads(
         // Use the shortest activation delay among the new keys, because GDOI signals one delay for
         // all of them. This is safe, because receivers accept a key even before it activates.
         let first_activation_ms = u32::try_from(first_activation_ms).unwrap_or(u32::MAX);
-        // A late rekey must use a shorter delay than the policy's, or the old keys expire first.
+        // Do not raise the activation delay to the policy's value. If the rekey is late, the old
+        // keys would expire before the new keys activate.
         let delay = first_activation_ms.max(1);
         payloads.set_key_rollover_delays(delay, policy.deactivation_delay_ms);
     }

@@ -15,13 +15,14 @@ const REKEY_COALESCING_WINDOW_DIVISOR: u64 = 20;
 /// several SAs share one message.
 const MAX_REKEY_COALESCING_WINDOW_MS: u64 = 1_000;
 
-/// Minimum number of SPIs to skip when the state may come from an old snapshot. A random number
-/// below `SKIPPED_SPIS_JITTER` is added.
+/// Minimum number of SPIs to skip when the state may come from an old disk or VM snapshot. A random
+/// number below `SKIPPED_SPIS_JITTER` is added.
 const MIN_SKIPPED_SPIS: usize = 1_024;
 const SKIPPED_SPIS_JITTER: usize = 3_072;
 
 impl RekeyDraft<'_> {
-    /// Skips ahead in the SPI sequence, in case the state was restored from an old snapshot.
+    /// Skips ahead in the SPI sequence, in case the state was restored from an old disk or VM
+    /// snapshot.
     ///
     /// Members may hold keys that are newer than the snapshot. Reusing such a key's SPI would
     /// overwrite a key that is still in use.
@@ -163,7 +164,8 @@ impl RekeyDraft<'_> {
         staged: usize,
         target_count: usize,
     ) -> Result<(), PlanError> {
-        // Shorten the activation delay of a late rekey, so that the old key does not expire first.
+        // If the rekey is late, shorten the activation delay, so that the new key activates before
+        // the old key expires.
         let halfway = self
             .time
             .plus_millis(last_expiry.millis_since(self.time) / 2);
