@@ -40,7 +40,7 @@ use operator::OperatorClient;
 pub use trust::OperatorTrust;
 
 /// Environment variable through which the node agent sets [`PodEnvironment::was_running`].
-pub(crate) const WAS_RUNNING_ENV: &str = "GETVPN_POD_WAS_RUNNING";
+pub(crate) const POD_WAS_RUNNING_ENV_VAR: &str = "GETVPN_POD_WAS_RUNNING";
 
 /// How long a running pod may keep using plaintext after joining a group. This gives the member
 /// time to obtain keys without dropping requests.
@@ -158,7 +158,7 @@ impl PodEnvironment {
             enrolment_dir: PathBuf::from(pod_layout::ENROLMENT_DIRECTORY),
             state_dir: optional(pod_layout::STATE)
                 .map_or_else(|| PathBuf::from(pod_layout::STATE_DIRECTORY), PathBuf::from),
-            was_running: on_node.is_some() && optional(WAS_RUNNING_ENV).is_some(),
+            was_running: on_node.is_some() && optional(POD_WAS_RUNNING_ENV_VAR).is_some(),
             on_node,
         })
     }

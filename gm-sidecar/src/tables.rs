@@ -113,7 +113,7 @@ impl NftablesTables {
 
     /// Modifies the state with the `change` closure, then applies the resulting changes to
     /// nftables.
-    fn modify_and_write(
+    fn update_state_and_nftables(
         &self,
         change: impl FnOnce(&mut TablesState) -> ReplicaChanges,
     ) -> Result<(), FirewallError> {
@@ -139,7 +139,7 @@ impl NftablesTables {
             return;
         }
         // Ignore the error, because `reinstall_tables_if_needed` retries the nftables update.
-        let _ = self.modify_and_write(|state| {
+        let _ = self.update_state_and_nftables(|state| {
             if let Some(settings) = &settings {
                 let step = match std::mem::take(&mut state.pod.is_joining) {
                     true => MigrationStep::InboundOnly,
@@ -183,7 +183,7 @@ impl NftablesTables {
         response: Response,
     ) -> Result<bool, FirewallError> {
         let mut needs_ack = false;
-        self.modify_and_write(|state| {
+        self.update_state_and_nftables(|state| {
             let replica = state.replicas.get_mut(&group_id);
             let changes = replica.and_then(|it| it.handle_response(response, clock::now()));
             needs_ack = changes.is_some();
@@ -207,7 +207,7 @@ impl NftablesTables {
     /// Takes ownership of the nftables tables and writes the current state to them.
     pub(crate) fn start(&self, config: &Config, health: Health) -> Result<(), FirewallError> {
         let (address_table, mark) = (MemberAddressTable::new(&config.name), config.network.mark);
-        self.modify_and_write(|state| {
+        self.update_state_and_nftables(|state| {
             // If a previous process left a table of member addresses, keep it up to date. The old
             // firewall rules depend on it until we replace them.
             if address_table.exists() {
@@ -236,7 +236,7 @@ impl NftablesTables {
     pub(crate) fn load_configured_services(&self, config: &Config) {
         if self.lock_state().settings.is_none() {
             // Ignore the error, because `reinstall_tables_if_needed` retries the nftables update.
-            let _ = self.modify_and_write(|state| {
+            let _ = self.update_state_and_nftables(|state| {
                 state.configured_services = FeedState::from(&config.services);
                 ReplicaChanges::new_full_resync()
             });
@@ -254,7 +254,7 @@ impl NftablesTables {
         if groups.is_empty() {
             return true;
         }
-        let _ = self.modify_and_write(|state| {
+        let _ = self.update_state_and_nftables(|state| {
             let is_new = !groups.is_subset(&state.member_to_member_groups);
             state.member_to_member_groups.extend(&groups);
             // If a group was added, pause control datagrams to other members. They resume once the
@@ -292,7 +292,7 @@ impl NftablesTables {
     pub(crate) fn finish_policy_update(&self, plan: &TrafficPlan, mtu: usize) {
         let groups: BTreeSet<u32> = plan.member_to_member_group_ids().collect();
         // Ignore the error, because `reinstall_tables_if_needed` retries the nftables update.
-        let _ = self.modify_and_write(|state| {
+        let _ = self.update_state_and_nftables(|state| {
             (state.can_send_control_datagrams, state.mtu) = (!plan.closed, mtu);
             if state.member_to_member_groups == groups {
                 return ReplicaChanges::default();
@@ -305,7 +305,7 @@ impl NftablesTables {
 
     /// Reinstalls the nftables tables if they are missing or their last update failed.
     pub(crate) fn reinstall_tables_if_needed(&self) {
-        let _ = self.modify_and_write(|state| {
+        let _ = self.update_state_and_nftables(|state| {
             if let Some(kernel) = &mut state.kernel {
                 kernel.services.invalidate_if_missing();
                 kernel.roster.is_current &=
@@ -323,7 +323,7 @@ impl NftablesTables {
             tokio::select! {
                 () = changed => {}
                 () = await_or_pending(due.map(|at| tokio::time::sleep_until(at.into()))) => {
-                    let _ = self.modify_and_write(|state| state.handle_timeout(clock::now()));
+                    let _ = self.update_state_and_nftables(|state| state.handle_timeout(clock::now()));
                 }
             }
         }

@@ -45,7 +45,7 @@ pub(super) struct HostRoutes {
 impl HostRoutes {
     /// Returns the routes in the rule's table that the rule can select. Each route's prefix is
     /// intersected with the rule's destination prefix.
-    fn routes_of(&self, rule: &HostRule) -> impl Iterator<Item = EgressRoute> {
+    fn routes_for_rule(&self, rule: &HostRule) -> impl Iterator<Item = EgressRoute> {
         let routes = self.tables.get(&rule.table).into_iter().flatten();
         let routes =
             routes.filter(|route| u32::from(route.network.prefix_len()) >= rule.min_prefix_len);
@@ -75,7 +75,7 @@ impl HostRoutes {
         let mut effective: Vec<EgressRoute> = Vec::new();
         for rule in self.rules_for_any_source() {
             let mut routes: Vec<_> = self
-                .routes_of(rule)
+                .routes_for_rule(rule)
                 .filter(|route| !is_full_tunnel(rule, route))
                 .collect();
             if routes.is_empty() {
@@ -100,7 +100,7 @@ impl HostRoutes {
     /// traffic.
     pub(super) fn has_full_tunnel(&self) -> bool {
         self.rules_for_any_source().any(|rule| {
-            self.routes_of(rule)
+            self.routes_for_rule(rule)
                 .next()
                 .is_some_and(|route| is_full_tunnel(rule, &route))
         })
@@ -117,7 +117,7 @@ impl HostRoutes {
         earlier
             .flat_map(|rule| {
                 let routes = self
-                    .routes_of(rule)
+                    .routes_for_rule(rule)
                     .filter(|route| !route.unprotected)
                     .take(MAX_CHECKED_ROUTES);
                 routes.map(|route| HostRule {

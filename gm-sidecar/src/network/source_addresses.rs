@@ -13,10 +13,10 @@ use super::routing_plan::{Route, RouteKind};
 
 /// Maximum size of the map from destination prefix to source address. If there are more prefixes,
 /// the longest are dropped and inherit their parent's source address.
-const MAX_PREFIXES: usize = 1024;
+const MAX_DESTINATION_PREFIXES: usize = 1024;
 
 /// Maps destination prefixes to source addresses. Omits a prefix if its parent has the same source.
-pub(super) fn index_by_destination(
+pub(super) fn build_source_address_map(
     routes: &[EgressRoute],
     source_of: fn(&EgressRoute) -> Option<IpAddr>,
 ) -> BTreeMap<IpNet, IpAddr> {
@@ -38,7 +38,7 @@ pub(super) fn index_by_destination(
         }
     }
     sources.sort_by_key(|(network, _)| network.prefix_len());
-    sources.into_iter().take(MAX_PREFIXES).collect()
+    sources.into_iter().take(MAX_DESTINATION_PREFIXES).collect()
 }
 
 /// Sets the preferred source address of each route into the TUN device, by looking up its

@@ -6,7 +6,7 @@ use super::{NetworkError, RoutingManager, sysctl};
 
 /// Dummy address for the TUN device, needed for loose reverse-path filtering. The kernel never
 /// selects it as a source address.
-const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 71));
+const DUMMY_TUN_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 71));
 
 impl RoutingManager {
     /// Assigns IP addresses to the TUN device if needed. `addresses` lists the addresses of the
@@ -24,13 +24,13 @@ impl RoutingManager {
                 self.kernel.add_host_address(tun_index, *address).await?;
             }
             self.kernel
-                .delete_host_address(tun_index, PLACEHOLDER)
+                .delete_host_address(tun_index, DUMMY_TUN_ADDRESS)
                 .await?;
         } else if let Some((_, 1..)) = sysctl::rp_filter(&self.params.tun) {
             // Add a dummy address, because loose `rp_filter` acts as strict on a device with no
             // address. Strict filtering drops decrypted packets if their return route depends on an
             // fwmark.
-            self.kernel.add_host_address(tun_index, PLACEHOLDER).await?;
+            self.kernel.add_host_address(tun_index, DUMMY_TUN_ADDRESS).await?;
         }
         Ok(())
     }

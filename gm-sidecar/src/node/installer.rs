@@ -19,7 +19,7 @@ use super::state::{list_directory, remove_file};
 /// alphabetical order.
 const CONFIG_EXTENSIONS: [&str; 3] = ["conflist", "conf", "json"];
 const CONFIG_FILE: &str = "00-getvpn.conflist";
-const ONLY_INLINED_KEY: &str = "loadOnlyInlinedPlugins";
+const LOAD_ONLY_INLINED_PLUGINS_KEY: &str = "loadOnlyInlinedPlugins";
 /// CNI version for a configuration that specifies none. Versions before 0.3 cannot chain plugins.
 const DEFAULT_CNI_VERSION: &str = "0.3.1";
 
@@ -77,7 +77,7 @@ impl CniInstaller {
         list: &mut Value,
         plugins: &mut Vec<Value>,
     ) -> Result<(), NodeError> {
-        let (Some(name), false) = (list["name"].as_str(), list[ONLY_INLINED_KEY] == true) else {
+        let (Some(name), false) = (list["name"].as_str(), list[LOAD_ONLY_INLINED_PLUGINS_KEY] == true) else {
             return Ok(());
         };
         let mut paths = list_directory(&self.config_directory.join(name));
@@ -93,7 +93,7 @@ impl CniInstaller {
                     .map_err(|error| error.with_path(&path))?
                     .1,
             );
-            list[ONLY_INLINED_KEY] = true.into();
+            list[LOAD_ONLY_INLINED_PLUGINS_KEY] = true.into();
         }
         Ok(())
     }
@@ -332,6 +332,6 @@ mod tests {
         node.write("pods/10.conf", &json!({ "type": "bridge" }));
         node.installer.install().expect("installed");
         assert_eq!(node.types(), "bridge portmap getvpn");
-        assert_eq!(node.read(CONFIG_FILE)[ONLY_INLINED_KEY], true);
+        assert_eq!(node.read(CONFIG_FILE)[LOAD_ONLY_INLINED_PLUGINS_KEY], true);
     }
 }

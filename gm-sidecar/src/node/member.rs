@@ -21,7 +21,7 @@ use super::state::{control_socket, member_directory, save_sandbox};
 use crate::agent_api::Sandbox;
 use crate::control::client;
 use crate::pod::probe::{self, Probe};
-use crate::pod::{WAS_RUNNING_ENV, log_file};
+use crate::pod::{POD_WAS_RUNNING_ENV_VAR, log_file};
 use crate::{messages, privileges};
 
 /// Interval for polling whether a member has keys or has exited.
@@ -240,7 +240,7 @@ fn build_member_command(sandbox: &Sandbox) -> Command {
         .env(pod::STATE, member_directory(&sandbox.id))
         .env(pod::INTERFACES, sandbox.member.interfaces.join(","))
         .env(pod::FAILURE_MODE, sandbox.member.failure_mode.as_str())
-        .envs(sandbox.was_running.then_some((WAS_RUNNING_ENV, "true")))
+        .envs(sandbox.was_running.then_some((POD_WAS_RUNNING_ENV_VAR, "true")))
         .env("GETVPN_LOG", &sandbox.member.log)
         .env("GETVPN_LOG_FORMAT", "json");
     command

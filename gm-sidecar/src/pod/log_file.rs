@@ -5,24 +5,24 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
-const CURRENT_FILE: &str = "member.log";
-const PREVIOUS_FILE: &str = "member.log.1";
+const CURRENT_LOG_FILE: &str = "member.log";
+const ROTATED_LOG_FILE: &str = "member.log.1";
 /// Size at which the log file is rotated.
-const ROTATION_BYTES: u64 = 64 << 10;
+const MAX_LOG_FILE_BYTES: u64 = 64 << 10;
 
 pub(crate) fn append(directory: &Path, line: &str) -> io::Result<()> {
-    let path = directory.join(CURRENT_FILE);
+    let path = directory.join(CURRENT_LOG_FILE);
     let mut file = File::options().create(true).append(true).open(&path)?;
     file.write_all(format!("{line}\n").as_bytes())?;
-    if file.metadata()?.len() >= ROTATION_BYTES {
-        fs::rename(path, directory.join(PREVIOUS_FILE))?;
+    if file.metadata()?.len() >= MAX_LOG_FILE_BYTES {
+        fs::rename(path, directory.join(ROTATED_LOG_FILE))?;
     }
     Ok(())
 }
 
 /// Returns the contents of the rotated and current log files, oldest line first.
 pub(super) fn read(directory: &Path) -> String {
-    [PREVIOUS_FILE, CURRENT_FILE]
+    [ROTATED_LOG_FILE, CURRENT_LOG_FILE]
         .map(|name| fs::read_to_string(directory.join(name)).unwrap_or_default())
         .concat()
 }

@@ -17,11 +17,11 @@ const ID_TYPE_CERTIFICATE_EXPIRY: u8 = 201;
 
 /// Private-use IKE ID type that serves only as a flag. It records that the member registered over
 /// GDOI.
-const ID_TYPE_GDOI_FLAG: u8 = 202;
+const REGISTERED_VIA_GDOI_MARKER: u8 = 202;
 
 /// Private-use IKE ID type that serves only as a flag. It records that a G-IKEv2 member's
 /// credentials would also work for GDOI.
-const ID_TYPE_GDOI_CAPABLE_FLAG: u8 = 203;
+const HAS_GDOI_CREDENTIALS_MARKER: u8 = 203;
 
 /// An authenticated IKE identity, compared by ID type and exact bytes. An FQDN is stored in lower
 /// case.
@@ -134,7 +134,7 @@ impl MemberIdentity {
     /// Creates a pseudo-identity that marks a member as registered over GDOI.
     pub(crate) fn new_gdoi_flag() -> Self {
         Self {
-            id_type: ID_TYPE_GDOI_FLAG,
+            id_type: REGISTERED_VIA_GDOI_MARKER,
             bytes: Vec::new(),
             text: String::new(),
         }
@@ -144,7 +144,7 @@ impl MemberIdentity {
     /// member might know the GDOI KEK from an earlier registration.
     pub(crate) fn new_gdoi_capable_flag() -> Self {
         Self {
-            id_type: ID_TYPE_GDOI_CAPABLE_FLAG,
+            id_type: HAS_GDOI_CREDENTIALS_MARKER,
             ..Self::new_gdoi_flag()
         }
     }
@@ -165,7 +165,7 @@ impl MemberIdentity {
     /// Returns whether this is the pseudo-identity that flags a GDOI member
     /// ([`Self::new_gdoi_flag`]).
     pub(crate) fn is_gdoi_flag(&self) -> bool {
-        self.id_type == ID_TYPE_GDOI_FLAG
+        self.id_type == REGISTERED_VIA_GDOI_MARKER
     }
 
     /// Returns every identity that the holder of `certificate` may claim (RFC 4945 §3.1). An empty

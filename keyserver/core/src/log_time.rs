@@ -58,11 +58,11 @@ const MAX_COMMAND_AGE_MS: u64 = 5_000;
 
 /// Maximum clock skew, in milliseconds. A secondary key server that is further ahead of the primary
 /// sets its clock back.
-const MAX_CLOCK_LEAD_MS: u64 = 500;
+const MAX_SECONDARY_CLOCK_SKEW_MS: u64 = 500;
 /// Minimum interval between the two clock skew samples that are needed to set the clock back.
-const LEAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+const MIN_SKEW_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum difference between two clock skew samples that still count as equal, in milliseconds.
-const LEAD_TOLERANCE_MS: u64 = 100;
+const SKEW_SAMPLE_TOLERANCE_MS: u64 = 100;
 
 /// One key server's estimate of replicated time.
 ///
@@ -84,7 +84,7 @@ pub struct LogClock {
     /// The timestamp of the last applied command, and the time at which it was applied.
     last_command: (LogTime, Instant),
     /// The previous clock skew sample: `(milliseconds ahead of the primary, time of measurement)`.
-    lead_sample: Option<(u64, Instant)>,
+    skew_sample: Option<(u64, Instant)>,
 }
 
 impl LogClock {
@@ -105,7 +105,7 @@ impl LogClock {
             starting: true,
             lower_bound: (applied, now),
             last_command: (applied, now),
-            lead_sample: None,
+            skew_sample: None,
         }
     }
 
@@ -154,7 +154,7 @@ impl LogClock {
         self.lower_bound = (extrapolate(time, since, now).max(applied), now);
         self.last_command = (applied, now);
         if from_primary && !self.starting {
-            self.correct_lead(now, applied);
+            self.correct_clock_skew(now, applied);
         }
     }
 
@@ -162,18 +162,18 @@ impl LogClock {
     ///
     /// Two Raft commands must show the same skew. This rules out a network partition, whose delayed
     /// commands arrive in a burst and show different skews.
-    fn correct_lead(&mut self, now: Instant, applied: LogTime) {
-        let lead = self.anchor.millis_since(applied);
-        match self.lead_sample {
-            _ if lead <= MAX_CLOCK_LEAD_MS => self.lead_sample = None,
-            Some((earlier, at)) if earlier.abs_diff(lead) <= LEAD_TOLERANCE_MS => {
-                if now >= at + LEAD_SAMPLE_INTERVAL {
+    fn correct_clock_skew(&mut self, now: Instant, applied: LogTime) {
+        let skew = self.anchor.millis_since(applied);
+        match self.skew_sample {
+            _ if skew <= MAX_SECONDARY_CLOCK_SKEW_MS => self.skew_sample = None,
+            Some((earlier, at)) if earlier.abs_diff(skew) <= SKEW_SAMPLE_TOLERANCE_MS => {
+                if now >= at + MIN_SKEW_SAMPLE_INTERVAL {
                     self.anchor = applied;
                     self.lower_bound = (applied, now);
-                    self.lead_sample = None;
+                    self.skew_sample = None;
                 }
             }
-            _ => self.lead_sample = Some((lead, now)),
+            _ => self.skew_sample = Some((skew, now)),
         }
     }
 

@@ -25,7 +25,7 @@ use crate::network::routing_plan::{
     HostNetwork, LOCAL_TABLE_ID, MAIN_TABLE_ID, NextHop, Route, RouteKind, default_route_prefix,
     is_link_local, subtract_protected_subnets,
 };
-use crate::network::source_addresses::index_by_destination;
+use crate::network::source_addresses::build_source_address_map;
 
 /// Preference of the rule for the main table.
 const MAIN_RULE_PREFERENCE: u32 = 32_766;
@@ -109,7 +109,7 @@ impl RtnetlinkClient {
             looping_route,
             uplinks: UplinkAddresses {
                 subnets: addresses.iter().map(|(_, subnet)| *subnet).collect(),
-                masquerade_sources: index_by_destination(&egress_routes, |route| {
+                masquerade_sources: build_source_address_map(&egress_routes, |route| {
                     route.masquerade_source
                 }),
                 tun_masquerade_source,
@@ -123,7 +123,7 @@ impl RtnetlinkClient {
                 .any(|rule| has_preference_in_range(rule, &later)),
             has_full_tunnel: routing.has_full_tunnel(),
             overriding_rules: routing.overriding_rules(preferences.end),
-            sources: index_by_destination(&egress_routes, |route| route.source),
+            sources: build_source_address_map(&egress_routes, |route| route.source),
             egress: EgressMap::new(egress_routes),
             ..HostNetwork::default()
         };

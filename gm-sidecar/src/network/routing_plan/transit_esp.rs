@@ -40,7 +40,7 @@ pub(super) fn build_rules(
             table: params.transit_table_id(),
             ..arriving.clone()
         };
-        for selector in bypassed_replies(plan).filter(|it| it.family() == family) {
+        for selector in inbound_bypass_selectors(plan).filter(|it| it.family() == family) {
             let sources: Vec<_> = selector
                 .source
                 .cidr_prefixes()
@@ -86,7 +86,7 @@ pub(super) fn build_rules(
 
 /// Returns selectors for inbound traffic that the local bypass list exempts from encryption. Only
 /// entries that cover all protocols count. ESP that matches such an entry is not group traffic.
-fn bypassed_replies(plan: &TrafficPlan) -> impl Iterator<Item = Selector> {
+fn inbound_bypass_selectors(plan: &TrafficPlan) -> impl Iterator<Item = Selector> {
     plan.entries
         .iter()
         .filter(|entry| entry.origin == RuleOrigin::Local && entry.selector.protocol.is_none())

@@ -187,18 +187,18 @@ impl KeyServer {
         pending.knows_gdoi_kek |= expired.iter().any(|it| it.may_know_gdoi_kek());
         pending.kek_replaced = false;
         if self.role == Role::Primary {
-            self.queue_expiry_rekey(*group_id);
+            self.queue_rekey_for_expired_certificate(*group_id);
         }
     }
 
     /// Queues the rekeys that the previous primary did not finish after removing expired members.
-    pub(super) fn resume_expiry_rekeys(&mut self) {
+    pub(super) fn resume_rekeys_for_expired_certificates(&mut self) {
         for group_id in Vec::from_iter(self.certificate_expiries.pending_rekeys.keys().copied()) {
-            self.queue_expiry_rekey(group_id);
+            self.queue_rekey_for_expired_certificate(group_id);
         }
     }
 
-    fn queue_expiry_rekey(&mut self, group_id: u32) {
+    fn queue_rekey_for_expired_certificate(&mut self, group_id: u32) {
         let pending = self.certificate_expiries.pending_rekeys.get(&group_id);
         let kek_change = if pending.is_some_and(|it| it.knows_gdoi_kek) {
             KeyChange::RotateKekAndResetGdoi

@@ -60,7 +60,7 @@ impl KeyServer {
             Role::Primary => {
                 self.state_is_current = true;
                 self.resume_deliveries(now);
-                self.resume_expiry_rekeys();
+                self.resume_rekeys_for_expired_certificates();
                 // Propose a heartbeat command immediately, so that the other key servers can
                 // synchronise their clocks.
                 self.propose_action(now, Action::Tick, entropy);
