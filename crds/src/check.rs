@@ -79,8 +79,8 @@ fn validate_object(kind: Kind, object: &Value, old: Option<&Value>) -> Result<()
         violations = errors
             .into_vec()
             .into_iter()
-            // Strip the leading dot from the field path. CEL rules at the schema root produce such
-            // a dot.
+            // Strip the leading dot from the field path. Paths start with a dot if the CEL rule is
+            // at the schema root.
             .map(|error| Violation {
                 field: error.field_path.trim_start_matches('.').to_owned(),
                 message: error.message,

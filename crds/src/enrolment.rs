@@ -104,7 +104,7 @@ pub struct WatchResponse {
     /// `member.key` are relative to the member's state directory. Pre-shared keys come from a
     /// mounted volume instead.
     pub configuration: serde_json::Value,
-    /// The origin of each group: an identifier that changes when the group is deleted and
+    /// An opaque identifier for each group. The identifier changes when the group is deleted and
     /// recreated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<GroupOrigin>,

@@ -72,9 +72,8 @@ pub struct SubscriptionSettings {
     pub node: String,
     /// The topology zone of the pod's node.
     pub zone: Option<String>,
-    /// Service addresses that the member does not DNAT; the node DNATs them instead. An entry
-    /// applies only if none of the Service's endpoints is a group member (see
-    /// [`Frontend::optional`]).
+    /// Service addresses for which the member leaves DNAT to the node. The member ignores an entry
+    /// if the Service has an endpoint in the group (see [`Frontend::optional`]).
     pub left_to_node: Vec<IpAddr>,
     /// Whether the pod is migrating between plaintext and encryption. During a migration, the
     /// member probes its peers and sends a report every second.
@@ -107,8 +106,7 @@ pub enum Response {
     Admitted {
         /// The pod's UID.
         pod: String,
-        /// Addresses of the members that lag behind. They have not yet acknowledged the update that
-        /// added this pod.
+        /// Addresses of the members that have not yet acknowledged the update that added this pod.
         behind: Vec<IpAddr>,
     },
 }
@@ -124,8 +122,8 @@ pub enum Request {
     Join(JoinRequest),
     /// Unsubscribes the pod with the given UID. The pod remains in the group's member list.
     Leave(String),
-    /// A traffic report from a subscribed pod. A report that results from an update is sent before
-    /// that update is acknowledged.
+    /// A traffic report from a subscribed pod. If an update triggers a report, the subscriber sends
+    /// the report first and then acknowledges the update.
     Report(TrafficReport),
 }
 

@@ -77,8 +77,8 @@ pub struct Authentication {
     pub expired_members: ExpiredMembers,
 }
 
-/// Handling of a member whose certificate has expired. Applies unless the member has re-registered
-/// with a new certificate.
+/// Handling of a member whose certificate has expired. Members that have re-registered with a new
+/// certificate are not affected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum ExpiredMembers {
@@ -229,7 +229,7 @@ const fn default_nat_traversal_port() -> u16 {
     4500
 }
 
-/// Returns the priority of a key server that has none configured.
+/// Returns a key server's default priority for becoming primary (Raft leader).
 #[must_use]
 pub const fn default_priority() -> u8 {
     100

@@ -40,7 +40,7 @@ pub struct MemberConfig {
     /// Path of the control socket; `/run/getvpn/<name>.sock` when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub control_socket: Option<PathBuf>,
-    /// HTTP endpoint for health probes and Prometheus metrics; `127.0.0.1:9446` when absent, if that
+    /// HTTP endpoint for health probes and Prometheus metrics; defaults to `127.0.0.1:9446` if that
     /// port is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<MetricsConfig>,
@@ -186,7 +186,8 @@ pub struct NetworkConfig {
     /// member's firewall rules and routes.
     pub mark: u32,
     /// ID of the member's first routing table, N. Table N routes packets into the TUN device. Table
-    /// N+1 routes forwarded packets after encryption. The following tables store lists of networks.
+    /// N+1 routes forwarded packets after encryption. Tables N+2 and above hold destination routes,
+    /// which replace long lists of `ip rule` entries.
     pub routing_table: u32,
     /// Priority of the member's first `ip rule`. Additional rules count up from this value.
     pub rule_preference: u32,
@@ -226,8 +227,8 @@ pub struct GroupConfig {
     /// registration then never changes ports, so all of its messages reach the same server.
     #[serde(default, deserialize_with = "deserialize_key_servers")]
     pub key_servers: Vec<SocketAddr>,
-    /// Key servers as `name:port`, instead of or after `keyServers`. The member resolves the names
-    /// every ten seconds.
+    /// DNS names of key servers, as `name:port`. Any addresses in `keyServers` take precedence. The
+    /// member resolves the names every ten seconds.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_server_names: Vec<String>,
     /// The member's IKE identity in this group. Defaults to the top-level `identity`. If the group
@@ -257,8 +258,8 @@ pub struct GroupConfig {
     /// the member's side.
     #[serde(default)]
     pub bypass: Vec<FlowEntry>,
-    /// Per-member override of the group's SA direction, which controls whether plaintext is sent or
-    /// accepted.
+    /// Whether this member sends or accepts plaintext. Overrides the SA direction in the group's
+    /// policy.
     #[serde(default)]
     pub direction: MemberDirection,
     /// Addresses of the other members, for emulating multicast over unicast. This member sends a

@@ -70,8 +70,8 @@ pub struct FirewallReport {
     /// Number of packets that the ACL exempted from encryption, by direction.
     #[serde(default)]
     pub bypassed: BTreeMap<String, u64>,
-    /// Number of packets that stayed unencrypted because only their destination matched a permit
-    /// rule, not their source. Keyed by direction.
+    /// Number of packets that matched a permit rule's destination but not its source, by direction.
+    /// These packets were not encrypted.
     #[serde(default)]
     pub unmatched: BTreeMap<String, u64>,
     /// Example address pairs of packets that matched a permit rule's destination but not its

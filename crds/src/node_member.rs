@@ -25,7 +25,7 @@ pub const ANNOTATION: &str = "getvpn.dev/node-member";
 /// are scheduled only on these nodes.
 pub const NODE_LABEL: &str = "getvpn.dev/node-agent";
 
-/// Value of [`NODE_LABEL`].
+/// Label value that marks a node as running a node agent (see [`NODE_LABEL`]).
 pub const READY: &str = "ready";
 
 /// Name of the init container that blocks pod startup until the member is ready. It is a safeguard
@@ -72,15 +72,16 @@ pub const CHANGES_WAIT_SECONDS: u64 = 30;
 
 /// URL path of a member's [status report](crate::member_report::Report).
 ///
-/// The member serves this path, [`LOG_PATH`] and [`PROBE_PATH`] on its metrics port, only to
-/// clients on the pod's loopback address. A user who may forward ports to the pod therefore needs
-/// no access to the node agent.
+/// The member serves this path, [`LOG_PATH`] and [`PROBE_PATH`] on its metrics port, but only over
+/// loopback. Users reach these paths by port forwarding to the pod, so they need no access to the
+/// node agent.
 pub const STATUS_PATH: &str = "/v1/status";
 
 /// URL path of a member's recent log lines.
 pub const LOG_PATH: &str = "/v1/log";
 
-/// URL path that accepts a [`ProbeRequest`] and responds like `gm-sidecar reach --watch`.
+/// URL path for connectivity probes. It accepts a [`ProbeRequest`] and returns the same output as
+/// `gm-sidecar reach --watch`.
 pub const PROBE_PATH: &str = "/v1/probe";
 
 /// A request to test the encrypted path to another host.
@@ -89,7 +90,7 @@ pub const PROBE_PATH: &str = "/v1/probe";
 pub struct ProbeRequest {
     /// Address and port of the host. ICMP ignores the port.
     pub target: SocketAddr,
-    /// IP protocol number. Anything other than TCP and UDP sends an ICMP echo request.
+    /// IP protocol number. For protocols other than TCP and UDP, the probe is an ICMP echo request.
     pub protocol: u8,
     /// Local port, or 0 for any.
     pub source_port: u16,

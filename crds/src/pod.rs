@@ -13,7 +13,8 @@ pub const PROGRAM: &str = "/gm-sidecar";
 /// environment variables and from the operator.
 pub const ARGUMENTS: [&str; 1] = ["pod"];
 
-/// Subcommand that kubelet probes run. Takes one argument: `startup`, `ready` or `live`.
+/// Sidecar subcommand for the kubelet's health probes. Takes one argument: `startup`, `ready` or
+/// `live`.
 pub const PROBE: &str = "probe";
 
 /// Port at which the member serves its metrics.
@@ -74,8 +75,8 @@ pub const KEY_FILE: &str = "member.key";
 /// File name of the member's control socket in [`STATE_DIRECTORY`].
 pub const CONTROL_SOCKET_FILE: &str = "control.sock";
 
-/// Name of the member in every pod. It also appears in the names of the member's kernel objects.
-/// The name can be fixed because each pod has only one member.
+/// Member name that all pods use. The member also names its kernel objects after it. The name can
+/// be fixed because each pod has only one member.
 pub const MEMBER_NAME: &str = "pod";
 
 /// Unprivileged local UDP port that the member uses for registration and rekeys.

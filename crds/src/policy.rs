@@ -34,8 +34,8 @@ pub const MOST_ENTRIES: usize = MAX_ENTRIES;
 /// Placeholder networks (IPv4 and IPv6) that mean "any pod in the group". A member-to-member rule
 /// uses a placeholder as both source and destination.
 ///
-/// A member that has no list of the group's pods takes the placeholder literally. The rule then
-/// matches nothing, because no packet is sent to the unspecified address.
+/// A member without the group's pod list treats the placeholder as an ordinary network. The rule
+/// then matches nothing, because no packet is sent to the unspecified address.
 pub const MEMBERS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 32),
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 128),

@@ -93,8 +93,8 @@ fn describe_type(node: &Value) -> String {
     }
 }
 
-/// Returns whether `value` is in a schema's `enum` list but is not supported. Listing such a value
-/// lets a CEL rule reject it with a helpful message.
+/// Returns whether `value` is an unsupported enum value. Schemas list these values only so that a
+/// CEL rule can reject them with a helpful message.
 fn is_unsupported_value(value: &Value) -> bool {
     value.as_str().is_some_and(|name| name.ends_with("CBC"))
 }

@@ -7,7 +7,8 @@ const MAX_LISTED_ERRORS: usize = 100;
 /// Number of bytes that [`to_single_line`] keeps at each end of a long text.
 const KEPT_BYTES: usize = 1024;
 
-/// Escapes line breaks and other control characters, and omits the middle of a text above 2 KiB.
+/// Escapes line breaks and other control characters. If `text` is longer than 2 KiB, replaces its
+/// middle with an ellipsis.
 #[must_use]
 pub fn to_single_line(text: &str) -> String {
     let parts = if text.len() > 2 * KEPT_BYTES {
@@ -31,7 +32,8 @@ pub fn to_single_line(text: &str) -> String {
     line
 }
 
-/// Joins the first 100 errors with `separator`, and counts the rest. Each error takes one line.
+/// Formats each error as one line and joins the lines with `separator`. After 100 errors, ends the
+/// list with "and N more errors".
 pub fn join_errors(errors: &[impl Display], separator: &str) -> String {
     let listed = errors.iter().take(MAX_LISTED_ERRORS);
     let mut lines = Vec::from_iter(listed.map(|error| to_single_line(&error.to_string())));

@@ -24,7 +24,7 @@ pub(crate) fn validate_key_download(
     match (&policy.kek, &keys.kek) {
         (Some(kek), Some(key)) => {
             if kek.spi != key.spi {
-                return Err("SPI mismatch between the KEK key packet and the KEK policy");
+                return Err("the downloaded KEK's SPI does not match the KEK policy");
             }
             if key.iv_and_key.len() != BLOCK_LEN + kek.key_length.byte_len() {
                 return Err(
@@ -57,7 +57,7 @@ pub(crate) fn validate_key_download(
             return Err("TEK key lengths do not match the TEK policy");
         }
         if !seen.insert(key.spi) {
-            return Err("duplicate key packet for a TEK");
+            return Err("the Key Download payload has two TEKs with the same SPI");
         }
         let mut previous = keys.teks.iter().take(index);
         if previous.any(|other| other.encryption == key.encryption) {
@@ -69,7 +69,7 @@ pub(crate) fn validate_key_download(
     if kind == KeyDownloadKind::Incremental {
         return match keys.sender_ids {
             Some(_) => Err(
-                "the rekey contains Sender-IDs, but each member must get its own during registration",
+                "the rekey contains Sender-IDs, which can only be assigned during registration",
             ),
             None => Ok(()),
         };

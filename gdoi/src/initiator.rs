@@ -29,7 +29,7 @@ use crate::wire::{Cookies, ExchangeType, Header, Notification, NotifyType, Paylo
 use main_mode::MainModeState;
 use pull::{PullExchange, PullState};
 
-/// Lowest status notify type. Smaller values are errors (RFC 2408 §3.14.1).
+/// First Notify message type in the status range. Lower types report errors (RFC 2408 §3.14.1).
 const MIN_STATUS_NOTIFY_TYPE: NotifyType = NotifyType(16_384);
 
 /// State machine for one registration attempt and the resulting phase 1 SA.
@@ -75,7 +75,7 @@ struct EstablishedSa {
 /// A request that awaits its response. It is retransmitted unchanged, with backoff.
 struct PendingRequest {
     exchange: ExchangeType,
-    /// Position of this request in its exchange, for example 3 for main mode message 3.
+    /// Message number of this request within its exchange, starting at 1.
     number: u8,
     outstanding: OutstandingRequest,
 }
@@ -213,8 +213,8 @@ impl Initiator {
         self.nat.local_behind_nat
     }
 
-    /// Returns the local address and the key server's address. Both ports change when a NAT is
-    /// detected.
+    /// Returns the local address and the key server's address. Both switch to their NAT traversal
+    /// ports when a NAT is detected.
     pub fn socket_addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.local, self.remote)
     }

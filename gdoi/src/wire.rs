@@ -1,8 +1,8 @@
 //! Wire formats of ISAKMP (RFC 2408 §3) and GDOI (RFC 6407 §5).
 //!
 //! The parser is strict about structure. Its memory use is at most a small multiple of the datagram
-//! size. An unsupported value causes a parse error that names the value. A member can therefore
-//! apply any successfully parsed policy.
+//! size. The parser also rejects unsupported values and names them in the error. A parsed policy
+//! thus contains only values that a member can apply.
 
 pub(crate) mod attribute;
 mod delete;

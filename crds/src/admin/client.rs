@@ -275,7 +275,8 @@ impl Client {
             .await
     }
 
-    /// Makes the key server restart as the only voter, after the majority has lost its data.
+    /// Recovers the Raft cluster after a majority of key servers have lost their data. The key
+    /// server that receives the request restarts as the only voter.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::BadRequest`] if a quorum may still exist.

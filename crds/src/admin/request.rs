@@ -2,12 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A request to recover the Raft cluster from the key server that receives it.
+/// A request to recover from a permanent loss of the Raft quorum. The key server that receives the
+/// request restarts as the only voter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RecoverRequest {
-    /// Whether key servers that do not respond count as lost.
+    /// Whether to force the recovery even though the unreachable key servers might still have a
+    /// Raft quorum.
     pub force: bool,
 }
 

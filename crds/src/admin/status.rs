@@ -114,8 +114,8 @@ pub struct PeerStatus {
 pub struct EvictedIdentity {
     /// The evicted member's IKE identity, as shown in the member list.
     pub identity: String,
-    /// Lossless encoding of the identity, with certificate subjects in DER. An eviction request
-    /// accepts this encoding even if the member has never registered.
+    /// Lossless encoding of the identity, with certificate subjects in DER. Use this value to evict
+    /// an identity even if it has never registered.
     pub exact: String,
 }
 
@@ -143,7 +143,7 @@ pub struct GroupStatus {
     /// Group ID. Sent as 4 bytes in the Group Identification (IDg) payload.
     pub group_id: u32,
     /// Number of times that all members were forced to re-register. This happens when the
-    /// Sender-IDs are exhausted or the state is restored.
+    /// Sender-IDs are exhausted or the key servers' state is restored.
     pub epoch: u64,
     /// Generation number of the group's keys. Every committed key change increments it.
     pub generation: u64,
@@ -159,11 +159,10 @@ pub struct GroupStatus {
     pub rekey_sa: Option<RekeySaStatus>,
     /// Time until the next planned rekey, in milliseconds.
     pub next_rekey_ms: Option<u64>,
-    /// Time until an SA of the group runs out of valid keys, in milliseconds. This is the minimum
-    /// over all SAs.
+    /// Time until the first of the group's SAs has no valid key left, in milliseconds.
     #[serde(default)]
     pub keys_left_ms: Option<u64>,
-    /// Time since the next scheduled rekey became due, in milliseconds.
+    /// Time by which the scheduled rekey is overdue, in milliseconds.
     #[serde(default)]
     pub rekey_overdue_ms: u64,
     /// Reason for the next scheduled rekey.

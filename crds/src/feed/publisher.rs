@@ -23,7 +23,7 @@ pub struct Publisher {
 
 #[derive(Debug)]
 struct AckProgress {
-    /// Sequence number that the subscriber's next acknowledgement refers to.
+    /// Sequence number of the next message that the subscriber must acknowledge.
     next: u64,
     applied: u64,
 }

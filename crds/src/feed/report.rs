@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::v1alpha1::{ExposureReason, FlowDirection};
 
-/// A pod's report of its unencrypted flows and its problems with peers. Pods send reports if the
-/// group policy protects member-to-member traffic. Each report replaces the previous one.
+/// A pod's report of its unencrypted flows, and of the problems that block its migration. Pods send
+/// reports if the group policy protects member-to-member traffic. Each report replaces the previous
+/// one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TrafficReport {
@@ -16,8 +17,8 @@ pub struct TrafficReport {
     pub pod: String,
     /// How long the member has been recording unencrypted flows, in seconds.
     pub observed_seconds: u32,
-    /// Seconds since an unencrypted flow last went unrecorded because the kernel's set of flows was
-    /// full.
+    /// Seconds since the kernel's set of unencrypted flows last overflowed. Flows that do not fit
+    /// in the set are not recorded.
     pub seconds_since_overflow: Option<u32>,
     /// The unencrypted flows, each with the seconds since its last packet.
     pub flows: Vec<(Flow, u32)>,
@@ -62,7 +63,7 @@ pub struct Flow {
     pub port: u16,
 }
 
-/// A problem with a peer. It stops the migration between plaintext and encryption from advancing.
+/// The reason why a peer blocks the migration between plaintext and encryption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum MigrationProblem {
@@ -71,8 +72,8 @@ pub enum MigrationProblem {
     Unanswered(u32),
     /// The pod and the peer recently exchanged unencrypted packets, although both should encrypt.
     Unencrypted,
-    /// An open Service connection is still DNATed by the node instead of by the member. The peer
-    /// might be an endpoint of that Service.
+    /// The pod has an open Service connection that might lead to the peer. The member has not taken
+    /// over the connection's DNAT from the node.
     NotAdopted {
         /// The client's port.
         port: u16,

@@ -27,8 +27,8 @@ pub struct FeedState {
     /// IP addresses of all nodes. Members use them to DNAT NodePort traffic.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<IpAddr>,
-    /// The Service CIDRs. A member drops packets to these ranges, unless it DNATs the destination
-    /// or the `passed` allowlist contains the destination.
+    /// The Service CIDRs. A member drops packets to these ranges by default. The exceptions are
+    /// addresses that the member DNATs and addresses in the `passed` allowlist.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub service_networks: BTreeSet<IpNet>,
     /// Allowlist of cluster IPs that members neither DNAT nor drop. These IPs belong to Services
@@ -77,9 +77,9 @@ pub struct Frontend {
     /// none of the Service's endpoints is a group member.
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional: bool,
-    /// The only namespace whose clients use this frontend; absent for all namespaces. A Service can
-    /// list any address in `externalIPs`. Without this restriction, it could hijack traffic from
-    /// other namespaces.
+    /// The namespace to which this frontend is restricted. If absent, clients in all namespaces use
+    /// the frontend. A Service can list any address in `externalIPs`. Without this restriction, it
+    /// could hijack traffic from other namespaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
 }

@@ -47,7 +47,8 @@ impl SourceLines {
                 .ok()
                 .and_then(|index: usize| Some((self.items.get(index)?, rest))),
             None => {
-                // Try several lengths, because keys such as label names contain dots.
+                // Try each separator in the path as the end of the first key. A key can itself
+                // contain dots, as label names do.
                 let path = path.strip_prefix('.').unwrap_or(path);
                 let ends = path.match_indices(['.', '[']).map(|(end, _)| end).take(16);
                 let mut splits = ends.chain([path.len()]).map(|end| path.split_at(end));
@@ -254,8 +255,8 @@ fn convert_yaml_to_json(node: Spanned<YamlNode>, source: &str) -> (Value, Source
 
 /// Returns whether the number at `location` is written with a decimal point or an exponent.
 ///
-/// The parsed value cannot show this, because the YAML parser also returns a float for an integer
-/// with a leading `0`. kubectl reads such an integer as octal.
+/// This check needs the source text, because the YAML parser also reads integers with a leading `0`
+/// as floats. kubectl reads those integers as octal.
 fn is_float_literal(source: &str, location: Location) -> bool {
     let offset = location.span().byte_offset();
     let rest = offset.and_then(|offset| source.get(usize::try_from(offset).ok()?..));

@@ -113,8 +113,8 @@ impl TryFrom<NumberOrString> for Protocol {
         let number = Self::number(&text).unwrap_or(0);
         if number == 0 {
             return Err(format!(
-                "protocol `{text}` is unknown; write TCP, UDP, ICMP, ICMPv6, SCTP, ESP, AH, GRE, \
-                 OSPF, PIM, IGMP or a number 1 to 255"
+                "protocol `{text}` is unknown; use TCP, UDP, ICMP, ICMPv6, SCTP, ESP, AH, GRE, \
+                 OSPF, PIM, IGMP or a number from 1 to 255"
             ));
         }
         Ok(Self(number))
@@ -155,7 +155,7 @@ impl Serialize for Ports {
 }
 
 impl FlowEntry {
-    /// Limits the number of firewall rules that `flows` expand to.
+    /// Checks that `flows` do not expand to too many firewall rules.
     ///
     /// # Errors
     /// If the flows have more than 65,536 combinations of source and destination port ranges.
@@ -170,7 +170,7 @@ impl FlowEntry {
         match sizes.fold(0, usize::saturating_add) {
             ..=MAX_COMBINATIONS => Ok(()),
             count => Err(format!(
-                "have {count} combinations of source and destination ports, but the limit is {MAX_COMBINATIONS}; use port ranges"
+                "the flows have {count} combinations of source and destination ports, but the limit is {MAX_COMBINATIONS}; use port ranges"
             )),
         }
     }

@@ -80,5 +80,5 @@ pub(crate) fn date_time_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({ "type": "string", "format": "date-time" })
 }
 
-/// Largest generation that a JSON number can represent exactly.
+/// Maximum value of `observedGeneration`. JSON numbers lose integer precision above this value.
 const MAX_GENERATION: i64 = (1 << 53) - 1;

@@ -44,8 +44,8 @@ pub struct ExposureStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub unobserved_pods: i32,
-    /// The unencrypted flows. If there are too many to list, connections from non-members are kept
-    /// first.
+    /// The unencrypted flows. If there are too many to list, connections from non-members take
+    /// priority.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_EXPOSED_FLOWS))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]

@@ -142,8 +142,9 @@ pub struct GetVpnGroupSpec {
     #[serde(default)]
     pub direction: Direction,
     /// Settings for turning encryption on or off gradually, without packet loss. If set, the
-    /// operator rolls out changes to `direction` in steps. This applies to both the group and its
-    /// GroupMembers. Existing traffic stays unencrypted until the affected members are ready.
+    /// operator rolls out changes to `direction` in steps. It does so for the `direction` of the
+    /// group and of each GroupMember. Existing traffic stays unencrypted until the affected members
+    /// are ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Migration>,
     /// Delivery mode for multicast traffic. `Multicast`: the sender sends one packet, which the

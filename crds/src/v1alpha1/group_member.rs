@@ -88,9 +88,9 @@ pub struct GroupMemberSpec {
     #[schemars(length(max = 64))]
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES_RULE)]
     pub bypass: Vec<Flow>,
-    /// Flows with non-member pods, such as an ingress controller, that stay unencrypted. You select
-    /// the pods by label, and the operator resolves their addresses. These flows are evaluated
-    /// after the `bypass` list. Not supported for gateways and VMs.
+    /// Unencrypted flows to and from non-member pods, such as an ingress controller. You select the
+    /// pods by label, and the operator resolves their addresses. These flows are evaluated after
+    /// the `bypass` list. Not supported for gateways and VMs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES_RULE)]
@@ -281,8 +281,8 @@ pub enum FlowAction {
 /// Returns the schema of a flow's `action`.
 ///
 /// Unlike [`FlowAction`], the schema lists `Permit`, because users copy it from legacy ACLs. A CEL
-/// rule then rejects `Permit` with a helpful message. Key servers generate no keys for flows that a
-/// GroupMember defines, so a `Permit` flow would be dropped.
+/// rule then rejects `Permit` with a helpful message. `Permit` means "encrypt", but key servers
+/// generate no keys for a GroupMember's own flows. The member would have to drop the packets.
 fn flow_action_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",

@@ -126,8 +126,8 @@ pub struct MigrationStatus {
     /// members encrypt but still accept unencrypted packets. `Bidirectional`: members drop
     /// unencrypted packets. `Strict`: members also reject connections from non-members.
     pub step: MigrationStep,
-    /// The step at which the migration began. A rollback stops here at the latest. Absent once the
-    /// migration is complete.
+    /// The step at which the migration began. A rollback never goes back beyond this step. Absent
+    /// once the migration is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<MigrationStep>,
     /// Start time of the current step.

@@ -1,4 +1,5 @@
-//! RSA PKCS #1 v1.5 signatures (RFC 8017 §8.2) for PUSH messages and phase 1.
+//! RSA PKCS #1 v1.5 signatures (RFC 8017 §8.2) for rekey (GROUPKEY-PUSH) messages and phase 1
+//! authentication.
 //!
 //! RFC 6407 implies the standard encoding, which wraps the hash in a DigestInfo. Some
 //! implementations sign the bare hash instead. The encoding used for signing is configurable, and

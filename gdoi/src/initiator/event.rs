@@ -31,8 +31,7 @@ pub enum InitiatorError {
     NoResponse {
         /// Exchange that timed out.
         exchange: ExchangeType,
-        /// Position of the unanswered request in its exchange, for example 3 for main mode
-        /// message 3.
+        /// Message number of the unanswered request within its exchange, starting at 1.
         message: u8,
         /// Type of the unauthenticated error notification that arrived before the timeout, if any.
         error_notify: Option<NotifyType>,

@@ -73,7 +73,7 @@ impl PullExchange {
     }
 
     /// Builds the key request (GROUPKEY-PULL message 3). If the member needs several Sender-IDs,
-    /// the request includes their number.
+    /// the request specifies how many.
     fn build_key_request(
         &mut self,
         protection: &MessageProtection,
@@ -109,8 +109,8 @@ impl PullExchange {
         Ok(())
     }
 
-    /// Parses the key response (GROUPKEY-PULL message 4). Returns the sequence number of the
-    /// group's latest rekey, and the keys. A group without a KEK has no sequence number.
+    /// Parses the key response (GROUPKEY-PULL message 4). Returns the latest rekey sequence number
+    /// and the downloaded keys. A group without a KEK has no sequence number.
     fn parse_key_response(
         &self,
         payloads: &Payloads<'_>,

@@ -2,7 +2,7 @@
 //!
 //! The SA provides the message IDs and IVs for later exchanges. It also handles Informational
 //! exchanges (RFC 2409 §5.7). An Informational exchange is a single unacknowledged message. Dead
-//! peer detection therefore needs two of them: a request and a response (RFC 3706).
+//! peer detection sends its request and its response as separate exchanges (RFC 3706).
 
 use std::collections::BTreeSet;
 

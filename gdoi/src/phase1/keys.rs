@@ -60,7 +60,7 @@ pub(super) fn derive_keys_from_skeyid(
     }
 }
 
-/// Derives a cipher key of `length` bytes from SKEYID_e, passed as `encryption`. Truncates or
+/// Derives a cipher key of `length` bytes from SKEYID_e (the `encryption` argument). Truncates or
 /// expands SKEYID_e as needed (RFC 2409 Appendix B).
 pub(super) fn derive_cipher_key(hash: HashAlgorithm, encryption: &Secret, length: usize) -> Secret {
     if encryption.len() >= length {

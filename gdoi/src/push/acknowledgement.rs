@@ -2,7 +2,8 @@
 //! the sender's address.
 //!
 //! The MAC key is derived from the KEK, which all members share. An acknowledgement therefore
-//! proves only that some member received the rekey. It does not prove the identity that it claims.
+//! proves only that some member received the rekey. Any member can forge the identity in an
+//! acknowledgement.
 
 use gikev2::wire::{FieldLocation, Identification, RekeySpi, WriteError};
 

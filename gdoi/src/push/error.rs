@@ -5,10 +5,11 @@ use crate::wire::WireError;
 /// Reason for rejecting a GROUPKEY-PUSH (rekey) message. The sender is not notified.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PushError {
-    /// The header is not a PUSH header, or its length field does not match the datagram.
+    /// The ISAKMP header is not that of a GROUPKEY-PUSH message, or its length field does not match
+    /// the datagram.
     #[error("not a GROUPKEY-PUSH message")]
     Header,
-    /// No KEK has this SPI.
+    /// The message's SPI matches no known KEK.
     #[error("unknown KEK")]
     UnknownSpi,
     /// The decrypted message is malformed. It must start with a SEQ payload and end with a SIG

@@ -1,4 +1,4 @@
-//! The key encryption key (KEK), which encrypts the PUSH messages of one Rekey SA.
+//! The key encryption key (KEK), which encrypts the GROUPKEY-PUSH messages of one Rekey SA.
 
 use gikev2::Secret;
 use gikev2::wire::RekeySpi;

@@ -1,5 +1,4 @@
-//! Member side of GROUPKEY-PUSH: tracks a group's KEKs and processes the PUSH messages encrypted
-//! with them.
+//! Member side of GROUPKEY-PUSH. Tracks a group's KEKs and uses them to decrypt incoming rekeys.
 
 mod message;
 
@@ -109,9 +108,9 @@ impl Receiver {
 
     /// Installs the KEK from a new registration.
     ///
-    /// A registration can race with a rekey and report stale state for a known KEK. To preserve
-    /// replay protection, stale state does not lower the KEK's sequence number or undo its
-    /// deletion.
+    /// A registration can race with a rekey, so its data about a known KEK can be stale. To prevent
+    /// replays, this method never lowers a known KEK's sequence number. Stale data also cannot
+    /// restore a deleted KEK.
     ///
     /// # Errors
     /// [`PushError::Setup`] if the KEK is unusable. The receiver is then unchanged.

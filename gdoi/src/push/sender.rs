@@ -59,8 +59,8 @@ pub fn build_datagram(
         flags: FLAG_ENCRYPTED,
         message_id: 0,
     };
-    // Sign a header whose length field includes the signature but not the padding. RFC 6407 §4 does
-    // not specify the signed length, so follow the reference implementation.
+    // Compute the message length for the signed ISAKMP header. Count the signature but not the
+    // padding, as the reference implementation does. RFC 6407 §4 leaves this unspecified.
     let length = HEADER_LENGTH.saturating_add(chain.as_bytes().len());
     let signed = chain.as_bytes().len() - PAYLOAD_HEADER_LENGTH - signature_length;
     let signature = key.sign(

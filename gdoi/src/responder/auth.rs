@@ -63,8 +63,8 @@ impl Responder {
             claimed
         } else if auth_state.behind_nat {
             // Identify a member behind a NAT by its public address, and ignore the identity that it
-            // claims. The pre-shared key proves only that address. Trusting the claim would allow
-            // impersonation.
+            // claims. The pre-shared key is looked up by address, so it authenticates only the
+            // address. Trusting the claim would allow impersonation.
             Identification::from_ip_address(address)
         } else {
             return Err(RejectReason::Identity);

@@ -19,8 +19,8 @@ pub trait PreSharedKeys: Send + Sync {
     /// authentication.
     ///
     /// By default, a member can claim only its own address. This stops members that share a key
-    /// from impersonating each other. A member behind a NAT is not rejected for a disallowed
-    /// identity; the responder identifies it by `address` instead.
+    /// from impersonating each other. If this method returns `false` for a member behind a NAT, the
+    /// responder still accepts the member but uses `address` as its identity.
     fn allows_identity(&self, address: IpAddr, identity: &Identification) -> bool {
         phase1::identity_matches_address(identity, address)
     }

@@ -305,8 +305,8 @@ impl Responder {
         Ok((response, auth_state))
     }
 
-    /// Moves a newly authenticated SA from the half-open SAs to the peer's established SAs. If the
-    /// peer now has too many SAs, evicts the oldest.
+    /// Marks a half-open SA as established after the peer has authenticated. If the peer now has
+    /// too many SAs, evicts the oldest.
     pub(super) fn mark_established(
         &mut self,
         cx: &mut ExchangeContext<'_>,

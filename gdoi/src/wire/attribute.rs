@@ -1,7 +1,7 @@
 //! ISAKMP data attributes (RFC 2408 §3.3).
 //!
 //! Numbers are accepted in both the short (TV) and the long (TLV) format, because implementations
-//! differ. Values are borrowed rather than copied, because some are keys.
+//! differ. Values are borrowed rather than copied, because some contain key material.
 
 use gikev2::wire::attribute::ATTRIBUTE_FORMAT_BIT;
 use gikev2::wire::reader::Reader;
@@ -161,8 +161,8 @@ impl<T: Copy + PartialEq> EnumAttribute<T> {
         found.ok_or_else(|| attributes.missing_attribute_error(self.field))
     }
 
-    /// Writes this attribute with the wire value for `variant`. Silently writes nothing if
-    /// `self.values` has no entry for `variant`. That table must therefore list every variant.
+    /// Writes this attribute with the wire value for `variant`. The `self.values` table must list
+    /// every variant, because a missing variant is silently skipped.
     pub(crate) fn write(&self, writer: &mut Writer, variant: T) {
         let mut values = self.values.iter();
         if let Some((value, _)) = values.find(|(_, other)| *other == variant) {

@@ -7,8 +7,7 @@ use gikev2::wire::reader::Reader;
 use gikev2::wire::writer::Writer;
 use gikev2::wire::{AddressRange, ParseError};
 
-/// The ISAKMP ID types for an IPv4 address, subnet and range, followed by the address length in
-/// bytes.
+/// The ISAKMP ID types for IPv4, as `([single address, subnet, range], address length in bytes)`.
 const IPV4_ID_TYPES: ([u8; 3], usize) = ([1, 4, 7], 4);
 const IPV6_ID_TYPES: ([u8; 3], usize) = ([5, 6, 8], 16);
 

@@ -45,7 +45,7 @@ pub enum TrailingBytes {
     Padding,
 }
 
-/// A parsed payload chain, either of a message or nested in another payload.
+/// A parsed payload chain: the payloads of a message, or those nested inside another payload.
 pub struct Payloads<'a> {
     payloads: Vec<Payload<'a>>,
     bytes: &'a [u8],

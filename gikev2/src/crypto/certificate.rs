@@ -163,8 +163,8 @@ impl TrustAnchors {
     }
 
     /// Checks `path` against the issuer's name constraints and CRLs. `path` lists the certificates
-    /// below the issuer, leaf first. All of them must satisfy the name constraints. Only the last
-    /// one is checked for revocation, because the issuer signed it directly.
+    /// below the issuer, leaf first. All of them must satisfy the name constraints. The issuer
+    /// signed only the last certificate, so its CRLs apply only to that one.
     fn check_name_constraints_and_revocation(
         &self,
         issuer: &X509Certificate<'_>,

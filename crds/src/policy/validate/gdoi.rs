@@ -85,8 +85,8 @@ pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
     }
 }
 
-/// Returns a description of the first rule feature that GDOI cannot express, if any. GDOI allows
-/// only one source and one destination per policy.
+/// Checks whether GDOI can express the SA's traffic rules. If not, returns a description of the
+/// first unsupported feature. GDOI allows only one source and one destination per policy.
 fn find_unsupported_rule_feature(
     association: &SecurityAssociationPolicy,
     transport: &RekeyTransport,

@@ -73,10 +73,10 @@ pub struct CertificateSource {
     #[serde(default = "default_i32::<2592000>")]
     #[schemars(range(min = 300, max = 31536000))]
     pub renew_before_seconds: i32,
-    /// Handling of a member whose certificate has expired. Applies unless the member has
-    /// re-registered with a new certificate. `Exclude`: the group is rekeyed without the member,
-    /// which can rejoin with a valid certificate. `Keep`: the member stays in the group as long as
-    /// it acknowledges rekeys.
+    /// Handling of a member whose certificate has expired. Members that have re-registered with a
+    /// new certificate are not affected. `Exclude`: the group is rekeyed without the member, which
+    /// can rejoin with a valid certificate. `Keep`: the member stays in the group as long as it
+    /// acknowledges rekeys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub expired_members: ExpiredMembers,
 }

@@ -38,8 +38,8 @@ pub struct AllowedNamespaces {
     /// the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
-    /// Restriction on where the member process runs for pods in other namespaces. `Node`: the node
-    /// agent must run it (`placement: Node`), which keeps the keys out of the pod's containers.
+    /// Whether pods from other namespaces can use sidecars. `Node`: the node agent must run each
+    /// pod's member process (`placement: Node`), which keeps the keys out of the pod's containers.
     /// `Sidecar`: sidecars are also allowed. After a change to `Node`, existing sidecars remain
     /// members until their certificates expire.
     #[serde(default)]

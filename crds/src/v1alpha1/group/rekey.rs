@@ -70,8 +70,8 @@ pub enum RekeyTransport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MulticastRekey {
-    /// Multicast address the rekeys are sent to. A rule that leaves this address unencrypted is
-    /// added automatically.
+    /// Multicast address the rekeys are sent to. An automatic rule exempts traffic to this address
+    /// from ESP.
     #[schemars(length(min = 2, max = 45))]
     #[x_kube(validation = (
         "isIP(self) && (ip(self).family() == 4 \

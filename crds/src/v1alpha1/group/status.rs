@@ -40,8 +40,8 @@ pub struct GetVpnGroupStatus {
     /// Summary of the policy built from the group's SecurityAssociations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
-    /// Progress of the migration to encryption. Covers traffic that rules select by CIDR. All
-    /// members take each step together. Present only if `spec.migration` is set.
+    /// Progress of the migration to encryption. Covers only CIDR-based traffic rules. All members
+    /// take each step together. Present only if `spec.migration` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,
     /// State of the keys, without key material.
@@ -113,14 +113,14 @@ pub struct MemberSelector {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedStatus {
-    /// ID of the key servers' Raft cluster at the time it reported these evictions. The current ID
-    /// is in `status.keyServers.formation`.
+    /// ID of the Raft cluster that reported these evictions. The key servers' current cluster ID is
+    /// in `status.keyServers.formation`.
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub formation: String,
-    /// The count of forced re-registrations (`status.keys.epoch`) when the operator last read the
-    /// eviction list. The operator uses it to detect a restore from snapshots. A restore changes
-    /// this count or lowers `keyGeneration`.
+    /// Value of `status.keys.epoch` when the operator last read the eviction list. The epoch counts
+    /// forced re-registrations. The operator uses it to detect that the key servers were restored
+    /// from snapshots. A restore changes the epoch or lowers `keyGeneration`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub epoch: Option<i64>,

@@ -37,7 +37,7 @@ pub struct AcceptedPush {
     /// deletes SAs.
     pub policy: Option<GroupPolicy>,
     /// Key material for the policy's TEKs. The key server can omit keys that the member already
-    /// holds, but must send all others.
+    /// holds, but must send every new key.
     pub keys: KeyDownload,
     /// SPI of the new KEK, which is already installed in the [`Receiver`].
     pub new_kek: Option<RekeySpi>,
@@ -158,7 +158,7 @@ impl Receiver {
                     None
                 }
                 (Some(_), None) => None,
-                (None, None) => return Err(PushError::Content("the new KEK has no key packet")),
+                (None, None) => return Err(PushError::Content("the new KEK has no key material")),
                 (None, Some(keys)) => {
                     let inherited = self.keks.get(index).map(|state| &state.signature_key);
                     Some(KekState::new(now, kek, keys, inherited).map_err(PushError::Content)?)
@@ -260,8 +260,8 @@ impl KekState {
         let bytes = payloads.as_bytes();
         let signed = bytes.len().saturating_sub(signature.bytes.len());
         let signed = bytes.get(..signed).unwrap_or_default();
-        // Verify the signature with two values of the ISAKMP header's length field: with and
-        // without padding. RFC 6407 §4 does not specify which value the sender signs.
+        // The signature covers the ISAKMP header's length field. RFC 6407 §4 does not specify
+        // whether the signed length includes the padding, so try both lengths.
         let lengths = [HEADER_LENGTH.saturating_add(bytes.len()), length];
         let valid = lengths.into_iter().any(|length| {
             header.to_bytes(length).is_ok_and(|header| {
