@@ -58,7 +58,7 @@ pub fn update(kind: Kind, object: &Value, old: &Value) -> Result<(), Vec<Violati
 
 /// Iterates over the strings in a JSON array, such as a schema's `required` list. Yields nothing if
 /// the array is absent.
-pub(crate) fn string_items(list: &Value) -> impl Iterator<Item = &str> {
+pub(crate) fn json_array_strings(list: &Value) -> impl Iterator<Item = &str> {
     let items = list.as_array().into_iter().flatten();
     items.filter_map(Value::as_str)
 }

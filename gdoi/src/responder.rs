@@ -18,7 +18,7 @@ use std::time::Instant;
 
 pub use config::{Config, Limits, PreSharedKeys};
 pub use event::{
-    AssociationHandle, Event, RegistrationHandle, RegistrationRequest, RejectReason, RespondError,
+    Phase1SaHandle, Event, RegistrationHandle, RegistrationRequest, RejectReason, RespondError,
 };
 
 use gikev2::exchange::ExchangeContext;
@@ -31,7 +31,7 @@ use gikev2::{Entropy, Transmit};
 use crate::phase1::{Credentials, InformationalMessage};
 use crate::wire::{ExchangeType, Header};
 
-use association::{Association, SaTableKey, State};
+use association::{ResponderSa, SaTableKey, State};
 
 /// State machine for all phase 1 SAs of a key server.
 pub struct Responder {
@@ -39,7 +39,7 @@ pub struct Responder {
     /// Current Unix time in seconds.
     unix_time: u64,
     /// Phase 1 SAs, keyed by responder cookie.
-    associations: BTreeMap<IkeSpi, Association>,
+    associations: BTreeMap<IkeSpi, ResponderSa>,
     /// Responder cookies, keyed by source address and initiator cookie. Used to detect
     /// retransmissions of main mode message 1.
     by_initiator: BTreeMap<(SocketAddr, IkeSpi), IkeSpi>,
@@ -156,7 +156,7 @@ impl Responder {
     fn handle_message_on_established_sa(
         &mut self,
         cx: &mut ExchangeContext<'_>,
-        association: &mut Association,
+        association: &mut ResponderSa,
         reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
@@ -202,7 +202,7 @@ impl Responder {
     }
 
     /// Removes a phase 1 SA and sends a Delete message to the member, without retransmission.
-    pub fn close_sa(&mut self, association: AssociationHandle, entropy: &mut dyn Entropy) {
+    pub fn close_sa(&mut self, association: Phase1SaHandle, entropy: &mut dyn Entropy) {
         self.delete_sa(association.0, entropy);
     }
 
@@ -259,7 +259,7 @@ impl Responder {
 
     /// Takes an SA out of the SA table for processing. The caller must then pass it to
     /// [`Self::store_or_drop_sa`].
-    fn take_sa(&mut self, cookie: IkeSpi) -> Option<Association> {
+    fn take_sa(&mut self, cookie: IkeSpi) -> Option<ResponderSa> {
         let association = self.associations.remove(&cookie)?;
         self.timers.remove(&(association.deadline, cookie));
         Some(association)
@@ -267,7 +267,7 @@ impl Responder {
 
     /// Stores `association` in the SA table or drops it, according to `disposition`. Dropping an SA
     /// zeroizes its keys.
-    fn store_or_drop_sa(&mut self, association: Association, disposition: SaDisposition) {
+    fn store_or_drop_sa(&mut self, association: ResponderSa, disposition: SaDisposition) {
         let cookie = association.cookies.responder;
         if disposition == SaDisposition::Keep {
             self.timers.insert((association.deadline, cookie));
@@ -283,7 +283,7 @@ impl Responder {
         let identity = established.phase1.peer;
         self.peers.remove(&identity, key);
         self.events.push_back(Event::Closed {
-            association: AssociationHandle(cookie),
+            association: Phase1SaHandle(cookie),
             identity,
         });
     }

@@ -31,7 +31,7 @@ pub use kek_policy::KekPolicy;
 pub use key_download::{KekKeys, KeyDownload, SenderIds, TekKeys};
 pub use notification::Notification;
 pub use payload::{Payload, PayloadChain, Payloads, TrailingBytes};
-pub use proposal::{DOI_GROUP, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal};
+pub use proposal::{DOI_GDOI, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal};
 pub use registry::{ExchangeType, NotifyType, PayloadType};
 pub use tek_policy::{AddressPreservation, Direction, Encapsulation, EspTransform, TekPolicy};
 pub use traffic_selector::TekSelector;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use super::{Violation, string_items};
+use super::{Violation, json_array_strings};
 
 /// Known `metadata` fields, whether set by users or by the API server.
 const METADATA_FIELDS: [&str; 14] = [
@@ -134,7 +134,7 @@ impl StructureValidator {
                 format!("{field}.{key}")
             }
         };
-        for missing in string_items(&schema["required"]).filter(|key| !object.contains_key(*key)) {
+        for missing in json_array_strings(&schema["required"]).filter(|key| !object.contains_key(*key)) {
             self.add_violation(&join(missing), "is required");
         }
         if let Some(maximum) = schema.get("maxProperties").and_then(Value::as_u64)
@@ -182,7 +182,7 @@ impl StructureValidator {
             }
             let identity = match list_type {
                 Some("set") => item.to_string(),
-                Some("map") => string_items(&schema["x-kubernetes-list-map-keys"])
+                Some("map") => json_array_strings(&schema["x-kubernetes-list-map-keys"])
                     .map(|key| item[key].to_string())
                     .collect(),
                 _ => continue,

@@ -16,7 +16,7 @@ use crate::text::to_single_line;
 /// Maximum number of YAML documents per file.
 const MAX_DOCUMENTS: usize = 10_000;
 /// Maximum number of YAML nodes per file: enough for `MAX_DOCUMENTS` objects with 40 fields each.
-const MAX_NODES: usize = 1_000_000;
+const MAX_YAML_NODES: usize = 1_000_000;
 
 /// A parsed YAML document, or one item of a Kubernetes `List`.
 pub(super) struct Document {
@@ -78,10 +78,10 @@ pub(super) fn parse_documents(file: &str, text: &str) -> Result<Vec<Document>, L
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_documents: MAX_DOCUMENTS,
-            max_nodes: MAX_NODES,
+            max_nodes: MAX_YAML_NODES,
             // Allow more YAML parser events than nodes. Each list or map produces a start event and
             // an end event.
-            max_events: 4 * MAX_NODES,
+            max_events: 4 * MAX_YAML_NODES,
         },
     };
     let nodes = serde_saphyr::from_multiple_with_options(text, options);
@@ -136,7 +136,7 @@ fn classify_parse_error(error: &Error, source: &str) -> Problem {
         Error::Budget {
             breach: BudgetBreach::Nodes { .. },
             ..
-        } => (MAX_NODES, "values"),
+        } => (MAX_YAML_NODES, "values"),
         Error::Budget {
             breach: BudgetBreach::Depth { .. },
             ..

@@ -160,7 +160,7 @@ impl FlowEntry {
     /// # Errors
     /// If the flows have more than 65,536 combinations of source and destination port ranges.
     pub fn check_total_size<'a>(flows: impl IntoIterator<Item = &'a Self>) -> Result<(), String> {
-        const MAX_COMBINATIONS: usize = 65_536;
+        const MAX_PORT_COMBINATIONS: usize = 65_536;
         let sizes = flows.into_iter().map(|flow| {
             flow.source_ports
                 .len()
@@ -168,9 +168,9 @@ impl FlowEntry {
                 .saturating_mul(flow.destination_ports.len().max(1))
         });
         match sizes.fold(0, usize::saturating_add) {
-            ..=MAX_COMBINATIONS => Ok(()),
+            ..=MAX_PORT_COMBINATIONS => Ok(()),
             count => Err(format!(
-                "the flows have {count} combinations of source and destination ports, but the limit is {MAX_COMBINATIONS}; use port ranges"
+                "the flows have {count} combinations of source and destination ports, but the limit is {MAX_PORT_COMBINATIONS}; use port ranges"
             )),
         }
     }

@@ -12,7 +12,7 @@ use gikev2::wire::{Identification, WriteError};
 use super::protection::{DecryptedMessage, MessageProtection};
 use crate::crypto::Iv;
 use crate::wire::{
-    DOI_GROUP, Delete, ExchangeType, Header, Notification, NotifyType, PROTOCOL_ISAKMP,
+    DOI_GDOI, Delete, ExchangeType, Header, Notification, NotifyType, PROTOCOL_ISAKMP,
     PayloadChain, PayloadType,
 };
 
@@ -174,7 +174,7 @@ impl Phase1Sa {
         entropy: &mut dyn Entropy,
     ) -> Result<Vec<u8>, WriteError> {
         let notification = Notification {
-            doi: DOI_GROUP,
+            doi: DOI_GDOI,
             protocol: PROTOCOL_ISAKMP,
             spi: self.protection.cookies.spi().0.to_vec(),
             notify_type,

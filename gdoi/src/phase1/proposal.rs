@@ -6,7 +6,7 @@ use gikev2::wire::{ParseError, WriteError};
 use crate::crypto::{AesKeyLength, HashAlgorithm, KeyExchangeGroup};
 use crate::wire::attribute::{Attributes, EnumAttribute};
 use crate::wire::error::expect_u8;
-use crate::wire::{DOI_GROUP, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal, Writer};
+use crate::wire::{DOI_GDOI, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal, Writer};
 
 const TRANSFORM_ID_KEY_IKE: u8 = 1;
 
@@ -151,7 +151,7 @@ pub(crate) fn build_offer(
         .map(|(number, proposal)| proposal.encode_transform(number, method, lifetime_seconds))
         .collect::<Result<_, _>>()?;
     Ok(Phase1Offer {
-        doi: DOI_GROUP,
+        doi: DOI_GDOI,
         situation: 0,
         proposals: vec![Phase1Proposal {
             number: 1,

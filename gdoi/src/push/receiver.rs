@@ -29,7 +29,7 @@ pub struct Receiver {
     identity: Identification,
     /// Traffic selectors from the last rekey that had a valid signature but unusable content. The
     /// member must not send matching traffic in plaintext.
-    rejected_traffic: Vec<TekSelector>,
+    rejected_selectors: Vec<TekSelector>,
 }
 
 /// Identifier of a member's latest rekey: the SPI of the newest KEK, and the last sequence number
@@ -100,7 +100,7 @@ impl Receiver {
         let mut receiver = Self {
             keks: Vec::new(),
             identity: Identification::from_ip_address(registration.address),
-            rejected_traffic: Vec::new(),
+            rejected_selectors: Vec::new(),
         };
         receiver.apply_registration(now, registration)?;
         Ok((!receiver.keks.is_empty()).then_some(receiver))
@@ -186,7 +186,7 @@ impl Receiver {
     /// Call this after [`Self::handle_message`] returns [`PushError::Unreadable`] or
     /// [`PushError::Content`].
     pub fn take_rejected_selectors(&mut self) -> Vec<TekSelector> {
-        std::mem::take(&mut self.rejected_traffic)
+        std::mem::take(&mut self.rejected_selectors)
     }
 
     fn kek_index(&self, spi: RekeySpi) -> Option<usize> {

@@ -18,7 +18,7 @@ use crate::wire::{Cookies, GroupPolicy};
 const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A half-open or established phase 1 SA.
-pub(super) struct Association {
+pub(super) struct ResponderSa {
     pub(super) cookies: Cookies,
     /// Source address of main mode message 1. Half-open SAs are limited per source address.
     pub(super) source: SocketAddr,
@@ -79,7 +79,7 @@ pub(super) struct EstablishedSa {
 /// `HalfOpenTable` and `PeerSaTable`.
 pub(super) type SaTableKey = (Instant, IkeSpi);
 
-impl Association {
+impl ResponderSa {
     pub(super) fn table_key(&self) -> SaTableKey {
         (self.created_at, self.cookies.responder)
     }
@@ -151,7 +151,7 @@ pub(super) enum PullState {
     /// supply the policy.
     PolicyRequested,
     /// The key server has sent the group policy (message 2).
-    Offered,
+    PolicySent,
     /// The member accepted the policy (message 3). The responder is waiting for its caller to
     /// supply the keys.
     Accepted,

@@ -11,20 +11,20 @@ use crate::wire::{ExchangeType, WireError};
 /// Handle to a registration. It becomes stale when the phase 1 SA is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RegistrationHandle {
-    pub(super) association: AssociationHandle,
+    pub(super) association: Phase1SaHandle,
     pub(super) message_id: u32,
 }
 
 impl RegistrationHandle {
     /// Returns the phase 1 SA that carries this registration.
-    pub fn association(self) -> AssociationHandle {
+    pub fn association(self) -> Phase1SaHandle {
         self.association
     }
 }
 
 /// Handle to a phase 1 SA of this responder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct AssociationHandle(pub(super) IkeSpi);
+pub struct Phase1SaHandle(pub(super) IkeSpi);
 
 /// An event that the responder reports to its caller.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub enum Event {
     /// An established SA was removed.
     Closed {
         /// Handle of the removed SA.
-        association: AssociationHandle,
+        association: Phase1SaHandle,
         /// Identity of the SA's peer.
         identity: Identification,
     },

@@ -9,7 +9,7 @@ use gikev2::responder::half_open::HalfOpenCapacity;
 use gikev2::wire::IkeSpi;
 
 use super::association::{
-    Association, AuthState, EstablishedSa, KeyExchangeState, ResponseCache, State,
+    ResponderSa, AuthState, EstablishedSa, KeyExchangeState, ResponseCache, State,
 };
 use super::{ExchangeContext, RejectReason, ReplyPath, Responder, SaDisposition};
 use crate::crypto::KeyExchange;
@@ -76,7 +76,7 @@ impl Responder {
         let response = response.map_err(|_| RejectReason::NoProposalChosen)?;
         let mut request = ResponseCache::new(message);
         self.queue_datagram(reply_path, request.cache_response(response));
-        let association = Association {
+        let association = ResponderSa {
             cookies,
             source: reply_path.remote,
             created_at: cx.now,
@@ -179,11 +179,11 @@ impl Responder {
     pub(super) fn handle_main_mode_message(
         &mut self,
         cx: &mut ExchangeContext<'_>,
-        mut association: Association,
+        mut association: ResponderSa,
         reply_path: ReplyPath,
         header: &Header,
         message: &[u8],
-    ) -> Association {
+    ) -> ResponderSa {
         if association.response_cache.is_retransmission(message) {
             if let Some(response) = association.response_cache.prepare_retransmission(cx.now) {
                 self.queue_datagram(reply_path, response);
@@ -310,7 +310,7 @@ impl Responder {
     pub(super) fn mark_established(
         &mut self,
         cx: &mut ExchangeContext<'_>,
-        association: &mut Association,
+        association: &mut ResponderSa,
     ) {
         self.half_open
             .remove(association.source.ip(), association.table_key());

@@ -7,10 +7,10 @@ use gikev2::Entropy;
 use gikev2::wire::{IkeSpi, WriteError};
 
 use super::association::{
-    Association, EstablishedSa, PullExchange, PullState, ResponseCache, State,
+    ResponderSa, EstablishedSa, PullExchange, PullState, ResponseCache, State,
 };
 use super::event::{Event, RegistrationHandle, RegistrationRequest, RejectReason, RespondError};
-use super::{AssociationHandle, ExchangeContext, ReplyPath, Responder};
+use super::{Phase1SaHandle, ExchangeContext, ReplyPath, Responder};
 use crate::group_keys::{self, KeyDownloadKind};
 use crate::phase1::{self, NONCE_LENGTH, Phase1Sa};
 use crate::wire::{
@@ -113,7 +113,7 @@ impl Responder {
             }
             return Ok(false);
         }
-        if pull.state != PullState::Offered {
+        if pull.state != PullState::PolicySent {
             return Ok(false);
         }
         let protection = &established.phase1.protection;
@@ -163,7 +163,7 @@ impl Responder {
         pending.pull.nonces.extend_from_slice(&nonce);
         pending.pull.policy = policy;
         let (reply_path, response) =
-            pending.set_state_and_cache_response(PullState::Offered, response);
+            pending.set_state_and_cache_response(PullState::PolicySent, response);
         self.queue_datagram(reply_path, response);
         Ok(())
     }
@@ -227,13 +227,13 @@ impl Responder {
 
 fn build_registration_handle(header: &Header) -> RegistrationHandle {
     RegistrationHandle {
-        association: AssociationHandle(header.cookies.responder),
+        association: Phase1SaHandle(header.cookies.responder),
         message_id: header.message_id,
     }
 }
 
 /// A pending registration, together with the SA state needed to respond to it.
-struct PendingPull<'a> {
+struct PendingRegistration<'a> {
     message_id: u32,
     phase1: &'a mut Phase1Sa,
     reply_path: ReplyPath,
@@ -242,10 +242,10 @@ struct PendingPull<'a> {
 
 /// Looks up the registration for `handle`. Fails unless the registration is in one of `states`.
 fn find_pending_registration<'a>(
-    associations: &'a mut BTreeMap<IkeSpi, Association>,
+    associations: &'a mut BTreeMap<IkeSpi, ResponderSa>,
     handle: RegistrationHandle,
     states: &[PullState],
-) -> Result<PendingPull<'a>, RespondError> {
+) -> Result<PendingRegistration<'a>, RespondError> {
     let association = associations.get_mut(&handle.association.0);
     let association = association.ok_or(RespondError::Stale)?;
     let reply_path = association.reply_path;
@@ -254,7 +254,7 @@ fn find_pending_registration<'a>(
     };
     let pull = established.pulls.get_mut(&handle.message_id);
     let pull = pull.filter(|pull| states.contains(&pull.state));
-    Ok(PendingPull {
+    Ok(PendingRegistration {
         message_id: handle.message_id,
         phase1: &mut established.phase1,
         reply_path,
@@ -262,7 +262,7 @@ fn find_pending_registration<'a>(
     })
 }
 
-impl PendingPull<'_> {
+impl PendingRegistration<'_> {
     /// Adds the HASH payload to an outgoing GROUPKEY-PULL message and encrypts it. Advances the IV.
     fn seal(&mut self, content: &PayloadChain) -> Result<Vec<u8>, WriteError> {
         let PullExchange { iv, nonces, .. } = &*self.pull;

@@ -7,7 +7,7 @@ use gikev2::wire::{ParseError, RekeySpi, Spi, WriteError};
 use super::error::WireError;
 use super::header::Cookies;
 use super::payload::Payload;
-use super::proposal::DOI_GROUP;
+use super::proposal::DOI_GDOI;
 
 /// A Delete payload, which lists SAs of one kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl Delete {
             Self::Teks(spis) => (1, 4, spis.len()),
             Self::Associations(cookies) => (1, 16, cookies.len()),
         };
-        writer.write_u32(DOI_GROUP);
+        writer.write_u32(DOI_GDOI);
         writer.write_u8(protocol);
         writer.write_u8(size);
         writer.write_u16(length_to_u16("number of SPIs", count)?);

@@ -9,7 +9,7 @@ use super::attribute::Attributes;
 use super::error::WireError;
 use super::kek_policy::KekPolicy;
 use super::payload::{Payload, PayloadChain, Payloads};
-use super::proposal::DOI_GROUP;
+use super::proposal::DOI_GDOI;
 use super::registry::PayloadType;
 use super::tek_policy::TekPolicy;
 
@@ -96,7 +96,7 @@ impl GroupPolicy {
         let field = reader.field_location("DOI and situation");
         let doi = reader.read_u32("DOI")?;
         let situation = reader.read_u32("situation")?;
-        if (doi, situation) != (DOI_GROUP, 0) {
+        if (doi, situation) != (DOI_GDOI, 0) {
             let found = u64::from(doi) << 32 | u64::from(situation);
             return Err(field.invalid_value_error("2 and 0", found).into());
         }
@@ -175,7 +175,7 @@ impl GroupPolicy {
                 "a policy with a KEK or a TEK",
             ));
         }
-        writer.write_u32(DOI_GROUP);
+        writer.write_u32(DOI_GDOI);
         writer.write_u32(0);
         writer.write_u16(u16::from(inner.first_payload_type().0));
         writer.write_u16(0);

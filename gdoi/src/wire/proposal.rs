@@ -8,7 +8,7 @@ use super::payload::{Payload, PayloadChain, Payloads};
 use super::registry::PayloadType;
 
 /// Domain of interpretation (DOI) number for GDOI (RFC 6407 §2.1).
-pub const DOI_GROUP: u32 = 2;
+pub const DOI_GDOI: u32 = 2;
 
 /// Protocol ID of a phase 1 proposal.
 pub const PROTOCOL_ISAKMP: u8 = 1;

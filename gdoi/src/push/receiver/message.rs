@@ -106,7 +106,7 @@ impl Receiver {
         state.last_sequence = Some(sequence);
         let content = self.parse_rekey_content(now, index, &payloads);
         let content = content
-            .inspect_err(|_| self.rejected_traffic = TekSelector::from_payloads(&payloads))?;
+            .inspect_err(|_| self.rejected_selectors = TekSelector::from_payloads(&payloads))?;
         Ok(PushOutcome::Accepted(Box::new(
             self.apply_rekey(now, index, sequence, message, content),
         )))
