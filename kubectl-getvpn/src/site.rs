@@ -1,7 +1,8 @@
-//! The directory that describes key servers and gateways outside of Kubernetes.
+//! Manages a site: a set of key servers and gateways that run outside Kubernetes.
 //!
-//! It contains `site.yaml`, the CAs, the administrator's certificate, and `hosts/NAME` with the
-//! files for each host's `/etc/getvpn`.
+//! A site is stored in one directory. The directory contains `site.yaml`, the CAs and the
+//! administrator's certificate. Each `hosts/NAME` subdirectory holds the files for one host's
+//! `/etc/getvpn`.
 
 mod ca;
 mod host_files;
@@ -24,7 +25,7 @@ use crate::private_file;
 
 const STATE_FILE: &str = "site.yaml";
 
-/// The content of `site.yaml`.
+/// A deployment of key servers and gateways outside Kubernetes, as stored in `site.yaml`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub(crate) struct Site {
@@ -32,16 +33,17 @@ pub(crate) struct Site {
     directory: PathBuf,
     pub(crate) key_servers: Vec<IpAddr>,
     pub(crate) domain: Option<String>,
-    /// The certificate and key files of the user's own CA for members.
+    /// Certificate path and private key path of a user-provided CA that issues member certificates.
     pub(crate) member_ca: Option<(PathBuf, PathBuf)>,
-    /// The host name in each member's identity, by GroupMember name.
+    /// Each member's FQDN (its IKE identity), keyed by GroupMember name.
     members: BTreeMap<String, String>,
-    /// The evicted identities of each group. They outlive the key servers' data.
+    /// Identities of evicted members, keyed by group. This copy survives even if the key servers
+    /// lose their state.
     pub(crate) evicted: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Site {
-    /// Reads the site in `directory`, or returns an empty one if there is none.
+    /// Loads `site.yaml` from `directory`. Returns an empty `Site` if the file does not exist.
     pub(crate) fn load(directory: &Path) -> Result<Self, ClusterError> {
         let path = directory.join(STATE_FILE);
         let site = match read_optional(&path)? {
@@ -96,7 +98,8 @@ impl Site {
         ))
     }
 
-    /// Converts a GroupMember name to its identity. Returns any other name unchanged.
+    /// Returns the IKE identity (`FQDN:HOST`) of the GroupMember called `name`. Returns `name`
+    /// unchanged if there is no such GroupMember.
     pub(crate) fn resolve_member(&self, name: String) -> String {
         self.members
             .get(&name)
@@ -117,7 +120,7 @@ fn read_optional(path: &Path) -> Result<Option<Zeroizing<String>>, ClusterError>
     }
 }
 
-/// Writes a private file, and creates its directories if necessary.
+/// Writes a file that only its owner can read. Creates any missing parent directories.
 fn write(path: &Path, text: &str) -> Result<(), ClusterError> {
     let missing = path
         .ancestors()

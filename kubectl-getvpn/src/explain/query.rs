@@ -30,8 +30,8 @@ fn protocol_name(protocol: u8) -> String {
     )
 }
 
-/// The packet to look up for the `explain` command. The protocol and ports are optional. If a rule
-/// depends on an omitted value, the result states the condition for a match.
+/// The packet that the `explain` command looks up in the policy. The protocol and ports are
+/// optional. A rule that depends on an omitted field yields a conditional match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PacketQuery {
     pub(crate) source: IpAddr,

@@ -1,4 +1,4 @@
-//! The CAs of a site.
+//! CAs that issue certificates for deployments outside Kubernetes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -29,12 +29,14 @@ pub(super) struct Ca {
 pub(super) struct Subject<'a> {
     pub(super) common_name: &'a str,
     pub(super) unit: &'a str,
-    /// A DNS name or IP address. A certificate without one is valid only for TLS clients.
+    /// The subject alternative name (SAN): a DNS name or IP address. If `None`, the certificate is
+    /// valid only for TLS client authentication.
     pub(super) host: Option<String>,
 }
 
 impl Ca {
-    /// Loads `NAME.pem` and `NAME.key` from `directory`, or creates them.
+    /// Loads a CA from `NAME.pem` and `NAME.key` in `directory`. Creates a self-signed CA if the
+    /// certificate does not exist.
     pub(super) fn load_or_create(directory: &Path, name: &str) -> Result<Self, ClusterError> {
         let [certificate, key] =
             ["pem", "key"].map(|extension| directory.join(name).with_extension(extension));
@@ -66,7 +68,8 @@ impl Ca {
         let own = own.ok_or_else(|| {
             invalid_file(key)(format!("is not the key of {}", certificate.display()))
         })?;
-        // Encode the certificate again, because the user's file may also contain the private key.
+        // Re-encode the certificate instead of copying the user's PEM file, which may also contain
+        // the private key.
         let encoded = BASE64_STANDARD.encode(own);
         let lines =
             Vec::from_iter(encoded.as_bytes().chunks(64).map(String::from_utf8_lossy)).join("\n");
@@ -78,7 +81,8 @@ impl Ca {
         })
     }
 
-    /// Writes a new certificate for the key in `key`, which is created if it does not exist.
+    /// Issues a certificate and writes it to the path `certificate`. Generates a private key if the
+    /// file `key` does not exist.
     pub(super) fn issue(
         &self,
         subject: &Subject<'_>,
@@ -112,7 +116,7 @@ fn build_params(subject: &Subject<'_>, days: u32) -> Result<CertificateParams, r
         .distinguished_name
         .push(DnType::CommonName, subject.common_name);
     params.serial_number = Some(runtime::entropy::bytes::<16>().to_vec().into());
-    // Start a day early, in case a host's clock is behind.
+    // Backdate the certificate by one day to tolerate clock skew.
     let now = rcgen::date_time_ymd(1970, 1, 1) + runtime::clock::since_epoch();
     (params.not_before, params.not_after) = (now - DAY, now + DAY * days);
     Ok(params)

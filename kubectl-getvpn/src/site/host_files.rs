@@ -1,4 +1,5 @@
-//! Generates the configuration and credentials of each host from the resources.
+//! Generates the configuration files and credentials for key servers and gateways outside
+//! Kubernetes. The input is a set of getvpn manifests.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,19 +23,21 @@ use super::{Site, read_optional, write, write_yaml};
 use crate::cluster::error::ClusterError;
 use crate::cluster::gateway_config;
 
-/// Optional file in the site directory with more pre-shared keys, such as those of routers.
+/// Name of an optional file with additional pre-shared keys, for example for routers. The file is
+/// next to `site.yaml`.
 const EXTRA_KEYS_FILE: &str = "extra-psk.yaml";
 
 struct Gateway {
     config: MemberConfig,
     host_name: String,
-    /// The OU of the member's certificate, or `None` if it uses a pre-shared key.
+    /// The organizational unit (OU) in the member's certificate. `None` if the member uses a
+    /// pre-shared key.
     certificate_unit: Option<String>,
 }
 
 impl Site {
-    /// Writes the files of all hosts, and returns notes for the user. Writes nothing if the
-    /// resources do not fit the site.
+    /// Writes the configuration and credentials of every key server and gateway. Returns messages
+    /// for the user. Writes nothing if a key server address or GroupMember is invalid.
     pub(crate) fn write_files(
         &mut self,
         resources: &ValidatedManifests,
@@ -70,7 +73,7 @@ impl Site {
             }
         }
 
-        // Members have their own CA, so that their certificates give no access to the admin API.
+        // Use a separate CA for members, so that the admin API does not accept member certificates.
         let member_ca = match &self.member_ca {
             Some((certificate, key)) => Ca::load(certificate, key)?,
             None => Ca::load_or_create(&self.directory, "member-ca")?,
@@ -101,7 +104,7 @@ impl Site {
         Ok(notes)
     }
 
-    /// Returns the directories of the key servers and members.
+    /// Returns the output directory (`hosts/NAME`) of each key server and member.
     pub(crate) fn host_directories(&self) -> impl Iterator<Item = PathBuf> {
         let names = self
             .named_key_servers()
@@ -126,7 +129,7 @@ impl Site {
             .groups
             .iter()
             .find(|it| it.name_any() == *group_name)
-            .ok_or("its group is not in the files")?;
+            .ok_or("the GetVpnGroup in `spec.groupRef` is missing from the input files")?;
         let policy = resources
             .build_policy(group_name)
             .map_err(|error| error.to_string())?;
@@ -135,7 +138,7 @@ impl Site {
             None => pod::identity(&name, namespace),
         };
         rustls::pki_types::DnsName::try_from(host_name.as_str())
-            .map_err(|_| format!("{host_name:?} is not a host name; correct --domain"))?;
+            .map_err(|_| format!("{host_name:?} is not a valid host name; check --domain"))?;
         let subject = names::member_subject(&host_name, namespace, group_name);
         let uses_certificate = group.spec.authentication.mode == AuthenticationMode::Certificate;
         let (kind, identity) = if uses_certificate {
@@ -148,7 +151,7 @@ impl Site {
             notes.insert(format!("group `{group_name}` admits every member that the key servers can authenticate; restrict it with `spec.authorization`"));
         } else if !allowed.is_empty() && !allowed.iter().any(|it| it.matches(kind, identity)) {
             return Err(format!(
-                "`spec.authorization` of its group does not admit `{identity}`; change that list, or set --domain"
+                "the group does not admit `{identity}`; add this identity to the group's `spec.authorization`, or change the identity with --domain"
             ));
         }
 
@@ -181,7 +184,8 @@ impl Site {
                 .as_ref()
                 .is_none_or(|it| it.allow_clear.is_empty())
         {
-            // Without this, a member that cannot register would lock its administrator out.
+            // Allow SSH before registration. Otherwise a fail-closed member that cannot register
+            // would lock out its administrator.
             config.allow_clear.push(FlowEntry {
                 name: Some("ssh".to_owned()),
                 protocol: Some(Protocol(6)),
@@ -338,7 +342,8 @@ fn write_ike_credentials(
     write(&directory.join(GROUP_TRUST_FILE), &ca.certificate)
 }
 
-/// Returns the hexadecimal key in `path`, which is created with 32 random bytes if it does not exist.
+/// Reads a hex-encoded key from `path`. If the file does not exist, generates and saves a random
+/// 32-byte key.
 fn load_or_create_secret(path: &Path) -> Result<Zeroizing<String>, ClusterError> {
     if let Some(existing) = read_optional(path)? {
         return Ok(existing.trim().to_owned().into());

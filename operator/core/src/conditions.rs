@@ -121,8 +121,8 @@ pub fn find_condition<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
-/// Returns the condition of type `kind` if it changed between `before` and `after`. A change of
-/// status or reason counts. Returns `None` unless the new status equals `status`.
+/// Returns the condition of type `kind` if its status or reason differs between `before` and
+/// `after`. Returns `None` unless the new status equals `status`.
 pub fn find_transition<'a>(
     before: &[Condition],
     after: &'a [Condition],

@@ -55,10 +55,11 @@ pub struct PublishedMemberPod {
     pub node: String,
     /// The pod IPs. Empty until the kubelet has reported them.
     pub addresses: Vec<IpAddr>,
-    /// The pod's groups, as pairs of group (`NAMESPACE/NAME`) and the pod's migration step.
+    /// The pod's groups, as `(NAMESPACE/NAME, migration step)`.
     ///
-    /// A group stays in this list even if it revokes access for the pod's namespace. Other members
-    /// then keep encrypting, so the pod loses connectivity instead of receiving plaintext.
+    /// A group stays in this list even after it revokes access for the pod's namespace. This makes
+    /// other members keep encrypting traffic to the pod. The pod loses connectivity but never
+    /// receives plaintext.
     pub groups: Vec<(String, MigrationStep)>,
     pub host_ports: Vec<(String, PortMapping)>,
 }

@@ -1,8 +1,8 @@
 //! Sidecar injection for the mutating admission webhook.
 //!
-//! [`decide_injection`] takes the raw pod JSON and the namespace's getvpn resources. It produces
-//! a JSON Patch, which preserves unknown fields. The patch is deterministic. A
-//! sidecar that the pod already has is only moved to the front.
+//! [`decide_injection`] takes the raw pod JSON and the namespace's getvpn resources. It produces a
+//! deterministic JSON Patch, which preserves unknown fields. If the pod already has the sidecar,
+//! the patch only moves the sidecar to the start of `initContainers`.
 
 mod conflict;
 mod memberships;
@@ -188,9 +188,10 @@ pub enum InjectionFailureReason {
     ConflictingMembers,
     /// A container, volume or token audience of the pod uses a name reserved for the sidecar.
     NameTaken,
-    /// A container declares a port on which the member listens.
+    /// An application container declares a port that getvpn listens on.
     PortConflict,
-    /// The pod was copied from a member pod without its labels or annotations.
+    /// The pod's spec was copied from an injected pod, but the injected labels or annotations are
+    /// missing.
     IncompleteCopy,
     /// The GroupMember has `placement: Node`, but node agents are not installed.
     NoNodeAgent,

@@ -23,13 +23,13 @@ pub struct MemberEnvironment {
     pub node_addresses: Vec<IpAddr>,
     /// TCP ports of the containers' probes. If empty, no probe traffic is allowed.
     pub probe_ports: Vec<u16>,
-    /// Traffic from nodes that stays unencrypted, as computed by
+    /// Flows that allow unencrypted NodePort and LoadBalancer traffic from nodes. See
     /// [`crate::services::build_node_port_bypass_flows`].
     pub node_port_flows: Vec<Flow>,
     /// Addresses of the cluster's DNS servers.
     pub dns_servers: Vec<IpAddr>,
-    /// Addresses and ports of the pods behind `dns_servers`. Queries go directly to these if the
-    /// CNI plugin translates Service addresses in the socket.
+    /// Addresses and ports of the cluster's DNS pods. With socket-level load balancing in the CNI
+    /// plugin, DNS queries go to these addresses instead of the Service IP.
     pub dns_endpoints: Vec<(IpAddr, u16)>,
     /// Addresses and port of the Kubernetes API server.
     pub api_servers: Vec<(IpAddr, u16)>,
@@ -76,7 +76,8 @@ pub fn expand_all_presets(member: &GroupMember, environment: &MemberEnvironment)
         .collect()
 }
 
-/// Returns whether the member has the preset `KubeletProbes`.
+/// Returns whether the GroupMember exempts kubelet probes from encryption (the `KubeletProbes`
+/// preset).
 pub(crate) fn allows_kubelet_probes(member: &GroupMember) -> bool {
     let fail_closed = member.spec.fail_closed.clone().unwrap_or_default();
     fail_closed.presets.contains(&Preset::KubeletProbes)

@@ -200,9 +200,9 @@ pub fn build_pod_config(
     let origins = memberships.iter().filter_map(|membership| {
         let uid_of = |group: &GetVpnGroup| group.metadata.uid.clone();
         let mut origin = vec![uid_of(membership.group), uid_of(membership.host)];
-        // Add the count of Raft state losses to the hash only if the count is nonzero. This keeps
-        // the hash compatible with older operators. Members reset their state when the hash
-        // changes.
+        // Hash the number of times that the key servers have lost their Raft state. A changed hash
+        // makes members reset their own state. Omit a count of zero, so that the hash stays
+        // compatible with older operators.
         let key_servers = membership.host.status.as_ref();
         let key_servers = key_servers.and_then(|status| status.key_servers.as_ref());
         let lost = key_servers.map_or(0, |key_servers| key_servers.formations_lost);

@@ -32,7 +32,7 @@ const OVN_SUBNETS_ANNOTATION: &str = "k8s.ovn.org/node-subnets";
 /// An annotation that Flannel sets on every node.
 const FLANNEL_BACKEND_ANNOTATION: &str = "flannel.alpha.coreos.com/backend-type";
 
-/// Maximum number of next hops accepted from a pod.
+/// Maximum number of next-hop addresses that a pod may report from its routing table.
 const MAX_NEXT_HOPS: usize = 8;
 
 /// The Node label for the topology zone.

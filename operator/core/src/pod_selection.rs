@@ -153,8 +153,10 @@ impl<'a> SelectorIndex<'a> {
     }
 }
 
-/// Collects the pod selectors of a group's GroupMembers for `status.podSelectors`. The number of
-/// selectors is capped. A ValidatingAdmissionPolicy matches pods against them. It knows only
+/// Collects the pod selectors of a group's GroupMembers for `status.podSelectors`, up to
+/// `MAX_SELECTORS`.
+///
+/// A ValidatingAdmissionPolicy matches pods against that field. The policy supports only
 /// `matchLabels`, so selectors with `matchExpressions` are omitted.
 pub fn build_status_pod_selectors<'a>(
     members: impl IntoIterator<Item = &'a GroupMember>,

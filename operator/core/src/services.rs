@@ -1,4 +1,5 @@
-//! Finds the Services and endpoints that members need to perform DNAT in place of kube-proxy.
+//! Finds the Services and endpoints for member-side DNAT. Members translate these Service addresses
+//! themselves, in place of kube-proxy.
 //!
 //! [`find_services_for_dnat`] scans each namespace once. [`build_streamed_services`] prepares the
 //! result for streaming to members. Members that run an older release get a per-pod table from

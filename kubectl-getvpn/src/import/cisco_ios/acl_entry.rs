@@ -252,7 +252,8 @@ pub(super) fn parse_ports(words: &mut WordCursor<'_>) -> Result<Vec<(u16, u16)>,
     };
     let numbers = |words: &mut WordCursor<'_>| {
         let mut ports = vec![number(words)?];
-        // Read ports until a word is not a valid port. That word may start the destination address.
+        // Consume the rest of the port list. Stop before the first word that is not a port, because
+        // that word may start the destination address.
         while let Some(more) = words.peek().and_then(port::parse_port) {
             words.next();
             ports.push(more);

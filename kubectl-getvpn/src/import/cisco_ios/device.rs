@@ -184,16 +184,16 @@ pub(super) struct ServerLocalBlock {
     pub(super) rekey_lifetime: Option<(usize, i64)>,
     /// Line number, interval in seconds and retransmission count from `rekey retransmit`.
     pub(super) retransmit: Option<(usize, i64, i64)>,
-    /// The key label from `rekey authentication mypubkey rsa`.
+    /// Line number and name of the rekey signing key, from `rekey authentication mypubkey rsa`.
     pub(super) signing_key: Option<(usize, String)>,
     /// Whether `rekey acknowledgement interoperable` is set, which selects RFC 8263
     /// acknowledgements.
     pub(super) standard_acknowledgements: bool,
-    /// The ACL named by `authorization address`.
+    /// Line number and ACL name of the `authorization address` command.
     pub(super) authorization_address: Option<(usize, String)>,
     /// The crypto identity named by `authorization identity`.
     pub(super) authorization_identity: Option<(usize, String)>,
-    /// The IKEv2 profile named by `gikev2`, used for G-IKEv2 registrations.
+    /// Name of the IKEv2 profile for G-IKEv2 registrations, from the IOS command `gikev2`.
     pub(super) ikev2_profile: Option<String>,
     /// Whether `sa receive-only` is set.
     pub(super) receive_only: bool,
@@ -213,7 +213,7 @@ pub(super) struct SaIpsecBlock {
     pub(super) line: usize,
     pub(super) number: u32,
     pub(super) profile: Option<(usize, String)>,
-    /// The ACLs named by `match address`.
+    /// Line number and ACL name of each `match address` command.
     pub(super) lists: Vec<(usize, String)>,
     pub(super) replay: Option<ReplayProtection>,
 }
@@ -236,7 +236,7 @@ pub(super) struct CryptoMap {
     pub(super) name: String,
     /// The IOS command that opens this crypto map entry, such as `crypto map NAME 10 gdoi`.
     pub(super) command: String,
-    /// The group named by `set group`.
+    /// Name of the GDOI group, from the IOS command `set group`.
     pub(super) group: Option<String>,
     /// The member's local ACL, named by `match address`.
     pub(super) list: Option<(usize, String)>,

@@ -16,7 +16,8 @@ use super::statement::Statement;
 pub(super) struct DeviceParser<'a> {
     device: Device,
     notes: &'a mut ImportNotes,
-    /// Whether the routers are kept as GDOI members (`--keep-routers`).
+    /// Whether the existing Cisco routers will join the imported groups over GDOI
+    /// (`--keep-routers`).
     keep_routers: bool,
 }
 
@@ -44,7 +45,8 @@ impl DeviceParser<'_> {
     }
 }
 
-/// Parses each source into a device, skipping commands that are unrelated to GET VPN.
+/// Parses each IOS configuration file into a `Device`. Skips commands that are unrelated to GET
+/// VPN.
 pub(super) fn parse_devices(
     sources: &[IosConfigFile<'_>],
     keep_routers: bool,

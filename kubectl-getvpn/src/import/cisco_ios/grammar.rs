@@ -29,7 +29,7 @@ pub(super) enum ConfigMode {
     Interface,
 }
 
-/// A command that matched a mode's grammar.
+/// An IOS command that matches one of the known command patterns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MatchedCommand {
     /// The command's words, with abbreviated keywords expanded.
@@ -219,7 +219,7 @@ pub(super) fn is_incomplete_command(words: &[String]) -> bool {
     !matched.is_empty() && matched.iter().all(|matched| !matched.complete)
 }
 
-/// Returns whether `words` is the start of a command in any mode.
+/// Returns whether `words` is the start of a known command in any IOS configuration mode.
 pub(super) fn is_command_start(words: &[String]) -> bool {
     let Some(first) = words.first() else {
         return false;

@@ -25,7 +25,7 @@ struct RunningConfig {
     /// Indentation of the most recent top-level command, even if that command is unrelated to GET
     /// VPN.
     indent: usize,
-    /// Whether the current mode is unrelated to GET VPN.
+    /// Whether the parser is inside an IOS configuration block that is unrelated to GET VPN.
     in_unrelated_mode: bool,
 }
 
@@ -316,7 +316,7 @@ impl RunningConfig {
     }
 }
 
-/// Returns whether a top-level command is valid only inside a GET VPN submode. IOS rejects such a
+/// Returns whether a GET VPN subcommand appears outside its configuration block. IOS rejects such a
 /// command at the top level.
 fn is_misplaced_command(words: &[String]) -> bool {
     words.len() > 1

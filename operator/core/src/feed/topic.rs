@@ -33,8 +33,8 @@ const ADMISSION_DELAY_AFTER_ELECTION: Duration = Duration::from_secs(3);
 /// pod's addresses.
 const LAGGING_MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of pending group join requests, averaged over all subscriber streams. A request
-/// is pending while the operator does not know the joining pod.
+/// Limit on pending requests to join the group. All subscriber streams share one budget of this
+/// value times the number of streams. A request is pending until the operator has seen the pod.
 const MAX_PENDING_JOINS_PER_STREAM: usize = 4096;
 
 /// An authenticated sidecar or node agent that receives membership updates.
@@ -97,11 +97,11 @@ struct MemberPodEntry {
 
 #[derive(Debug)]
 struct AddressAckWait {
-    /// The next deadline for a new pod. The first deadline admits the pod to the group. Later
-    /// deadlines recheck which members have not acknowledged the pod's addresses.
+    /// The time at which to stop waiting for acknowledgements and admit the new pod to the group.
+    /// After admission, the time of the next check for missing acknowledgements.
     due: Instant,
-    /// Addresses of the members that have not acknowledged the new pod, as last sent to that pod.
-    /// The value is `None` until the pod is admitted to the group.
+    /// Addresses of the members that have not acknowledged the new pod. This is the list that the
+    /// operator last sent to the new pod. `None` until the pod is admitted to the group.
     behind: Option<Vec<IpAddr>>,
 }
 

@@ -302,13 +302,11 @@ impl MemberPod {
         })
     }
 
-    /// Returns whether the pod is registered with a key server and is ready. A ready pod has keys.
+    /// Returns whether the pod is registered with a key server and has keys (is ready).
     ///
-    /// `listed` tells whether the key servers list the pod as a member. Pass `None` if the key
-    /// servers cannot be queried.
-    ///
-    /// Ignores the pod's own status report, because another operator replica may have a newer
-    /// report.
+    /// `listed` is whether the pod appears in the key servers' member list, or `None` if that list
+    /// is unavailable. The pod's own status report is not used, because another operator replica
+    /// may have received a newer one.
     pub fn is_registered(&self, listed: Option<bool>) -> bool {
         self.ready && listed.unwrap_or(true)
     }

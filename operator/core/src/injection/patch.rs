@@ -104,8 +104,10 @@ pub(super) fn build_patch(
     Ok(patch)
 }
 
-/// Returns the patch that makes the init container `name` the first one. Istio and Linkerd insert
-/// their containers at the front, after which the API server calls the webhook again.
+/// Builds a patch that moves the container `name` to the start of `initContainers`.
+///
+/// Istio and Linkerd prepend their own init containers. The API server then reinvokes this webhook,
+/// which restores the order.
 pub(super) fn move_init_container_to_front(pod: &Value, name: &str) -> Vec<PatchOperation> {
     let mut containers = sidecar::array_at(pod, "/spec/initContainers").iter();
     match containers.position(|container| sidecar::name_field(container) == name) {

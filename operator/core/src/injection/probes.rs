@@ -6,21 +6,24 @@ use serde_json::{Value, json};
 
 use crate::member::allows_kubelet_probes;
 
-/// Time that one run of the startup probe waits for the member. Each failed run causes a warning
-/// Event, so this must cover a healthy start on a busy node.
+/// Maximum time that one startup probe attempt waits for the sidecar to get keys. The value must
+/// allow for a normal start on a busy node, because each failed attempt emits a warning Event.
 pub(super) const STARTUP_WAIT_SECONDS: u32 = 60;
 const TIMEOUT_SECONDS: u32 = 10;
 
-/// Builds the probe that delays the other containers until the member has keys.
+/// Builds the sidecar's startup probe, which delays the other containers until the sidecar has
+/// keys.
 ///
-/// It uses `exec`, because the firewall drops the kubelet's requests until the member has enrolled,
-/// and because Istio sends HTTP probes through its proxy, which starts later.
+/// The probe uses `exec` because `httpGet` would fail. The sidecar's firewall drops kubelet
+/// requests until enrolment completes. Also, Istio routes HTTP probes through its proxy, which
+/// starts after the sidecar.
 pub(super) fn startup() -> Value {
     json!({
         "exec": exec_action("startup"),
         "periodSeconds": 1,
         "timeoutSeconds": STARTUP_WAIT_SECONDS + TIMEOUT_SECONDS,
-        // The pod may have to wait for the operator or the key servers, and a restart does not help.
+        // Tolerate many failed probes. The sidecar may be waiting for the operator or the key
+        // servers, so restarting it would not help.
         "failureThreshold": 900,
     })
 }
@@ -33,8 +36,9 @@ pub(super) fn liveness(members: &[&GroupMember]) -> Value {
     periodic(members, "live", 30, 3)
 }
 
-/// Uses `httpGet` if kubelet probes are exempt from encryption. Each `exec` probe costs the
-/// container runtime about 50 ms of CPU time.
+/// Builds a readiness or liveness probe. Uses `httpGet` if kubelet probes are exempt from
+/// encryption. Otherwise falls back to `exec`, which costs the container runtime about 50 ms of CPU
+/// time per probe.
 fn periodic(
     members: &[&GroupMember],
     check: &str,

@@ -1,4 +1,5 @@
-//! The sidecar's resource requirements, and whether a namespace's quotas accept them.
+//! Defines the sidecar's default resource requests, and checks the sidecar's resources against
+//! ResourceQuotas.
 
 use std::borrow::Borrow;
 
@@ -47,7 +48,8 @@ pub fn find_quota_conflict(
                 &item.default_request
             }
         });
-        // A request defaults to the limit.
+        // Count a resource limit as a request too, because Kubernetes defaults a missing request to
+        // the limit.
         resources.limits.contains_key(name)
             || (kind == "requests" && resources.requests.contains_key(name))
             || defaults.any(|defaults| defaults.contains_key(name))

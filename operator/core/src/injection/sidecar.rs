@@ -162,14 +162,18 @@ fn app_containers(pod: &Value) -> impl Iterator<Item = &Value> {
         .filter(|container| !is_sidecar(container))
 }
 
-/// Returns whether the pod has a real sidecar, rather than an unrelated container of that name.
+/// Returns whether the pod has the getvpn sidecar. An unrelated container with the sidecar's name
+/// does not count.
 pub(super) fn has_injected_sidecar(pod: &Value) -> bool {
     let mut volumes = array_at(pod, "/spec/volumes").iter();
     has_sidecar_container(pod) && volumes.any(|volume| name_field(volume) == ENROLMENT_VOLUME)
 }
 
-/// Finds a port of the member that an application container declares too. Returns `(container
-/// name, protocol, port)`. A container may declare the metrics port by its name, for a PodMonitor.
+/// Finds an application container that declares a port reserved for getvpn. Returns `(container
+/// name, protocol, port)`.
+///
+/// Ignores a port named `METRICS_PORT_NAME`, so that a pod can expose getvpn's metrics to a
+/// PodMonitor.
 pub(super) fn find_port_conflict(pod: &Value) -> Option<(&str, &str, u16)> {
     const RESERVED: [(&str, u16); 4] = [
         ("TCP", pod::METRICS_PORT),
@@ -302,9 +306,9 @@ pub(super) fn build_container(
 
 /// Returns the Linux capabilities that the sidecar needs.
 ///
-/// ESP without UDP encapsulation needs `NET_RAW`. With external key servers the encapsulation is
-/// unknown, so the sidecar always gets `NET_RAW`. It then also gets `NET_BIND_SERVICE` to bind a
-/// port below 1024.
+/// ESP without UDP encapsulation needs `NET_RAW`. A group with external key servers always needs
+/// `NET_RAW`, because its encapsulation is unknown. Such a group also needs `NET_BIND_SERVICE` to
+/// bind a port below 1024.
 fn required_capabilities(
     members: &[&GroupMember],
     catalog: &ResourceIndex<'_>,

@@ -47,7 +47,8 @@ pub struct KeyServerObjects {
     pub disruption_budget: PodDisruptionBudget,
     /// The NetworkPolicy that restricts ingress to the key servers.
     pub network_policy: NetworkPolicy,
-    /// The key server StatefulSet, with the final desired replica count.
+    /// The key server StatefulSet. Its replica count is the target, which a rollout may reach in
+    /// several steps.
     pub stateful_set: StatefulSet,
 }
 

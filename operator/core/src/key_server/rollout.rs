@@ -274,8 +274,8 @@ fn find_server_missing_from_raft(goal: &RolloutGoal, cluster: &RaftCluster) -> O
 /// Plans a Raft leadership transfer. Returns `Wait` if no successor has caught up with the Raft
 /// log.
 ///
-/// In a two-server cluster, the leader is the only voter. The transfer then also makes the
-/// successor the voter.
+/// A two-server cluster has only one voter, the leader. In such a cluster, the voter role moves to
+/// the successor too.
 fn plan_leader_transfer(cluster: &RaftCluster, primary: usize) -> RolloutStep {
     let single_voter = cluster.voters().count() == 1;
     let has_successor = cluster.members.iter().any(|member| {

@@ -18,7 +18,7 @@ use crate::list_utils::sorted_unique;
 use crate::names;
 use crate::policy::registration;
 
-/// The settings for one group that depend on where the member runs.
+/// A member's per-group settings that differ between pods, gateways and test labs.
 #[derive(Clone, Debug)]
 pub struct LocalGroupSettings {
     /// Key server addresses, in order of preference. This field and `key_server_identities` are

@@ -23,8 +23,8 @@ use crate::list_utils::sorted_unique;
 const MIN_PROBE_ROUNDS: u32 = 3;
 /// Number of seconds without a probe response after which a peer counts as failed.
 const PROBE_TIMEOUT_SECONDS: u32 = 8;
-/// Age limit for treating a pod as new, in seconds. An overdue migration step does not wait for new
-/// pods.
+/// Maximum age in seconds at which a pod counts as new. If a migration step takes too long, the
+/// operator stops waiting for new pods.
 const NEW_POD_MAX_AGE_SECONDS: i64 = 15;
 /// Maximum age of a pod's status report. Older reports are ignored. During a migration, each pod
 /// reports every second.

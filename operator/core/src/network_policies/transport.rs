@@ -24,12 +24,15 @@ const GETVPN_APP_NAME_LABEL: (&str, &str) = ("app.kubernetes.io/name", "getvpn")
 /// The NAT-T port, which carries UDP-encapsulated ESP (RFC 3948) and rekeys.
 const NAT_T_PORT: u16 = 4500;
 
-/// The settings of a namespace that affect its companion policies.
+/// Per-namespace options for generating the NetworkPolicies that allow getvpn's ESP and control
+/// traffic.
 #[derive(Debug, Default)]
 pub struct CompanionOptions {
-    /// GroupMembers whose pods must stay isolated, because they do not filter decrypted traffic.
+    /// GroupMembers to exclude from the generated NetworkPolicies. Their pods do not filter
+    /// decrypted traffic, so allowing ESP would bypass the user's policies.
     pub excluded_members: Vec<String>,
-    /// Key servers outside the cluster, which no label selector matches.
+    /// Addresses of key servers outside the cluster. A NetworkPolicy cannot select these servers by
+    /// label.
     pub external_key_servers: Vec<SocketAddr>,
 }
 
@@ -91,7 +94,8 @@ pub(super) fn is_getvpn_policy(policy: &NetworkPolicy) -> bool {
 }
 
 fn build_ingress_rules(options: &CompanionOptions) -> Vec<NetworkPolicyIngressRule> {
-    // Allow any source, because gateways have no labels. Only the member listens on these ports.
+    // Allow ingress from any source, because a NetworkPolicy cannot select gateways by label. Only
+    // getvpn listens on these ports.
     let mut ports = vec![NAT_T_PORT, IKE_PORT];
     ports.extend(
         options
@@ -157,7 +161,7 @@ pub(crate) fn build_policy_port(
     }
 }
 
-/// Selects the pods with these labels in all namespaces.
+/// Builds a NetworkPolicy peer that selects pods by label in all namespaces.
 fn build_policy_peer(pods: &[(&str, &str)]) -> NetworkPolicyPeer {
     NetworkPolicyPeer {
         namespace_selector: Some(LabelSelector::default()),

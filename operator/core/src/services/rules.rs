@@ -12,7 +12,7 @@ use crate::group_sharing::GroupKey;
 use crate::list_utils::sorted_unique;
 use crate::member::MemberEnvironment;
 
-/// Every address of both IP versions.
+/// The prefixes `0.0.0.0/0` and `::/0`.
 pub const ALL_NETWORKS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0),
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0),

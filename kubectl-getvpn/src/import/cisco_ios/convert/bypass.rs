@@ -13,8 +13,8 @@ pub(super) const MAX_BYPASS_FLOWS: usize = 64;
 /// Builds a GroupMember's `bypass` list, which exempts flows from encryption. As on a router, the
 /// member's own flows (`local`) precede the group's flows.
 ///
-/// The list applies to all of a member's groups. A flow is therefore omitted if any of the other
-/// groups encrypts it.
+/// Omits any flow that another of the member's groups encrypts. The list applies to all of the
+/// member's groups, so it would disable that encryption.
 pub(super) fn build_bypass_list(
     plan: &ImportedGroup<'_>,
     plans: &[ImportedGroup<'_>],

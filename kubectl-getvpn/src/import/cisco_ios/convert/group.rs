@@ -91,7 +91,7 @@ pub(super) fn identity_to_group_id(identity: GroupIdentity) -> u32 {
     number & 0x7fff_ffff
 }
 
-/// Builds the first fields of the `spec`: `groupID`, `description` and `direction`.
+/// Starts a GetVpnGroup `spec` with the fields `groupID`, `description` and `direction`.
 pub(super) fn build_base_spec(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> YamlNode {
     let (device, group, server) = plan.first_server();
     let original = match plan.identity {
@@ -147,7 +147,8 @@ fn build_key_servers_field(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) ->
             priorities.iter().map(|(_, priority)| *priority),
         );
         for (_, priority) in &mut priorities {
-            // Count down from 100, by one for each higher priority.
+            // Renumber the key server priorities by rank: the highest becomes 100, the next 99, and
+            // so on.
             *priority = distinct
                 .iter()
                 .filter(|other| **other > *priority)

@@ -283,8 +283,8 @@ fn convert_fail_close(
                 let message = "while the member has no keys, only registration traffic is allowed unencrypted; make sure that the host remains reachable";
                 notes.add(device.source, fail_close.line, Severity::Hint, message);
             }
-            // Disable the `bypass` list for periods when the member has no keys. An IOS router
-            // without keys likewise applies only its fail-close ACL.
+            // Disable the `bypass` list while the member has no keys. This matches IOS, where a
+            // router without keys applies only its fail-close ACL.
             let local = has_bypass.then_some("Exclude");
             let node = YamlNode::new_mapping()
                 .with_optional_field("allowClear", allow)

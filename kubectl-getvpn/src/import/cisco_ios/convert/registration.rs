@@ -51,8 +51,8 @@ pub(super) fn build_registration_field(
         .none_if_empty()
 }
 
-/// Converts IOS IKE policies to registration proposals, skipping unsupported policies. If the
-/// result is empty, the group uses getvpn's stronger default proposals.
+/// Converts IOS IKE policies to IKE proposals for member registration. Skips unsupported policies.
+/// If the result is empty, the group uses getvpn's default proposals, which are stronger.
 fn convert_proposals(device: &Device, notes: &mut ImportNotes) -> Vec<YamlNode> {
     let mut proposals: Vec<(&'static str, &'static str)> = Vec::new();
     for policy in &device.ike.policies {

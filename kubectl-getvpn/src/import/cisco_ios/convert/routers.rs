@@ -1,5 +1,5 @@
-//! Builds groups that the existing routers can join over GDOI, and the configuration changes for
-//! those routers.
+//! Migrates Cisco routers to getvpn key servers. Builds groups that accept GDOI members, and
+//! generates the IOS commands for each router.
 
 mod acl_split;
 mod changes;

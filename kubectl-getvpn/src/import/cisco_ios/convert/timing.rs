@@ -61,7 +61,7 @@ impl TimingSettings {
     }
 }
 
-/// Clamps a value to its limits, and adds a note if the value changed.
+/// Clamps a setting to its allowed range. Tells the user if the value changed.
 fn clamp_with_note(
     (line, value): (usize, i64),
     limits: SettingLimits,
@@ -136,9 +136,9 @@ pub(super) fn convert(
         .iter()
         .map(|association| resolve_sa_lifetimes(device, association, notes).0)
         .collect();
-    // Check whether the default TEK lifetime is unused because every SA overrides it. A KEK must
-    // last at least as long as any TEK. To meet this requirement, prefer lowering an unused default
-    // to extending the KEK lifetime.
+    // Check whether every SA overrides the default TEK lifetime. If so, the default can safely be
+    // lowered. That avoids raising the KEK lifetime, which must be at least as long as every TEK
+    // lifetime.
     let unused = traffic_seconds.is_none()
         && !sa_lifetimes.is_empty()
         && sa_lifetimes.iter().all(Option::is_some);

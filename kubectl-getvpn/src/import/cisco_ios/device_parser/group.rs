@@ -249,7 +249,7 @@ impl DeviceParser<'_> {
                     None => self.report_unrecognised_command(line),
                 }
             } else if line.word_is(0, "no") {
-                // Ignore other negated commands (`no …`), because a disabled feature needs no
+                // Ignore this negated IOS command (`no …`), because a disabled feature needs no
                 // conversion.
             } else if line.word_is(0, "tag") {
                 self.report_not_imported(line, "security group tags are not supported");

@@ -43,8 +43,8 @@ impl DeviceParser<'_> {
                 statement,
                 "not needed: members re-register automatically when they receive an unknown SPI",
             ),
-            // Ignore other commands, such as `enable`, `nat`, `aggressive-mode` and
-            // `fragmentation`.
+            // Ignore unhandled `crypto isakmp` subcommands, such as `enable`, `nat`,
+            // `aggressive-mode` and `fragmentation`.
             _ => {}
         }
     }

@@ -2,8 +2,8 @@
 
 use super::ConfigMode;
 
-/// The command patterns of a mode. `*` matches any one word and `.` matches the end of the line.
-/// Without `.`, more words may follow.
+/// Patterns for the commands of one IOS configuration mode. `*` matches any one word, and `.`
+/// matches the end of the line. A pattern without `.` allows trailing words.
 pub(super) type CommandPatterns = &'static [&'static str];
 
 pub(super) const GLOBAL_COMMANDS: CommandPatterns = &[

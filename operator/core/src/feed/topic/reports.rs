@@ -22,11 +22,10 @@ pub struct PodState<'a> {
     /// The value is capped at `Bidirectional`.
     pub step: MigrationStep,
     /// Sequence number of the membership update that first announced the pod's addresses.
-    ///
-    /// `step_since` is the equivalent for the pod's migration step. `applied` is the sequence
-    /// number of the last update that the pod applied.
     pub addresses_since: u64,
+    /// Sequence number of the membership update that first announced the pod's migration step.
     pub step_since: u64,
+    /// Sequence number of the last membership update that the pod applied.
     pub applied: u64,
     /// The pod's latest status report and the report's age. Reports from earlier connections to the
     /// operator are ignored.

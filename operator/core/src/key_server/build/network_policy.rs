@@ -36,11 +36,12 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
         build_policy_port("UDP", inputs.nat_traversal_port),
         build_policy_port("TCP", METRICS_PORT),
     ];
-    // Rekeys go to any UDP port, because members may be behind NAT. OpenShift's DNS pods listen on
-    // 5353. A trace collector's Service may have any target port.
+    // Allow egress to all UDP ports, because rekeys must reach members behind NAT.
     let mut outbound = vec![build_policy_port("UDP", None)];
     match inputs.traces {
+        // Allow all TCP ports, because the trace collector's Service may have any target port.
         Some(_) => outbound.push(build_policy_port("TCP", None)),
+        // Allow DNS and Raft over TCP. OpenShift's DNS pods listen on port 5353.
         None => outbound.extend([53, 5353, RAFT_PORT].map(|port| build_policy_port("TCP", port))),
     }
     NetworkPolicy {

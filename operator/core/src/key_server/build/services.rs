@@ -1,4 +1,4 @@
-//! The two Services of the key servers.
+//! Builds the key servers' headless Service and their registration Service.
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;

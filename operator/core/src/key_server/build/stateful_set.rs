@@ -29,7 +29,8 @@ const TERMINATION_GRACE_SECONDS: i64 = 30;
 /// servers.
 const POD_TEMPLATE_VERSION: u32 = 1;
 
-/// Builds the key server StatefulSet with the final desired replica count.
+/// Builds the key server StatefulSet with the desired replica count. During a scale-down,
+/// [`with_replicas`] overrides the count.
 pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
     StatefulSet {
         metadata: meta::build_object_meta(inputs, names::key_server_set_name(&inputs.group)),
@@ -207,8 +208,10 @@ fn build_tolerations(inputs: &KeyServerInputs) -> Option<Vec<Toleration>> {
     (!tolerations.is_empty()).then(|| tolerations.iter().map(convert).collect())
 }
 
-/// Prefers a different zone for each key server. With a spread constraint for zones, the scheduler
-/// would ignore all constraints on nodes that have no zone label.
+/// Builds a soft pod anti-affinity that spreads key servers across zones.
+///
+/// A topology spread constraint is unsuitable for zones. If a node had no zone label, the scheduler
+/// would ignore all spread constraints for that node.
 fn build_zone_anti_affinity(inputs: &KeyServerInputs) -> Affinity {
     let term = WeightedPodAffinityTerm {
         weight: 100,

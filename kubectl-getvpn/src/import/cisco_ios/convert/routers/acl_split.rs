@@ -189,8 +189,8 @@ fn collect_acl_rules(
     lists.collect()
 }
 
-/// Removes each rule that an earlier rule fully shadows. As an exception, a permit rule never
-/// removes a deny rule. The importer reports such deny rules to the user later.
+/// Removes each ACL rule that an earlier rule fully shadows. Keeps a deny rule that only permit
+/// rules shadow, so that the importer can report it to the user.
 fn remove_shadowed_rules(rules: Vec<(usize, AclRule)>) -> Vec<(usize, AclRule)> {
     let mut kept: Vec<(usize, AclRule)> = Vec::new();
     for (sa_index, rule) in rules {

@@ -1,4 +1,5 @@
-//! Builds resources that use only features that GDOI supports.
+//! Builds the getvpn resources for groups that include Cisco routers. The resources are limited to
+//! GDOI-compatible features.
 
 use ipnet::IpNet;
 
