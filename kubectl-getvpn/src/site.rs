@@ -46,8 +46,8 @@ impl Site {
     /// Loads `site.yaml` from `directory`. Returns an empty `Site` if the file does not exist.
     pub(crate) fn load(directory: &Path) -> Result<Self, ClusterError> {
         let path = directory.join(STATE_FILE);
-        let site = match read_optional(&path)? {
-            Some(text) => runtime::yaml::parse(&text).map_err(invalid_file(&path))?,
+        let site = match read_file_if_exists(&path)? {
+            Some(text) => runtime::yaml::parse(&text).map_err(error_with_path(&path))?,
             None => Self::default(),
         };
         Ok(Self {
@@ -60,7 +60,7 @@ impl Site {
         write_yaml(&self.directory.join(STATE_FILE), self)
     }
 
-    fn named_key_servers(&self) -> impl Iterator<Item = (String, IpAddr)> {
+    fn key_server_names_and_ips(&self) -> impl Iterator<Item = (String, IpAddr)> {
         self.key_servers
             .iter()
             .enumerate()
@@ -69,7 +69,7 @@ impl Site {
 
     pub(crate) fn connect(&self) -> Result<KeyServerClients, ClusterError> {
         if self.key_servers.is_empty() {
-            return Err(invalid_file(&self.directory)(
+            return Err(error_with_path(&self.directory)(
                 "there is no site here; pass --directory, or run `kubectl-getvpn site init`",
             ));
         }
@@ -90,7 +90,7 @@ impl Site {
             )
         };
         let clients = self
-            .named_key_servers()
+            .key_server_names_and_ips()
             .map(|(name, address)| (name, client(address)));
         Ok(KeyServerClients::from_clients(
             self.directory.display().to_string(),
@@ -107,11 +107,11 @@ impl Site {
     }
 }
 
-fn invalid_file<E: Display>(path: &Path) -> impl Fn(E) -> ClusterError {
+fn error_with_path<E: Display>(path: &Path) -> impl Fn(E) -> ClusterError {
     move |error| ClusterError::Usage(format!("{}: {error}", path.display()))
 }
 
-fn read_optional(path: &Path) -> Result<Option<Zeroizing<String>>, ClusterError> {
+fn read_file_if_exists(path: &Path) -> Result<Option<Zeroizing<String>>, ClusterError> {
     match runtime::text::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         read => read
@@ -121,7 +121,7 @@ fn read_optional(path: &Path) -> Result<Option<Zeroizing<String>>, ClusterError>
 }
 
 /// Writes a file that only its owner can read. Creates any missing parent directories.
-fn write(path: &Path, text: &str) -> Result<(), ClusterError> {
+fn write_private_file(path: &Path, text: &str) -> Result<(), ClusterError> {
     let missing = path
         .ancestors()
         .skip(1)
@@ -136,8 +136,8 @@ fn write(path: &Path, text: &str) -> Result<(), ClusterError> {
 }
 
 fn write_yaml(path: &Path, value: &impl Serialize) -> Result<(), ClusterError> {
-    write(
+    write_private_file(
         path,
-        &serde_saphyr::to_string(value).map_err(invalid_file(path))?,
+        &serde_saphyr::to_string(value).map_err(error_with_path(path))?,
     )
 }

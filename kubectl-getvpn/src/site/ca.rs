@@ -12,12 +12,12 @@ use rcgen::{
 use runtime::pem;
 use zeroize::Zeroizing;
 
-use super::{invalid_file, write};
+use super::{error_with_path, write_private_file};
 use crate::cluster::error::ClusterError;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const CA_VALIDITY_DAYS: u32 = 3_650;
-pub(super) const VALIDITY_DAYS: u32 = 365;
+pub(super) const LEAF_CERT_VALIDITY_DAYS: u32 = 365;
 
 pub(super) struct Ca {
     issuer: Issuer<'static, KeyPair>,
@@ -47,26 +47,26 @@ impl Ca {
                 host: None,
             };
             let mut params =
-                build_params(&subject, CA_VALIDITY_DAYS).map_err(invalid_file(&certificate))?;
+                build_certificate_params(&subject, CA_VALIDITY_DAYS).map_err(error_with_path(&certificate))?;
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
             let signed = params
                 .self_signed(&load_or_create_key(&key)?)
-                .map_err(invalid_file(&certificate))?;
-            write(&certificate, &signed.pem())?;
+                .map_err(error_with_path(&certificate))?;
+            write_private_file(&certificate, &signed.pem())?;
         }
         Self::load(&certificate, &key)
     }
 
     pub(super) fn load(certificate: &Path, key: &Path) -> Result<Self, ClusterError> {
-        let chain = pem::read_certificates(certificate).map_err(invalid_file(certificate))?;
+        let chain = pem::read_certificates(certificate).map_err(error_with_path(certificate))?;
         let pair = load_key(key)?;
         let public_key = pair.public_key_raw();
         let own = chain
             .iter()
             .find(|der| der.windows(public_key.len()).any(|it| it == public_key));
         let own = own.ok_or_else(|| {
-            invalid_file(key)(format!("is not the key of {}", certificate.display()))
+            error_with_path(key)(format!("is not the key of {}", certificate.display()))
         })?;
         // Re-encode the certificate instead of copying the user's PEM file, which may also contain
         // the private key.
@@ -74,7 +74,7 @@ impl Ca {
         let lines =
             Vec::from_iter(encoded.as_bytes().chunks(64).map(String::from_utf8_lossy)).join("\n");
         Ok(Self {
-            issuer: Issuer::from_ca_cert_der(own, pair).map_err(invalid_file(certificate))?,
+            issuer: Issuer::from_ca_cert_der(own, pair).map_err(error_with_path(certificate))?,
             certificate: format!(
                 "-----BEGIN CERTIFICATE-----\n{lines}\n-----END CERTIFICATE-----\n"
             ),
@@ -89,7 +89,7 @@ impl Ca {
         certificate: &Path,
         key: &Path,
     ) -> Result<(), ClusterError> {
-        let mut params = build_params(subject, VALIDITY_DAYS).map_err(invalid_file(certificate))?;
+        let mut params = build_certificate_params(subject, LEAF_CERT_VALIDITY_DAYS).map_err(error_with_path(certificate))?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ClientAuth];
@@ -98,12 +98,12 @@ impl Ca {
             .extend(subject.host.as_ref().map(|_| ServerAuth));
         let signed = params
             .signed_by(&load_or_create_key(key)?, &self.issuer)
-            .map_err(invalid_file(certificate))?;
-        write(certificate, &signed.pem())
+            .map_err(error_with_path(certificate))?;
+        write_private_file(certificate, &signed.pem())
     }
 }
 
-fn build_params(subject: &Subject<'_>, days: u32) -> Result<CertificateParams, rcgen::Error> {
+fn build_certificate_params(subject: &Subject<'_>, days: u32) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(subject.host.as_slice())?;
     params.distinguished_name = DistinguishedName::new();
     params
@@ -123,17 +123,17 @@ fn build_params(subject: &Subject<'_>, days: u32) -> Result<CertificateParams, r
 }
 
 fn load_key(path: &Path) -> Result<KeyPair, ClusterError> {
-    let der = Zeroizing::new(pem::read_private_key(path).map_err(invalid_file(path))?);
-    KeyPair::try_from(&*der).map_err(invalid_file(path))
+    let der = Zeroizing::new(pem::read_private_key(path).map_err(error_with_path(path))?);
+    KeyPair::try_from(&*der).map_err(error_with_path(path))
 }
 
 fn load_or_create_key(path: &Path) -> Result<KeyPair, ClusterError> {
     if !path.exists() {
-        write(
+        write_private_file(
             path,
             &Zeroizing::new(
                 KeyPair::generate()
-                    .map_err(invalid_file(path))?
+                    .map_err(error_with_path(path))?
                     .serialize_pem(),
             ),
         )?;

@@ -18,16 +18,16 @@ use operator_core::{member_configuration, names};
 use testbed::resources::ValidatedManifests;
 use zeroize::Zeroizing;
 
-use super::ca::{Ca, Subject, VALIDITY_DAYS};
-use super::{Site, read_optional, write, write_yaml};
+use super::ca::{Ca, Subject, LEAF_CERT_VALIDITY_DAYS};
+use super::{Site, read_file_if_exists, write_private_file, write_yaml};
 use crate::cluster::error::ClusterError;
 use crate::cluster::gateway_config;
 
 /// Name of an optional file with additional pre-shared keys, for example for routers. The file is
 /// next to `site.yaml`.
-const EXTRA_KEYS_FILE: &str = "extra-psk.yaml";
+const EXTRA_PSK_FILE: &str = "extra-psk.yaml";
 
-struct Gateway {
+struct GatewaySettings {
     config: MemberConfig,
     host_name: String,
     /// The organizational unit (OU) in the member's certificate. `None` if the member uses a
@@ -53,9 +53,9 @@ impl Site {
             ));
         }
         let mut notes = BTreeSet::from([format!(
-            "the certificates expire in {VALIDITY_DAYS} days; run this command again to renew them"
+            "the certificates expire in {LEAF_CERT_VALIDITY_DAYS} days; run this command again to renew them"
         )]);
-        let mut names = BTreeSet::from_iter(self.named_key_servers().map(|(name, _)| name));
+        let mut names = BTreeSet::from_iter(self.key_server_names_and_ips().map(|(name, _)| name));
         let mut gateways = Vec::new();
         for member in &resources.members {
             let name = member.name_any();
@@ -65,7 +65,7 @@ impl Site {
                 notes.insert(format!("skipped GroupMember `{name}`, which selects pods"));
             } else if names.insert(name.clone()) {
                 gateways.push(
-                    self.plan_gateway(member, resources, &mut notes)
+                    self.build_gateway_settings(member, resources, &mut notes)
                         .map_err(invalid)?,
                 );
             } else {
@@ -79,7 +79,7 @@ impl Site {
             None => Ca::load_or_create(&self.directory, "member-ca")?,
         };
         let mut entries = Vec::new();
-        for Gateway {
+        for GatewaySettings {
             config,
             host_name,
             certificate_unit,
@@ -97,7 +97,7 @@ impl Site {
             }
             self.members.insert(config.name, host_name);
         }
-        entries.extend(read_optional(&self.directory.join(EXTRA_KEYS_FILE))?);
+        entries.extend(read_file_if_exists(&self.directory.join(EXTRA_PSK_FILE))?);
         let keys = Zeroizing::new(Vec::from_iter(entries.iter().map(|it| it.as_str())).concat());
         self.write_key_servers(&member_ca, if keys.is_empty() { "[]\n" } else { &keys })?;
         self.save()?;
@@ -107,7 +107,7 @@ impl Site {
     /// Returns the output directory (`hosts/NAME`) of each key server and member.
     pub(crate) fn host_directories(&self) -> impl Iterator<Item = PathBuf> {
         let names = self
-            .named_key_servers()
+            .key_server_names_and_ips()
             .map(|(name, _)| name)
             .chain(self.members.keys().cloned());
         names.map(|name| self.host_directory(&name))
@@ -117,12 +117,12 @@ impl Site {
         self.directory.join("hosts").join(name)
     }
 
-    fn plan_gateway(
+    fn build_gateway_settings(
         &self,
         member: &GroupMember,
         resources: &ValidatedManifests,
         notes: &mut BTreeSet<String>,
-    ) -> Result<Gateway, String> {
+    ) -> Result<GatewaySettings, String> {
         let (name, group_name) = (member.name_any(), &member.spec.group_ref.name);
         let namespace = member.metadata.namespace.as_deref().unwrap_or("default");
         let group = resources
@@ -172,7 +172,7 @@ impl Site {
             group.key_servers.clone_from(&key_servers);
             group.key_server_identities = vec![key_server_identity()];
             group.authentication = if uses_certificate {
-                AuthenticationConfig::certificate(ike_files())
+                AuthenticationConfig::certificate(ike_certificate_paths())
             } else {
                 AuthenticationConfig::pre_shared_key("psk.key")
             };
@@ -205,7 +205,7 @@ impl Site {
         );
         let certificate_unit =
             uses_certificate.then(|| names::organizational_unit(namespace, group_name));
-        Ok(Gateway {
+        Ok(GatewaySettings {
             config,
             host_name,
             certificate_unit,
@@ -224,7 +224,7 @@ impl Site {
             &self.directory.join("admin.pem"),
             &self.directory.join("admin.key"),
         )?;
-        for (name, address) in self.named_key_servers() {
+        for (name, address) in self.key_server_names_and_ips() {
             let directory = self.host_directory(&name);
             let subject = Subject {
                 common_name: &name,
@@ -236,8 +236,8 @@ impl Site {
                 &directory.join("tls.pem"),
                 &directory.join("tls.key"),
             )?;
-            write(&directory.join("ca.pem"), &ca.certificate)?;
-            write(&directory.join("psk.yaml"), pre_shared_keys)?;
+            write_private_file(&directory.join("ca.pem"), &ca.certificate)?;
+            write_private_file(&directory.join("psk.yaml"), pre_shared_keys)?;
             write_ike_credentials(
                 member_ca,
                 &directory,
@@ -255,7 +255,7 @@ impl Site {
 
     fn build_key_server_config(&self, name: String, address: std::net::IpAddr) -> KeyServerConfig {
         let peers = self
-            .named_key_servers()
+            .key_server_names_and_ips()
             .zip((1..=100).rev().step_by(5))
             .map(|((name, address), priority)| config::MemberConfig {
                 name,
@@ -278,7 +278,7 @@ impl Site {
             },
             authentication: config::Authentication {
                 pre_shared_keys_file: Some("psk.yaml".into()),
-                certificate: Some(ike_files()),
+                certificate: Some(ike_certificate_paths()),
                 ..Default::default()
             },
             cooperative: config::CooperativeConfig {
@@ -315,7 +315,7 @@ fn key_server_identity() -> IdentityConfig {
     member_configuration::key_server_identity("site", "default")
 }
 
-fn ike_files() -> CertificateFiles {
+fn ike_certificate_paths() -> CertificateFiles {
     CertificateFiles {
         chain_file: CHAIN_FILE.into(),
         key_file: KEY_FILE.into(),
@@ -339,16 +339,16 @@ fn write_ike_credentials(
         &directory.join(CHAIN_FILE),
         &directory.join(KEY_FILE),
     )?;
-    write(&directory.join(GROUP_TRUST_FILE), &ca.certificate)
+    write_private_file(&directory.join(GROUP_TRUST_FILE), &ca.certificate)
 }
 
 /// Reads a hex-encoded key from `path`. If the file does not exist, generates and saves a random
 /// 32-byte key.
 fn load_or_create_secret(path: &Path) -> Result<Zeroizing<String>, ClusterError> {
-    if let Some(existing) = read_optional(path)? {
+    if let Some(existing) = read_file_if_exists(path)? {
         return Ok(existing.trim().to_owned().into());
     }
     let secret = Zeroizing::new(hex::encode(Zeroizing::new(runtime::entropy::bytes::<32>())));
-    write(path, &secret)?;
+    write_private_file(path, &secret)?;
     Ok(secret)
 }

@@ -55,7 +55,7 @@ pub fn compute_allowed_traffic<'a>(
         ) {
             continue;
         }
-        let context = PolicyContext { local, members };
+        let context = NetworkPolicyResolver { local, members };
         let (ingress, egress) = policy_types(spec);
         if ingress {
             let rules = spec.ingress.iter().flatten();
@@ -151,12 +151,12 @@ fn selector_matches(selector: Option<&LabelSelector>, object_labels: &Labels) ->
 }
 
 /// The inputs for resolving NetworkPolicy rules: the selected pod and its possible peers.
-struct PolicyContext<'a> {
+struct NetworkPolicyResolver<'a> {
     local: NetworkPolicyPodInfo<'a>,
     members: &'a [NetworkPolicyPodInfo<'a>],
 }
 
-impl PolicyContext<'_> {
+impl NetworkPolicyResolver<'_> {
     fn resolve_ingress_rule(&self, rule: &NetworkPolicyIngressRule) -> Vec<Allowed> {
         let rule_ports = rule.ports.as_deref().unwrap_or_default();
         // Look up named ports in the local pod, which is the destination of ingress traffic.

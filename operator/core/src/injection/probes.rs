@@ -9,7 +9,7 @@ use crate::member::allows_kubelet_probes;
 /// Maximum time that one startup probe attempt waits for the sidecar to get keys. The value must
 /// allow for a normal start on a busy node, because each failed attempt emits a warning Event.
 pub(super) const STARTUP_WAIT_SECONDS: u32 = 60;
-const TIMEOUT_SECONDS: u32 = 10;
+const PROBE_TIMEOUT_SECONDS: u32 = 10;
 
 /// Builds the sidecar's startup probe, which delays the other containers until the sidecar has
 /// keys.
@@ -17,29 +17,29 @@ const TIMEOUT_SECONDS: u32 = 10;
 /// The probe uses `exec` because `httpGet` would fail. The sidecar's firewall drops kubelet
 /// requests until enrolment completes. Also, Istio routes HTTP probes through its proxy, which
 /// starts after the sidecar.
-pub(super) fn startup() -> Value {
+pub(super) fn build_startup_probe() -> Value {
     json!({
-        "exec": exec_action("startup"),
+        "exec": build_exec_action("startup"),
         "periodSeconds": 1,
-        "timeoutSeconds": STARTUP_WAIT_SECONDS + TIMEOUT_SECONDS,
+        "timeoutSeconds": STARTUP_WAIT_SECONDS + PROBE_TIMEOUT_SECONDS,
         // Tolerate many failed probes. The sidecar may be waiting for the operator or the key
         // servers, so restarting it would not help.
         "failureThreshold": 900,
     })
 }
 
-pub(super) fn readiness(members: &[&GroupMember]) -> Value {
-    periodic(members, "ready", 5, 2)
+pub(super) fn build_readiness_probe(members: &[&GroupMember]) -> Value {
+    build_periodic_probe(members, "ready", 5, 2)
 }
 
-pub(super) fn liveness(members: &[&GroupMember]) -> Value {
-    periodic(members, "live", 30, 3)
+pub(super) fn build_liveness_probe(members: &[&GroupMember]) -> Value {
+    build_periodic_probe(members, "live", 30, 3)
 }
 
 /// Builds a readiness or liveness probe. Uses `httpGet` if kubelet probes are exempt from
 /// encryption. Otherwise falls back to `exec`, which costs the container runtime about 50 ms of CPU
 /// time per probe.
-fn periodic(
+fn build_periodic_probe(
     members: &[&GroupMember],
     check: &str,
     period_seconds: u32,
@@ -47,18 +47,18 @@ fn periodic(
 ) -> Value {
     let mut probe = json!({
         "periodSeconds": period_seconds,
-        "timeoutSeconds": TIMEOUT_SECONDS,
+        "timeoutSeconds": PROBE_TIMEOUT_SECONDS,
         "failureThreshold": failure_threshold,
     });
     if members.iter().any(|member| allows_kubelet_probes(member)) {
         probe["httpGet"] =
             json!({ "path": format!("/{check}z"), "port": pod::METRICS_PORT, "scheme": "HTTP" });
     } else {
-        probe["exec"] = exec_action(check);
+        probe["exec"] = build_exec_action(check);
     }
     probe
 }
 
-fn exec_action(check: &str) -> Value {
+fn build_exec_action(check: &str) -> Value {
     json!({ "command": [pod::PROGRAM, pod::PROBE, check] })
 }

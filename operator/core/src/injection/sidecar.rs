@@ -175,14 +175,14 @@ pub(super) fn has_injected_sidecar(pod: &Value) -> bool {
 /// Ignores a port named `METRICS_PORT_NAME`, so that a pod can expose getvpn's metrics to a
 /// PodMonitor.
 pub(super) fn find_port_conflict(pod: &Value) -> Option<(&str, &str, u16)> {
-    const RESERVED: [(&str, u16); 4] = [
+    const RESERVED_PORTS: [(&str, u16); 4] = [
         ("TCP", pod::METRICS_PORT),
         ("UDP", 4500),
         ("UDP", pod::IKE_PORT),
         ("UDP", pod::HELLO_PORT),
     ];
     app_containers(pod).find_map(|container| {
-        let (protocol, number) = RESERVED.into_iter().find(|(protocol, number)| {
+        let (protocol, number) = RESERVED_PORTS.into_iter().find(|(protocol, number)| {
             array_at(container, "/ports").iter().any(|port| {
                 port["containerPort"] == *number
                     && port["protocol"].as_str().unwrap_or("TCP") == *protocol
@@ -288,9 +288,9 @@ pub(super) fn build_container(
             "capabilities": { "drop": ["ALL"], "add": required_capabilities(members, catalog) },
             "seccompProfile": { "type": "RuntimeDefault" },
         },
-        "startupProbe": probes::startup(),
-        "readinessProbe": probes::readiness(members),
-        "livenessProbe": probes::liveness(members),
+        "startupProbe": probes::build_startup_probe(),
+        "readinessProbe": probes::build_readiness_probe(members),
+        "livenessProbe": probes::build_liveness_probe(members),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
     });

@@ -40,7 +40,7 @@ const NEXT_REKEY_TOLERANCE_SECONDS: i64 = 15;
 const MAX_REKEY_REQUEST_LEN: usize = 256;
 
 /// Maximum number of entries in `status.namespaces`.
-const MAX_NAMESPACES: usize = 1000;
+const MAX_NAMESPACES_IN_STATUS: usize = 1000;
 
 pub fn compute_status(inputs: &GroupStatusInputs<'_>) -> GetVpnGroupStatus {
     compute_status_with_conditions(inputs, Vec::new())
@@ -101,7 +101,7 @@ pub fn compute_status_with_conditions(
         pod_selectors: inputs.pod_selectors.clone(),
         namespaces: group_sharing::was_ever_shared_across_namespaces(inputs.group).then(|| {
             let namespaces = inputs.members.namespaces.iter();
-            namespaces.take(MAX_NAMESPACES).cloned().collect()
+            namespaces.take(MAX_NAMESPACES_IN_STATUS).cloned().collect()
         }),
         evicted: inputs.evicted.clone().or(previous.evicted),
         last_handled_rekey_request: inputs
