@@ -98,7 +98,7 @@ pub enum StopReason {
     Diverged,
     /// The virtual machine was restored from a memory snapshot. The process must restart.
     MachineRestored,
-    /// This key server became the only voter, to recover the cluster. The process must restart.
+    /// This key server must restart as the only Raft voter, to recover from a lost quorum.
     Recovery,
 }
 

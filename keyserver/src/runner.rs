@@ -77,8 +77,8 @@ pub struct Runner {
     application_status: watch::Sender<StateMachineStatus>,
     /// The Raft term in which this key server last became the primary (Raft leader).
     primary_term: u64,
-    /// Whether member evictions are saved on disk and still have to be reapplied. A key server
-    /// saves its evictions when it discards its Raft log.
+    /// Whether the store holds member evictions that must be reapplied. A key server saves its
+    /// evictions to the store when it discards its Raft log.
     has_saved_evictions: bool,
 }
 
@@ -399,9 +399,9 @@ impl Runner {
     }
 }
 
-/// Returns a batch of at most [`MAX_DATAGRAM_BATCH_SIZE`] datagrams: the given one, followed by
-/// those from the closure. Stops calling the closure when the batch is full, so no datagram is
-/// lost.
+/// Returns `first`, followed by datagrams from `next`, up to [`MAX_DATAGRAM_BATCH_SIZE`] in total.
+///
+/// Stops calling `next` when the batch is full, so no datagram is lost.
 fn take_datagram_batch<T>(first: T, next: impl FnMut() -> Option<T>) -> impl Iterator<Item = T> {
     std::iter::once(first)
         .chain(std::iter::from_fn(next))

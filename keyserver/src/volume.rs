@@ -6,7 +6,7 @@ use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
 
-/// The volume size is divided by this value to get the low disk space threshold.
+/// Divisor that sets the low disk space threshold to a tenth of the volume size.
 const LOW_SPACE_DIVISOR: u64 = 10;
 /// Free disk space, in bytes, that always counts as sufficient. Even the largest group needs far
 /// less.

@@ -71,10 +71,10 @@ pub(crate) fn explain(
     Ok(lines)
 }
 
-/// Returns each combination of two or more groups that some member belongs to. The groups are in
-/// that member's configured order.
+/// Returns the distinct group lists of all members that belong to several groups. Each list keeps
+/// the member's configured order.
 ///
-/// If no member belongs to several groups, returns a single combination of all groups.
+/// If no member belongs to several groups, returns a single list of all groups.
 fn find_group_combinations<'a>(
     resources: &ValidatedManifests,
     policies: &'a [GroupPolicy],

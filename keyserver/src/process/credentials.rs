@@ -93,7 +93,7 @@ impl CredentialWatcher {
         if !self.watched.check_for_changes() && self.last_error.is_none() {
             return None;
         }
-        // Parsing a large file must not delay Raft heartbeats.
+        // Use `block_in_place`, so that parsing a large file does not delay Raft heartbeats.
         match tokio::task::block_in_place(load) {
             Ok(reloaded) => {
                 self.last_error = None;

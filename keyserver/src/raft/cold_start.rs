@@ -1,8 +1,8 @@
 //! Delays elections after startup until this key server has compared its Raft log with its peers'
 //! logs (ADR 16).
 //!
-//! Suppose that two of three key servers are restored from snapshots. Without the delay, these two
-//! could elect a leader. The third key server's newer entries would then be lost.
+//! Suppose that two of three key servers are restored from disk snapshots. Without the delay, these
+//! two could elect a leader. The third key server's newer entries would then be lost.
 
 use std::time::Duration;
 
@@ -101,8 +101,8 @@ async fn collect_pre_votes<A: Application>(
 
 /// Raises the Raft term to the current Unix time in seconds.
 ///
-/// A snapshot restore may have rolled back this node's term. The new term exceeds all earlier
-/// terms, so new entries never reuse an existing term and index. Raft can then still detect
+/// Restoring a disk snapshot may have rolled back this node's term. The new term exceeds all
+/// earlier terms, so new entries never reuse an existing term and index. Raft can then still detect
 /// conflicting logs.
 async fn raise_term<A: Application>(handle: &RaftHandle<A>, last_log_id: Option<LogId>) -> bool {
     let current = handle.raft.metrics().borrow_watched().current_term;

@@ -27,9 +27,9 @@ use crate::raft::state_machine::Raft;
 use crate::raft_types::SigningKeyFingerprints;
 use crate::storage::Store;
 
-/// Number of new log entries that triggers a snapshot.
+/// Number of new log entries that triggers a Raft snapshot.
 const SNAPSHOT_THRESHOLD_ENTRIES: u64 = 1000;
-/// Log growth that triggers a snapshot regardless of the number of entries, in bytes.
+/// Log growth that triggers a Raft snapshot regardless of the number of entries, in bytes.
 const SNAPSHOT_THRESHOLD_BYTES: usize = 16 << 20;
 /// Interval for checking whether the log has grown by more than `SNAPSHOT_THRESHOLD_BYTES`.
 const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -172,8 +172,8 @@ impl<A: Application> Consensus<A> {
     }
 }
 
-/// Triggers a snapshot when the log has grown by more than `SNAPSHOT_THRESHOLD_BYTES`, regardless
-/// of the number of entries.
+/// Triggers a Raft snapshot when the log has grown by more than `SNAPSHOT_THRESHOLD_BYTES`,
+/// regardless of the number of entries.
 async fn limit_log_size<A: Application>(RaftHandle { raft, store, .. }: RaftHandle<A>) {
     loop {
         tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL).await;
@@ -207,8 +207,9 @@ fn build_openraft_config(timing: &RaftTiming) -> Result<Config, ConsensusError> 
         // Pause the leader's heartbeats when it loses its quorum. A majority that is still
         // connected can then elect a new leader.
         quorum_loss_probe_interval: Some(election_maximum.saturating_mul(2)),
-        // Allow a follower's log to shrink, which happens after a snapshot restore. The leader
-        // resends the missing entries. The follower counts as stale until it has caught up.
+        // Allow a follower's log to shrink, which happens when its disk is restored from a
+        // snapshot. The leader resends the missing entries. The follower counts as stale until it
+        // has caught up.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

@@ -71,7 +71,8 @@ pub struct RaftHandle<A: Application> {
     /// Whether the local Raft log must be discarded, because a committed entry conflicts with the
     /// leader's log.
     pub diverged: watch::Sender<bool>,
-    /// The membership with which the process must restart, once a recovery has been requested.
+    /// The Raft membership to use after a restart. Set when an administrator requests recovery from
+    /// a lost quorum.
     pub recovery: watch::Sender<Option<Membership>>,
     pub(super) application: A,
     pub(super) witnesses: VoteTracker,

@@ -13,8 +13,8 @@ use crate::raft_types::{KeyServerNode, RaftClusterId};
 
 /// How long a join request is kept. A joining key server repeats its request about twice a second.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(10);
-/// Time without messages after which this key server forgets an existing Raft cluster. A running
-/// leader sends messages continuously.
+/// How long this key server remembers an existing Raft cluster after that cluster's last message. A
+/// running leader sends messages continuously.
 const EXISTING_CLUSTER_TTL: Duration = Duration::from_secs(300);
 /// Maximum number of join requests kept. A cluster has at most eight key servers.
 const MAX_JOIN_REQUESTS: usize = 16;
@@ -65,8 +65,8 @@ impl JoinRequests {
 
     /// Returns the ID of the Raft cluster that recently contacted this key server, if any.
     ///
-    /// Older contacts are ignored. A new cluster can therefore be bootstrapped after the old
-    /// cluster's volumes are deleted.
+    /// Contacts expire, so that a new cluster can be bootstrapped after the old cluster's volumes
+    /// are deleted.
     pub(crate) fn recently_seen_cluster_id(&self, now: Instant) -> Option<RaftClusterId> {
         let (at, incarnation) = lock(&self.inner).existing_cluster?;
         (now.saturating_duration_since(at) < EXISTING_CLUSTER_TTL).then_some(incarnation)

@@ -21,10 +21,10 @@ use super::transport::persistent_connection::{CREDENTIAL_GRACE_PERIOD, wait_for_
 use crate::raft::state_machine::Application;
 use crate::{certificates, messages};
 
-/// Maximum number of authenticated connections.
+/// Maximum number of authenticated Raft connections.
 ///
-/// At the limit, the listener looks for an IP address with more connections than the new client
-/// has. It closes one of those connections to make room.
+/// At the limit, the listener makes room by closing a connection from another IP address. That
+/// address must have more connections than the new client's address.
 const MAX_CONNECTIONS: usize = 128;
 /// Maximum number of concurrent TLS handshakes.
 ///

@@ -370,8 +370,8 @@ impl<A: Application> MembershipManager<A> {
     }
 }
 
-/// Builds the Raft node metadata for storing the list of removed nodes. The leader's metadata gets
-/// the list. All other copies are cleared.
+/// Builds a Raft node metadata update that stores the list of removed nodes in the leader's
+/// metadata. The update clears the list in all other nodes.
 fn build_removed_nodes_update(
     view: &ClusterView,
     retired: Vec<RemovedNode>,

@@ -1,8 +1,10 @@
-//! Recovers a Raft cluster whose majority has lost its data.
+//! Recovers a Raft cluster after a majority of the voters has lost its data.
 //!
-//! A surviving key server makes itself the only voter and restarts. That is a cold start, so it
-//! replaces all keys (ADR 16). It then adds the other key servers as usual. Its term is raised to
-//! the UNIX time, so that another survivor with a longer log detects the conflict.
+//! One surviving key server makes itself the only voter and restarts. It replaces all keys, as
+//! after any cold start (ADR 16). It then adds the other key servers as usual.
+//!
+//! The survivor also raises its Raft term to the current Unix time. If another survivor has a
+//! longer log, the new term lets it detect that the logs conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,19 +19,19 @@ use crate::raft_types::{Membership, NodeId};
 /// The reason why a key server refuses to recover the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    #[error("this key server has no data; send the request to one that kept its data directory")]
+    #[error("this key server has no data; send the recovery request to a key server that kept its data directory")]
     NoData,
     #[error("the key servers have a quorum and need no recovery")]
     HasQuorum,
     #[error(
-        "the key servers that do not respond may still have a quorum; start them with empty data directories, or use --force if they are stopped permanently"
+        "cannot recover the cluster: the unreachable key servers may still have a quorum; start them with empty data directories, or use --force if they are stopped permanently"
     )]
     MajorityMayExist,
 }
 
 impl<A: Application> RaftHandle<A> {
-    /// Asks the process to restart as the only voter. With `force`, key servers that do not
-    /// respond count as lost.
+    /// Requests a restart of this key server as the only Raft voter. With `force`, unreachable key
+    /// servers are assumed to have lost their data.
     pub async fn request_recovery(&self, force: bool) -> Result<(), RecoveryError> {
         let (stored, own_id) = (self.membership(), self.store.node_id());
         let membership = stored.membership();
@@ -69,7 +71,7 @@ impl<A: Application> RaftHandle<A> {
 
 /// Returns whether so many voters have lost their data that no leader can ever be elected.
 ///
-/// A voter has lost its data if an empty key server responds with the voter's name.
+/// A voter has lost its data if a new node with an empty log responds under the voter's name.
 pub(super) fn is_majority_lost(membership: &Membership, responses: &[IdentityResponse]) -> bool {
     let is_lost = |id| {
         let name = membership.get_node(&id).map(|node| &node.name);

@@ -20,7 +20,7 @@ pub enum Role {
         /// The applied Raft log index at the time this node became primary.
         index: u64,
         /// Whether enough voters confirmed that this leader has every committed entry. If `false`,
-        /// a snapshot restore may have rolled back the log.
+        /// restoring a disk snapshot may have rolled back the log.
         witnessed: bool,
     },
     /// A key server that is not the primary (Raft leader). It serves group members from the

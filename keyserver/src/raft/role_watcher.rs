@@ -76,8 +76,8 @@ pub(super) async fn watch_role<A: Application>(
             // Wait for Raft to recover after a restart. Until then, the state machine may lack
             // entries that it had already applied.
             //
-            // Skip the wait if the log is empty. Do not test that with `is_initialized`, which
-            // updates the Raft metrics and would make this loop spin.
+            // Skip the wait if the log is empty. Do not detect an empty log with `is_initialized`,
+            // which updates the Raft metrics and would make this loop spin.
             if !recovered && !empty {
                 recovered = raft.wait_for_recovery(Some(lease)).await.is_ok();
             }

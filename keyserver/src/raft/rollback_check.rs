@@ -4,8 +4,8 @@
 //! that its own state was not rolled back. The check passes if every possible majority contains a
 //! witness.
 //!
-//! A key server that has just started is not a witness, but it still votes. It signals this by
-//! omitting the last log ID from its vote response. Raft does not need that field.
+//! A key server that has just started is not a witness, but it still votes. To show that it is not
+//! a witness, it omits the last log ID from its vote response. Raft does not need that field.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ impl<A: Application> RaftHandle<A> {
     /// Returns whether enough voters with up-to-date state still accept this node as the leader.
     /// Called when the leader regains its majority in the same term.
     ///
-    /// Another leader may have been elected in the meantime. A voter that was restored from a
+    /// Another leader may have been elected in the meantime. A voter that was restored from a disk
     /// snapshot might not remember that election.
     pub(super) async fn is_followed_by_up_to_date_voters(&self, term: u64) -> bool {
         let own_id = self.store.node_id();

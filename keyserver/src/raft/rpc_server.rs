@@ -230,7 +230,8 @@ impl<A: Application> RaftService<A> {
     /// entry has the same index but a later term. Requests from outdated leaders never count as
     /// conflicts.
     ///
-    /// A conflict can occur only if the leader's voters were restored from snapshots.
+    /// A conflict can occur only if the voters that elected the leader were restored from disk
+    /// snapshots.
     fn conflicts_with_committed_log(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let Some(committed) = self.handle.store.committed_log_id() else {
             return false;

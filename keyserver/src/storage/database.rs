@@ -184,9 +184,9 @@ impl StoreFile {
     fn write(&self, changes: &[StoreChange]) -> Result<(), DbError> {
         let mut transaction = self.database.begin_write()?;
         transaction.set_durability(Durability::Immediate)?;
-        // Enable redb's quick repair to get two-phase commit, so that a crash cannot leave a commit
-        // half written. redb then reports a checksum error as corruption. Otherwise it would
-        // silently roll back to an older state.
+        // Enable redb's quick repair, which turns on two-phase commit. A crash then cannot leave a
+        // commit half written, so redb reports any checksum error as corruption. Without two-phase
+        // commit, redb would silently roll back to an older state.
         transaction.set_quick_repair(true);
         {
             let mut log = transaction.open_table(LOG_TABLE)?;

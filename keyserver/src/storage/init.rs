@@ -72,7 +72,8 @@ pub(super) fn create_redb_builder() -> redb::Builder {
     builder
 }
 
-/// Opens a copy of the file in memory. redb writes to any file that it opens after a crash.
+/// Opens an in-memory copy of the database file. This leaves the file unchanged, whereas opening it
+/// directly after a crash would make redb write to it.
 pub(super) fn open_copy(path: &Path) -> Result<Database, redb::DatabaseError> {
     let bytes = std::fs::read(path)?;
     let copy = redb::backends::InMemoryBackend::new();
@@ -81,7 +82,8 @@ pub(super) fn open_copy(path: &Path) -> Result<Database, redb::DatabaseError> {
     create_redb_builder().create_with_backend(copy)
 }
 
-/// Opens an existing database with `open`, and classifies any failure.
+/// Opens an existing database file with the `open` callback. Converts any failure to a
+/// [`StorageError`].
 pub(super) fn open_database(
     path: &Path,
     open: impl FnOnce(&Path) -> Result<Database, redb::DatabaseError>,

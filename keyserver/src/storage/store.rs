@@ -188,8 +188,8 @@ impl Store {
     ///
     /// Stop Raft before calling this, and reopen the store afterwards.
     pub(crate) async fn discard_log(&self, evictions: &[Eviction]) -> Result<(), StorageError> {
-        // Flush the writer thread with an empty write. The thread buffers the ID of the last
-        // committed entry. That ID must not be written by the transaction that discards the log.
+        // Send an empty write to flush the committed log ID, which the writer thread buffers.
+        // Otherwise the transaction that discards the log would also store that ID.
         self.write(Vec::new()).await?;
         let changes = vec![
             StoreChange::DiscardLog,
@@ -198,7 +198,8 @@ impl Store {
         self.write(changes).await
     }
 
-    /// Appends `membership` to the log without a quorum, in a term of at least `min_term`.
+    /// Appends a membership entry directly to the local Raft log, bypassing consensus. The entry's
+    /// term is at least `min_term`.
     ///
     /// Stop Raft before calling this, and reopen the store afterwards.
     pub(crate) async fn force_membership(

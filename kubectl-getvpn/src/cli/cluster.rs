@@ -74,8 +74,8 @@ pub struct ProtectArgs {
     /// installed
     #[arg(long, value_enum, ignore_case = true)]
     pub placement: Option<Placement>,
-    /// Seconds to monitor the encrypted traffic. After this time, unencrypted packets are dropped.
-    /// Sets the group's `migration.holdSeconds`
+    /// Seconds to monitor encrypted traffic before members start to drop unencrypted packets. Sets
+    /// the group's `migration.holdSeconds`
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=3600))]
     pub hold_seconds: Option<u16>,
     /// Check the prerequisites, print the resources, and change nothing
@@ -197,14 +197,15 @@ pub enum ClusterCommand {
         /// Member identity, as listed by `members --evicted`
         member: String,
     },
-    /// Recover a group's key servers from one survivor, after the majority has lost its volumes. Keeps
-    /// the policy, evictions and signing key, and replaces all other keys
+    /// Restore a group's quorum from one surviving key server, after most key servers have lost
+    /// their volumes. Keeps the policy, evictions and signing key, and replaces all other keys
     #[command(after_help = "Example:\n  kubectl getvpn recover wan")]
     Recover {
         /// Group name
         #[arg(value_parser = object_reference::parse_group)]
         group: String,
-        /// Treat key servers that do not respond as lost. Make sure that they are stopped
+        /// Assume that unreachable key servers have lost their data. Make sure that they are
+        /// stopped
         #[arg(long)]
         force: bool,
     },

@@ -30,8 +30,8 @@ pub struct ResourceFiles {
 
 #[derive(Subcommand)]
 pub enum SiteCommand {
-    /// Write the configuration, certificates and keys of each key server and GroupMember. Run it
-    /// again to add hosts or renew certificates; it keeps existing keys and remembers its options
+    /// Write the configuration, certificates and keys of each key server and GroupMember. Rerun
+    /// this command to add hosts or renew certificates. A rerun keeps the existing keys and options
     #[command(
         after_help = "Example:\n  kubectl getvpn site init -f wan.yaml --key-servers 192.0.2.10,192.0.2.11,192.0.2.12"
     )]
@@ -47,11 +47,13 @@ pub enum SiteCommand {
         /// Certificate of your own CA for members (PEM); by default a CA is created
         #[arg(long, requires = "ca_key", value_name = "FILE")]
         ca_certificate: Option<PathBuf>,
-        /// Private key of that CA (PEM). It is not copied
+        /// Private key of the CA in --ca-certificate (PEM). The key is not copied to the site
+        /// directory
         #[arg(long, requires = "ca_certificate", value_name = "FILE")]
         ca_key: Option<PathBuf>,
     },
-    /// Create or update groups on the key servers, and repeat the recorded evictions
+    /// Create or update groups on the key servers, and reapply the evictions recorded in the site
+    /// directory
     Apply(ResourceFiles),
     /// Print a group's policy in the format of the admin API, without contacting a key server
     Policy {
@@ -60,7 +62,8 @@ pub enum SiteCommand {
         /// Group name
         group: String,
     },
-    /// Show the key servers and their groups; exit code 3 if one does not respond or has no quorum
+    /// Show the key servers and their groups; exit code 3 if a key server does not respond or has
+    /// no quorum
     Status,
     /// List the registered members of a group
     Members {
@@ -95,9 +98,11 @@ pub enum SiteCommand {
         /// GroupMember name or identity
         member: String,
     },
-    /// Recover the key servers from one survivor, after the majority has lost its data
+    /// Restore the quorum from one surviving key server, after most key servers have lost their
+    /// data
     Recover {
-        /// Treat key servers that do not respond as lost. Make sure that they are stopped
+        /// Assume that unreachable key servers have lost their data. Make sure that they are
+        /// stopped
         #[arg(long)]
         force: bool,
     },

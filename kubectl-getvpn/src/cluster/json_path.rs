@@ -11,7 +11,8 @@ const MAX_TEMPLATE_LEN: usize = 4096;
 pub struct Query(String);
 
 impl Query {
-    /// Parses kubectl's syntax, in which `$` is optional and `\.` is a dot within a name.
+    /// Parses a kubectl-style JSONPath expression. The leading `$` is optional, and `\.` escapes a
+    /// dot in a field name.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let (mut query, mut depth) = ("$".to_owned(), 0);
         let mut characters = text
@@ -41,7 +42,7 @@ impl Query {
         match Value::Null.query(&query) {
             Ok(_) => Ok(Self(query)),
             Err(_) => Err(format!(
-                "`{text}` is not a JSONPath expression, such as .items[*].metadata.name"
+                "`{text}` is not a JSONPath expression; a valid example is .items[*].metadata.name"
             )),
         }
     }
@@ -50,14 +51,14 @@ impl Query {
         value.query(&self.0).unwrap_or_default()
     }
 
-    /// Formats all matches. Strings have no quotes.
+    /// Joins all values that match this query with `separator`. Strings are not quoted.
     pub(super) fn format(&self, value: &Value, separator: &str) -> String {
         let format = |it: &Value| it.as_str().map_or_else(|| it.to_string(), str::to_owned);
         Vec::from_iter(self.find(value).into_iter().map(format)).join(separator)
     }
 }
 
-/// A template such as `{range .items[*]}{.name}{"\n"}{end}`.
+/// A kubectl JSONPath template, such as `{range .items[*]}{.name}{"\n"}{end}`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Template(Vec<Part>);
 
@@ -91,7 +92,7 @@ impl Template {
                     let json = format!("\"{}\"", quoted.trim_matches(['"', '\'']));
                     Part::Text(
                         serde_json::from_str(&json)
-                            .map_err(|_| format!("{quoted} is not a valid string"))?,
+                            .map_err(|_| format!("{quoted} is not a valid string literal"))?,
                     )
                 }
                 action => match action.strip_prefix("range ") {

@@ -89,7 +89,8 @@ impl KeyServerClients {
         })
     }
 
-    /// Uses named clients that reach the key servers directly. Errors refer to them as those of `owner`.
+    /// Wraps admin clients that connect without a port forward. Each client is paired with its key
+    /// server's name. `owner` takes the place of the group name in error messages.
     pub fn from_clients(owner: String, clients: impl Iterator<Item = (String, Client)>) -> Self {
         let peers = clients.map(|(name, client)| KeyServerClient {
             name,

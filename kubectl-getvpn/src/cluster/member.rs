@@ -122,7 +122,7 @@ fn split_name<'a>(connection: &Connection, name: &'a str) -> (Connection, &'a st
     }
 }
 
-/// Returns the pod if a node agent runs its member.
+/// Fetches a pod. Returns `None` if the pod does not exist or does not use a node agent.
 async fn get_node_member_pod(
     connection: &Connection,
     name: &str,
@@ -132,8 +132,10 @@ async fn get_node_member_pod(
     Ok(object.filter(uses_node_agent))
 }
 
-/// Returns `result`, unless it failed because the user may not access the pod's node agent. In that
-/// case, requests `path` from the member itself. The request is a POST if it has a `body`.
+/// Retries a member query through a port forward if RBAC denied access to the pod's node agent.
+/// Otherwise returns `result` unchanged.
+///
+/// The retry is an HTTP request for `path`. It uses POST if `body` is set.
 pub async fn retry_by_port_forward(
     result: Result<String, ClusterError>,
     connection: &Connection,

@@ -20,7 +20,7 @@ use super::diagnosis::Severity;
 pub use report::Report;
 pub use state::{CONFIG_MAPS, ClusterState};
 
-/// Runs all checks.
+/// Runs all preflight checks on the cluster.
 pub fn check(state: &ClusterState) -> Report {
     let mut report = Report::default();
     check_nodes(state, &mut report);

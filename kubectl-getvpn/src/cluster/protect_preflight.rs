@@ -130,7 +130,7 @@ pub async fn resolve_protect_settings(
     Ok(plan)
 }
 
-/// Returns a message if a quota would reject the restarted pods.
+/// Returns an error message if a ResourceQuota would reject pods once they have a sidecar.
 async fn check_quotas(
     connection: &Connection,
     members: &[GroupMember],

@@ -33,7 +33,7 @@ pub async fn load_policy(
     let validation = namespace::validate_resources(&groups, &associations, &[] as &[GroupMember]);
     let Some(validated) = validation.group(group) else {
         return Err(ClusterError::Usage(format!(
-            "GetVpnGroup `{group}` was not accepted; run `kubectl getvpn diagnose` for the reason"
+            "GetVpnGroup `{group}` did not pass validation; run `kubectl getvpn diagnose` for the reason"
         )));
     };
     let mut policy = policy::build_with_group_isolation(validated)

@@ -27,12 +27,12 @@ pub enum OutputFormat {
     Name,
     #[value(skip)]
     JsonPath(&'static Template),
-    /// A table with these headings and values.
+    /// A table with user-defined columns, as pairs of heading and JSONPath query.
     #[value(skip)]
     CustomColumns(&'static [(String, Query)]),
 }
 
-/// Parser for `-o`, which also accepts the formats that have an argument.
+/// Parser for the `-o` flag. Accepts plain format names, `jsonpath=...` and `custom-columns=...`.
 #[derive(Clone)]
 pub(crate) struct OutputFormatParser;
 
@@ -57,7 +57,8 @@ impl TypedValueParser for OutputFormatParser {
     }
 }
 
-/// Parses the value of `-o`. Templates are leaked, because they are needed until the process exits.
+/// Parses the value of `-o`. Leaks the memory of JSONPath templates, because they are needed until
+/// the process exits.
 fn parse_output_format(text: &str) -> Result<OutputFormat, String> {
     let parse_column = |column: &str| {
         let (heading, query) = column
@@ -83,15 +84,17 @@ impl OutputFormat {
         matches!(self, Self::Table | Self::Wide)
     }
 
-    /// Returns whether the format is based on the complete object instead of the default table.
+    /// Returns whether the format is JSON, YAML, JSONPath or custom columns. These formats have
+    /// access to all fields of an object.
     pub const fn is_structured(self) -> bool {
         !matches!(self, Self::Table | Self::Wide | Self::Name)
     }
 }
 
-/// Serializes `value` in a structured format. Other formats produce YAML.
+/// Renders `value` as JSON, YAML, a JSONPath template or custom columns. Falls back to YAML if
+/// `output` is `table`, `wide` or `name`.
 pub fn render_structured(output: OutputFormat, value: &impl Serialize) -> String {
-    // Templates find the elements of any list under `items`, as with kubectl.
+    // Wrap an array in an object, so that JSONPath queries can use `.items` as in kubectl.
     let as_object = || match serde_json::to_value(value).unwrap_or_default() {
         Value::Array(items) => serde_json::json!({ "items": items }),
         object => object,

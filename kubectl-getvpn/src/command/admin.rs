@@ -13,7 +13,8 @@ use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
 use crate::cluster::key_servers::KeyServerClients;
 use crate::cluster::object_reference;
 
-/// Maximum time to wait for key servers to elect a primary, join it or create keys.
+/// Maximum time to wait for a primary key server (Raft leader) to reach an expected state. This
+/// covers elections, joining peers and key creation.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -114,7 +115,8 @@ pub(super) async fn recover(
             .error("no key server responds; start the one that kept its data")
             .into());
     };
-    // Retry a refusal, because key servers that were just emptied may still be starting.
+    // Retry the recovery request if it fails. Key servers that were restarted with an empty data
+    // directory may not be up yet.
     let deadline = runtime::clock::now() + START_TIMEOUT;
     while let Err(error) = servers
         .request_to(survivor, async |client| {
@@ -145,7 +147,7 @@ pub(super) async fn recover(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Waits until there is a primary whose status satisfies `is_done`.
+/// Waits until there is a primary key server whose status satisfies `is_done`.
 pub(super) async fn wait_for_primary(
     servers: &KeyServerClients,
     goal: &str,

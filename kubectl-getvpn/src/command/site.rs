@@ -171,7 +171,8 @@ async fn apply(site: &mut Site, resources: &ValidatedManifests) -> Result<(), Co
     Ok(())
 }
 
-/// Lists the evictions on the primary, because a secondary may not have applied the last one yet.
+/// Fetches a group's evicted members from the primary key server. A secondary may not have applied
+/// the latest eviction yet.
 async fn fetch_evictions(
     servers: &KeyServerClients,
     group: &str,

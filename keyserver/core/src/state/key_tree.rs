@@ -98,8 +98,8 @@ impl From<&TreeChange> for TreeUpdate {
 #[derive(Default)]
 pub struct GroupKeyTree {
     tree: KeyTree,
-    /// All leaves below this index are in use. This only speeds up the search for the lowest free
-    /// leaf and does not affect its result.
+    /// The index at which the search for the lowest free leaf starts. All leaves below it are in
+    /// use, so the hint does not affect the result.
     free_leaf_hint: u32,
 }
 

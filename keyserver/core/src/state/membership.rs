@@ -69,8 +69,8 @@ impl Member {
 pub struct Membership {
     members: BTreeMap<u64, Member>,
     by_identity: BTreeMap<MemberIdentity, u64>,
-    /// The LKH key tree leaves of former members, who still know some current keys. The leaves are
-    /// freed when a rekey next excludes members from the tree.
+    /// The LKH key tree leaves of former members, who still know some current keys. The next rekey
+    /// that removes members from the tree frees these leaves.
     departed: BTreeSet<u32>,
     /// Identities that were evicted and may not register again.
     evicted: BTreeSet<MemberIdentity>,

@@ -117,7 +117,7 @@ impl SentRekeys {
         Some(rekey)
     }
 
-    /// Drops delivered rekeys, except for the latest rekey, which the group status reports.
+    /// Drops delivered rekeys. Keeps the latest rekey, because the group status reports it.
     pub(super) fn prune_delivered(&mut self) {
         let last = self.numbered;
         self.rekeys

@@ -83,8 +83,8 @@ impl SpiAllocator {
         self.allocated
     }
 
-    /// Returns the next SPIs without allocating them. Each SPI is paired with the value of the
-    /// allocation counter after that SPI.
+    /// Returns the next SPIs without allocating them. Each SPI is paired with the value that the
+    /// counter will have once the SPI is allocated.
     pub fn peek_next_spis(&self) -> impl Iterator<Item = (DataSpi, u64)> + '_ {
         let seed = self.seed.unwrap_or_default();
         (self.allocated..=u64::from(u32::MAX)).filter_map(move |counter| {

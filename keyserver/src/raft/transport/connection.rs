@@ -70,8 +70,8 @@ pub(crate) struct Connection {
 #[derive(Default)]
 struct Shared {
     pending: Mutex<PendingRequests>,
-    /// The time of the first request since the peer last responded. Any response resets this to
-    /// `None`.
+    /// The time at which this connection started waiting for a response from the peer. Any response
+    /// resets this to `None`.
     awaiting_response_since: Mutex<Option<Instant>>,
     /// Notified when the peer requests a replacement connection.
     renewal: Notify,

@@ -100,8 +100,8 @@ pub(crate) struct SnapshotChunk {
     pub(crate) vote: Vote,
     #[serde(with = "raft_layout")]
     pub(crate) meta: SnapshotMeta,
-    /// A reserved byte, always zero. It stands in for an empty, unused name field in the wire
-    /// format.
+    /// A reserved byte, always zero. In the wire format, it encodes an unused name field as an
+    /// empty string.
     pub(crate) reserved: u8,
     pub(crate) transfer: u64,
     pub(crate) offset: u64,

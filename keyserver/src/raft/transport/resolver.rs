@@ -14,8 +14,8 @@ const DNS_FALLBACK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// DNS resolver for one `host:port`.
 ///
-/// At most one lookup runs at a time, and later connection attempts reuse it. Blocked threads
-/// therefore do not pile up when the DNS server is unresponsive.
+/// At most one lookup runs at a time, and later connection attempts reuse it. Each lookup blocks a
+/// thread, so this limit keeps threads from piling up when the DNS server is unresponsive.
 pub(crate) struct Resolver {
     address: String,
     peer_addresses: PeerSourceAddresses,

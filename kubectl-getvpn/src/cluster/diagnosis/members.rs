@@ -35,7 +35,7 @@ const REMEDIES_BY_DROP_REASON: &[(&str, &str)] = &[
     ),
 ];
 
-/// Like [`REMEDIES_BY_DROP_REASON`], for drops that may be intended.
+/// Pairs of packet drop reason and suggested fix, for drops that may be intentional.
 const NOTES_BY_DROP_REASON: &[(&str, &str)] = &[
     (
         "network_policy_ingress",
@@ -51,7 +51,7 @@ const NOTES_BY_DROP_REASON: &[(&str, &str)] = &[
     ),
 ];
 
-/// Time since its last unencrypted packet after which a source is no longer reported.
+/// How long a source address is reported after it last sent an unencrypted packet.
 const RECENT_PLAINTEXT_WINDOW_SECONDS: u64 = 600;
 
 /// Checks all members and returns the reports that could be parsed, each with its pod's name.
@@ -72,8 +72,9 @@ pub(super) fn check<'a>(
         match Report::deserialize(json) {
             Ok(report) => {
                 // Check whether the member lists the senders of dropped packets (`lastOffenders`).
-                // Use the raw JSON, because `Report` parses a missing list as empty. Older releases
-                // omit the list. In that case even old packet drops are reported.
+                // Older releases do not, so their drops are reported regardless of age.
+                //
+                // Use the raw JSON, because `Report` parses a missing list as empty.
                 let lists_senders =
                     array_items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
                 check_report(&report, &mut recorder);

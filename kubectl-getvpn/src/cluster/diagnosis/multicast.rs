@@ -9,7 +9,7 @@ use kube::ResourceExt;
 
 use super::finding::{Finding, FindingRecorder};
 
-/// Maximum expected skew between members in receiving the same multicast rekey.
+/// Maximum expected difference between the arrival times of one multicast rekey at two members.
 const MAX_REKEY_ARRIVAL_SKEW_SECONDS: f64 = 60.0;
 /// Number of registrations after which a member should have accepted at least one rekey. Below this
 /// number, the lack of rekeys could be a coincidence.

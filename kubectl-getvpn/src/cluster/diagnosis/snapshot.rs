@@ -27,7 +27,7 @@ pub struct NamespaceSnapshot {
     pub create_failures: Vec<(String, String)>,
     /// Whether the namespace has the label `getvpn.dev/injection=protect`.
     pub has_protect_label: bool,
-    /// A finding that no operator manages the namespace, if that is the case.
+    /// The problem to report if no operator manages the namespace.
     pub operator_finding: Option<Finding>,
     /// The status of each key server, as JSON. See
     /// [`crate::cluster::resources::fetch_key_server_rows`].

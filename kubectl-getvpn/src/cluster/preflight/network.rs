@@ -6,7 +6,7 @@ use super::report::Report;
 use super::state::ClusterState;
 use crate::cluster::diagnosis::Severity;
 
-/// Network plugins, each with a part of its DaemonSet's name.
+/// Known CNI plugins, as pairs of display name and DaemonSet name substring.
 const PLUGINS: [(&str, &str); 11] = [
     ("Cilium", "cilium"),
     ("GKE Dataplane V2", "anetd"),
@@ -20,7 +20,7 @@ const PLUGINS: [(&str, &str); 11] = [
     ("kindnet", "kindnet"),
     ("kube-router", "kube-router"),
 ];
-/// The 1280 bytes that IPv6 needs, plus the overhead of encryption.
+/// Minimum pod MTU: the 1280 bytes that IPv6 requires, plus the encryption overhead.
 const MIN_MTU: u16 = 1360;
 
 pub(super) fn check(state: &ClusterState, report: &mut Report) {
@@ -28,7 +28,7 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         .into_iter()
         .filter_map(|(name, part)| Some((name, state.daemon_set(part)?)))
         .unzip();
-    // k3s runs Flannel without a DaemonSet.
+    // Also detect Flannel from the node metadata, because k3s runs it without a DaemonSet.
     if names.is_empty() && state.has_node_metadata("flannel.alpha.coreos.com/backend-type") {
         names.push("Flannel");
     }
@@ -70,7 +70,7 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         state.setting("cilium-config", "mtu"),
         state.setting("calico-config", "veth_mtu"),
     ];
-    // The plugins use 0 for automatic detection.
+    // Skip an MTU of 0, which makes Cilium and Calico detect the MTU automatically.
     report.cluster.mtu = settings
         .into_iter()
         .filter_map(|text| text?.parse().ok())
@@ -96,7 +96,7 @@ fn detect_proxy_mode(state: &ClusterState) -> Option<String> {
     Some(format!("kube-proxy ({})", mode.unwrap_or("iptables")))
 }
 
-/// Returns the node's CNI configuration and binary directories that a DaemonSet mounts.
+/// Returns the CNI configuration and binary directories, based on a DaemonSet's `hostPath` volumes.
 fn mounted_directories(daemon_set: &DaemonSet) -> Option<[&str; 2]> {
     let volumes = daemon_set
         .spec
@@ -110,7 +110,8 @@ fn mounted_directories(daemon_set: &DaemonSet) -> Option<[&str; 2]> {
         volumes
             .iter()
             .filter_map(|volume| Some(volume.host_path.as_ref()?.path.trim_end_matches('/')))
-            // The path is printed as part of a command line.
+            // Skip paths with special characters, because the report prints them in a shell
+            // command.
             .filter(|path| {
                 path.chars()
                     .all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it))
@@ -128,7 +129,8 @@ fn check_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &mut 
             report.cluster.cni_config_directory,
             report.cluster.cni_binary_directory,
         ] = directories.map(|it| Some(it.to_owned()));
-        // `platform=k3s` would replace the directories of a network plugin that the user installed.
+        // Do not recommend the Helm value `platform=k3s` if the user installed a CNI plugin. That
+        // value would override the plugin's CNI directories.
         if of_plugin.is_some() && state.platform() == Some("k3s") {
             report.helm_values.remove("platform");
         }

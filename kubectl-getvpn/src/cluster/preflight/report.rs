@@ -1,4 +1,4 @@
-//! The result of `preflight`.
+//! The report that the `preflight` command prints.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,17 +11,18 @@ use crate::cluster::diagnosis::{Finding, FindingRecorder, Severity};
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
-    /// Whether no finding is an error.
+    /// Whether the preflight checks found no errors.
     pub passed: bool,
     pub(super) cluster: ClusterSummary,
     pub(super) findings: Vec<Finding>,
-    /// Recommended values, keyed as for `helm --set`.
+    /// Recommended Helm values. Keys use the dotted syntax of `helm --set`.
     pub(super) helm_values: BTreeMap<&'static str, String>,
     #[serde(skip)]
     pub(super) agents_unsupported: bool,
 }
 
-/// What was detected. `None` means that the API does not show it.
+/// The detected properties of the cluster. A field is `None` if the Kubernetes API does not expose
+/// it.
 #[derive(Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ClusterSummary {
@@ -45,7 +46,8 @@ impl Report {
         self.helm_values.insert(key, value.to_owned());
     }
 
-    /// Records why node agents cannot work. This is an error only if they are installed.
+    /// Records why node agents cannot work in this cluster. Reports an error if node agents are
+    /// installed, and a warning otherwise.
     pub(super) fn reject_node_agents(
         &mut self,
         state: &ClusterState,

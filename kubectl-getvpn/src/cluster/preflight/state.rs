@@ -27,9 +27,9 @@ pub struct ClusterState {
     pub namespaces: Vec<Namespace>,
     pub quotas: Vec<ResourceQuota>,
     pub limit_ranges: Vec<LimitRange>,
-    /// Pod Security level of namespaces that have no label for it.
+    /// The default Pod Security level, which applies to namespaces without a Pod Security label.
     pub default_pod_security: Option<&'static str>,
-    /// Plural names of the resources that the user may not list.
+    /// Plural names of the resource types that the user lacks permission to list.
     pub forbidden: Vec<String>,
 }
 
@@ -38,7 +38,8 @@ impl ClusterState {
         self.forbidden.iter().all(|name| name != resource)
     }
 
-    /// Finds a DaemonSet by a part of its name, because distributions add prefixes and suffixes.
+    /// Finds a DaemonSet whose name contains `part`. Kubernetes distributions add prefixes and
+    /// suffixes, so an exact match would fail.
     pub(super) fn daemon_set(&self, part: &str) -> Option<&DaemonSet> {
         let matching = self
             .daemon_sets
@@ -66,7 +67,7 @@ impl ClusterState {
             .any(|node| node.labels().contains_key(key) || node.annotations().contains_key(key))
     }
 
-    /// Returns the chart's `platform` value for this cluster.
+    /// Returns the Helm chart's `platform` value for this cluster.
     pub(super) fn platform(&self) -> Option<&'static str> {
         let by_version = ["gke", "k3s"]
             .into_iter()

@@ -42,7 +42,7 @@ fn build_log_params(container: &str, args: &LogsArgs) -> LogParams {
     }
 }
 
-/// Prints the log lines of `pod` that contain `filter` as they arrive, each with the prefix `label`.
+/// Streams a pod's log. Prints only the lines that contain `filter`, prefixed with `label`.
 async fn stream_log(
     pods: &Api<Pod>,
     pod: &str,
@@ -129,7 +129,8 @@ impl ClusterSession {
         let mut code = ExitCode::SUCCESS;
         while let Some(result) = results.next().await {
             match result {
-                // Continue, because the other pods' logs are especially useful if one failed to start.
+                // Print the error and continue. If one pod failed to start, the other pods' logs
+                // are especially useful.
                 Err(CommandError::Cluster(error)) => {
                     runtime::print_error!("error: {error}");
                     code = ExitCode::FAILURE;
@@ -140,7 +141,7 @@ impl ClusterSession {
         Ok(code)
     }
 
-    /// Prints the log of a member that a node agent runs.
+    /// Prints the node agent's log lines for one member pod.
     async fn print_agent_log(&self, pod: &Pod, args: &LogsArgs) -> Result<ExitCode, CommandError> {
         let (name, uid) = (pod.name_any(), pod.uid().unwrap_or_default());
         let params = build_log_params(member::NODE_AGENT_CONTAINER_NAME, args);
@@ -171,7 +172,8 @@ impl ClusterSession {
                 .filter(|line| line.contains(&uid))
                 .collect())
         };
-        // The member serves only its recent lines. The other options need the agent's log.
+        // Do not fall back to a port forward with `--follow`, `--previous` or `--since`. These
+        // flags need the node agent's log, because the member serves only recent lines.
         let log: String = if args.follow || args.previous || args.since.is_some() {
             recent.await?
         } else {

@@ -60,8 +60,8 @@ impl ClusterSession {
     }
 }
 
-/// Returns the options for a namespace with these GroupMembers, and a note if some of them do not
-/// enforce NetworkPolicies.
+/// Builds the options for generating a namespace's additional NetworkPolicies. Also returns a note
+/// for the user if any GroupMember does not enforce NetworkPolicies.
 fn choose_options(
     members: &[&GroupMember],
     groups: &[GetVpnGroup],

@@ -69,7 +69,8 @@ impl ClusterSession {
         })
     }
 
-    /// Lists objects in all namespaces. If the user may not, adds the resource to `forbidden`.
+    /// Lists objects across the cluster. If RBAC denies the request, adds the resource type to
+    /// `forbidden` and returns an empty list.
     async fn list_everywhere<K>(
         &self,
         field_selector: &str,
@@ -95,8 +96,10 @@ impl ClusterSession {
         }
     }
 
-    /// Returns the Pod Security level of unlabelled namespaces, if it is restrictive. No API exposes
-    /// this setting, so this submits a dry run of a pod that only `privileged` admits.
+    /// Returns the cluster's default Pod Security level if it is stricter than `privileged`.
+    ///
+    /// No API exposes this setting. To detect it, this function creates a `hostNetwork` pod in an
+    /// unlabelled namespace as a dry run. Only the `privileged` level admits such a pod.
     async fn detect_default_pod_security(&self, namespaces: &[Namespace]) -> Option<&'static str> {
         let namespace = namespaces
             .iter()

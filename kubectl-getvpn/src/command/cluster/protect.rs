@@ -237,7 +237,7 @@ impl ClusterSession {
                 .delete_collection(&DeleteParams::default(), &created_by_plugin)
                 .await;
             deleted.map_err(ClusterError::wrap_api_error(
-                "delete the `getvpn-` NetworkPolicies",
+                "delete the NetworkPolicies that this plugin generated",
             ))?;
             for pod in &labelled {
                 label_pod(&namespaced, pod, None).await?;

@@ -20,9 +20,9 @@ impl Group {
         if names.any(|name| evicted.contains(name)) {
             return Outcome::Refused(CommandError::Evicted);
         }
-        // Reject a G-IKEv2 registration if the group has become GDOI-only in the meantime. Make an
-        // exception for remote port 0. That port marks a placeholder member that is about to be
-        // evicted.
+        // Reject a G-IKEv2 registration if the group became GDOI-only after the command was
+        // proposed. Still accept a placeholder member, which is registered only to be evicted. A
+        // placeholder has remote port 0.
         if self.policy.registration.is_gdoi_only()
             && request.remote.port() != 0
             && !request.other_names.iter().any(MemberIdentity::is_gdoi_flag)
@@ -75,10 +75,10 @@ impl Group {
             key_server: request.key_server.clone(),
             missed_rekeys: 0,
         });
-        // Mark the traffic keys that the member reports as close to their volume limit. Ignore keys
-        // that the member cannot have used, because they are deleted or activate too late. A member
-        // that exhausts a key may start using the next key early, but at most by the activation
-        // delay.
+        // Mark the traffic keys that the member reports as close to their volume limit.
+        //
+        // Ignore deleted keys, and keys that the member cannot have used yet. After exhausting a
+        // key, a member may use the next key up to one activation delay early.
         let delay_ms = u64::from(self.policy.activation_delay_ms);
         let activation_limit = context.time.plus_millis(delay_ms);
         for spi in &request.used_traffic_keys {

@@ -110,8 +110,8 @@ impl Group {
             if let Some(evicted) = excluded.next() {
                 self.members.evict(evicted);
             }
-            // Remove the remaining members in the list, but let them register again. They cannot
-            // use the evicted member's certificate until that eviction is lifted.
+            // Remove the other members that this rekey excludes, without evicting them. They may
+            // register again, but not with the evicted member's certificate until it is readmitted.
             for id in excluded {
                 self.members.remove(id);
             }
@@ -134,8 +134,8 @@ impl Group {
         self.generation += 1;
         let number = rekey.message.as_ref().map(|message| {
             *self.rekeys.entry(rekey.reason).or_default() += 1;
-            // Count the rekey's recipients, which are all members with a valid registration. None
-            // of them can have registered after this rekey.
+            // Count the rekey's recipients. Every member with a valid registration is a recipient,
+            // because no member has registered since this rekey.
             let addressed = self.members.count_members_in_epoch(recipient_epoch);
             let number = self.sent.next_sequence_number();
             self.sent.push(SentRekey {
@@ -250,11 +250,9 @@ impl Group {
             self.members
                 .update_missed_rekeys(unacknowledged, |member| rekey.has_recipient(member));
         } else if rekey.reason == RekeyReason::Epoch {
-            // Remove the outdated registrations. This rekey has told all reachable members to
-            // re-register.
-            //
-            // Do not remove them when an earlier rekey finishes. Removed members would never
-            // receive this rekey.
+            // Remove the outdated registrations, now that all reachable members were asked to
+            // re-register. Removing the members any earlier would keep this rekey from reaching
+            // them.
             let recipients = self
                 .members
                 .iter()
