@@ -15,7 +15,7 @@ use super::format::{
     SNAPSHOT_TABLE, STATE_TABLE,
 };
 use super::init::{
-    create_redb_builder, create_store_file, open_copy, open_database, read_header, write_header,
+    create_redb_builder, create_store_file, open_in_memory_copy, open_database, read_header, write_header,
 };
 use super::lock::DirectoryLock;
 use super::sealing::SealingKey;
@@ -86,7 +86,7 @@ pub fn verify_store(
         return Ok(None);
     }
     let lock = DirectoryLock::try_acquire_existing(directory)?;
-    let database = open_database(&path, open_copy)?;
+    let database = open_database(&path, open_in_memory_copy)?;
     let (_, recovered) = StoreFile::from_database(database, path, sealing_key, lock)?;
     Ok(recovered.last)
 }

@@ -74,7 +74,7 @@ pub(super) fn create_redb_builder() -> redb::Builder {
 
 /// Opens an in-memory copy of the database file. This leaves the file unchanged, whereas opening it
 /// directly after a crash would make redb write to it.
-pub(super) fn open_copy(path: &Path) -> Result<Database, redb::DatabaseError> {
+pub(super) fn open_in_memory_copy(path: &Path) -> Result<Database, redb::DatabaseError> {
     let bytes = std::fs::read(path)?;
     let copy = redb::backends::InMemoryBackend::new();
     copy.set_len(bytes.len() as u64)?;

@@ -60,10 +60,10 @@ impl Query {
 
 /// A kubectl JSONPath template, such as `{range .items[*]}{.name}{"\n"}{end}`.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Template(Vec<Part>);
+pub struct Template(Vec<TemplatePart>);
 
 #[derive(Debug, PartialEq, Eq)]
-enum Part {
+enum TemplatePart {
     Text(String),
     Value(Query),
     Range(Query, Template),
@@ -82,7 +82,7 @@ impl Template {
     fn parse_block(text: &mut &str, in_range: bool) -> Result<Self, String> {
         let mut parts = Vec::new();
         while let Some((literal, rest)) = text.split_once('{') {
-            parts.push(Part::Text(literal.to_owned()));
+            parts.push(TemplatePart::Text(literal.to_owned()));
             let (action, rest) = rest.split_once('}').ok_or("`{` has no matching `}`")?;
             *text = rest;
             parts.push(match action.trim() {
@@ -90,28 +90,28 @@ impl Template {
                 "end" => return Err("`{end}` has no matching `{range}`".to_owned()),
                 quoted if quoted.starts_with(['"', '\'']) => {
                     let json = format!("\"{}\"", quoted.trim_matches(['"', '\'']));
-                    Part::Text(
+                    TemplatePart::Text(
                         serde_json::from_str(&json)
                             .map_err(|_| format!("{quoted} is not a valid string literal"))?,
                     )
                 }
                 action => match action.strip_prefix("range ") {
                     Some(query) => {
-                        Part::Range(Query::parse(query)?, Self::parse_block(text, true)?)
+                        TemplatePart::Range(Query::parse(query)?, Self::parse_block(text, true)?)
                     }
-                    None => Part::Value(Query::parse(action)?),
+                    None => TemplatePart::Value(Query::parse(action)?),
                 },
             });
         }
-        parts.push(Part::Text(std::mem::take(text).to_owned()));
+        parts.push(TemplatePart::Text(std::mem::take(text).to_owned()));
         Ok(Self(parts))
     }
 
     pub(super) fn render(&self, value: &Value) -> String {
-        let render = |part: &Part| match part {
-            Part::Text(text) => text.clone(),
-            Part::Value(query) => query.format(value, " "),
-            Part::Range(query, body) => query
+        let render = |part: &TemplatePart| match part {
+            TemplatePart::Text(text) => text.clone(),
+            TemplatePart::Value(query) => query.format(value, " "),
+            TemplatePart::Range(query, body) => query
                 .find(value)
                 .into_iter()
                 .map(|item| body.render(item))

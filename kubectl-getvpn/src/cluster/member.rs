@@ -96,8 +96,8 @@ pub async fn exec(
     name: &str,
     command: &[&str],
 ) -> Result<String, ClusterError> {
-    let (connection, name) = &split_name(connection, name);
-    let Some(object) = get_node_member_pod(connection, name).await? else {
+    let (connection, name) = &split_namespaced_name(connection, name);
+    let Some(object) = get_pod_if_using_node_agent(connection, name).await? else {
         return exec_in_container(connection, name, pod::CONTAINER, command).await;
     };
     let (namespace, agent) = find_node_agent(connection, &object).await?;
@@ -115,7 +115,7 @@ pub async fn exec(
 }
 
 /// Reverses [`namespace_relative_name`].
-fn split_name<'a>(connection: &Connection, name: &'a str) -> (Connection, &'a str) {
+fn split_namespaced_name<'a>(connection: &Connection, name: &'a str) -> (Connection, &'a str) {
     match name.split_once('/') {
         Some((namespace, name)) => (connection.with_namespace(namespace), name),
         None => (connection.with_current_namespace(), name),
@@ -123,7 +123,7 @@ fn split_name<'a>(connection: &Connection, name: &'a str) -> (Connection, &'a st
 }
 
 /// Fetches a pod. Returns `None` if the pod does not exist or does not use a node agent.
-async fn get_node_member_pod(
+async fn get_pod_if_using_node_agent(
     connection: &Connection,
     name: &str,
 ) -> Result<Option<Pod>, ClusterError> {
@@ -143,9 +143,9 @@ pub async fn retry_by_port_forward(
     path: &str,
     body: Option<Value>,
 ) -> Result<String, ClusterError> {
-    let (connection, name) = &split_name(connection, name);
+    let (connection, name) = &split_namespaced_name(connection, name);
     if !result.as_ref().is_err_and(ClusterError::is_forbidden)
-        || get_node_member_pod(connection, name).await?.is_none()
+        || get_pod_if_using_node_agent(connection, name).await?.is_none()
     {
         return result;
     }

@@ -18,29 +18,29 @@ use operator_core::namespace_protection::check_default_storage_class;
 
 use super::diagnosis::Severity;
 pub use report::Report;
-pub use state::{CONFIG_MAPS, ClusterState};
+pub use state::{NETWORK_CONFIG_MAPS, ClusterState};
 
 /// Runs all preflight checks on the cluster.
 pub fn check(state: &ClusterState) -> Report {
     let mut report = Report::default();
     check_nodes(state, &mut report);
     network::check(state, &mut report);
-    check_meshes(state, &mut report);
+    check_service_meshes(state, &mut report);
     check_namespaces(state, &mut report);
-    if state.could_list("storageclasses") {
+    if state.has_list_permission("storageclasses") {
         let problem = check_default_storage_class(&state.storage_classes);
         report.cluster.default_storage_class = Some(problem.is_none());
         if let Some(problem) = problem {
-            let (message, remedy) = split_remedy(&problem);
+            let (message, remedy) = split_problem_and_remedy(&problem);
             report
-                .about("Cluster", "storage")
+                .recorder_for("Cluster", "storage")
                 .add_error("NoStorageClass", message, remedy);
         }
     }
     if !state.forbidden.is_empty() {
         let resources = sorted_unique(state.forbidden.clone()).join(", ");
         let message = format!("checks were skipped, because you may not list {resources}");
-        report.about("Cluster", "permissions").add_warning(
+        report.recorder_for("Cluster", "permissions").add_warning(
             "Forbidden",
             &message,
             "run this command as a cluster administrator",
@@ -55,12 +55,12 @@ pub fn check(state: &ClusterState) -> Report {
 }
 
 /// Splits a message of the form `PROBLEM; REMEDY`.
-fn split_remedy(message: &str) -> (&str, &str) {
+fn split_problem_and_remedy(message: &str) -> (&str, &str) {
     message.split_once("; ").unwrap_or((message, ""))
 }
 
 /// Returns whether a version such as `v1.30.2-gke.1` or `containerd://1.5.9` is below `minimum`.
-fn is_older(version: &str, minimum: [u32; 2]) -> bool {
+fn is_version_below(version: &str, minimum: [u32; 2]) -> bool {
     let numbers = version
         .split(|it: char| !it.is_ascii_digit())
         .filter_map(|it| it.parse().ok());
@@ -71,9 +71,9 @@ fn is_older(version: &str, minimum: [u32; 2]) -> bool {
 
 fn check_nodes(state: &ClusterState, report: &mut Report) {
     report.cluster.kubernetes.clone_from(&state.version);
-    if is_older(&state.version, [1, 31]) {
+    if is_version_below(&state.version, [1, 31]) {
         let message = format!("Kubernetes {} is older than 1.31", state.version);
-        report.about("Cluster", "version").add_error(
+        report.recorder_for("Cluster", "version").add_error(
             "KubernetesTooOld",
             &message,
             "upgrade the cluster",
@@ -103,7 +103,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
             usable.len(),
             state.nodes.len()
         );
-        report.about("Cluster", "nodes").add(
+        report.recorder_for("Cluster", "nodes").add(
             severity,
             "UnsupportedNodes",
             &message,
@@ -117,12 +117,12 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
     );
     for runtime in &runtimes {
         let is_supported = runtime.starts_with("cri-o")
-            || (runtime.starts_with("containerd") && !is_older(runtime, [1, 6]));
+            || (runtime.starts_with("containerd") && !is_version_below(runtime, [1, 6]));
         if !is_supported {
             let message = format!(
                 "node agents need containerd 1.6 or later, or CRI-O, but some nodes run {runtime}"
             );
-            report.reject_node_agents(state, "UnsupportedRuntime", &message, "use sidecars");
+            report.mark_node_agents_unsupported(state, "UnsupportedRuntime", &message, "use sidecars");
         }
     }
     report.cluster.runtimes = runtimes;
@@ -132,16 +132,16 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
         ("Bottlerocket", "super_t"),
     ] {
         if usable.iter().any(|info| info.os_image.contains(image)) {
-            report.set_value("nodeAgent.seLinuxOptions.type", selinux_type);
+            report.set_helm_value("nodeAgent.seLinuxOptions.type", selinux_type);
         }
     }
     if let Some(platform) = state.platform() {
-        report.set_value("platform", platform);
+        report.set_helm_value("platform", platform);
     }
     if state.platform() == Some("openshift") {
         let remedy =
             "allow NET_ADMIN, user 0 and hostPath volumes for the service accounts of member pods";
-        report.about("Cluster", "platform").add_warning(
+        report.recorder_for("Cluster", "platform").add_warning(
             "SecurityContextConstraints",
             "the constraint `restricted-v2` rejects the sidecar",
             remedy,
@@ -149,7 +149,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
     }
 }
 
-fn check_meshes(state: &ClusterState, report: &mut Report) {
+fn check_service_meshes(state: &ClusterState, report: &mut Report) {
     let webhooks = || state.webhooks.iter().flat_map(|it| &it.webhooks).flatten();
     for (mesh, domain) in [
         ("Istio", "istio.io"),
@@ -168,15 +168,15 @@ fn check_meshes(state: &ClusterState, report: &mut Report) {
             let message = format!(
                 "the webhook of {mesh} may run again after getvpn's; a pod is rejected if that puts a container before the sidecar"
             );
-            report.about("Mesh", mesh).add_warning(
+            report.recorder_for("Mesh", mesh).add_warning(
                 "MeshRunsLast",
                 &message,
                 "set its `reinvocationPolicy` to `Never`, or use node agents",
             );
         }
     }
-    if state.daemon_set("ztunnel").is_some() {
-        report.about("Mesh", "Istio").add_warning(
+    if state.find_daemon_set("ztunnel").is_some() {
+        report.recorder_for("Mesh", "Istio").add_warning(
             "MeshNotTested",
             "getvpn has not been tested with Istio's ambient mode",
             "try it in one namespace first",
@@ -200,7 +200,7 @@ fn check_namespaces(state: &ClusterState, report: &mut Report) {
                 "use node agents, or label the namespace `{POD_SECURITY_ENFORCE_LABEL}=privileged`"
             );
             report
-                .about("Namespace", &name)
+                .recorder_for("Namespace", &name)
                 .add(severity, "PodSecurityForbids", &message, &remedy);
         }
         let quotas: Vec<_> = state
@@ -213,16 +213,16 @@ fn check_namespaces(state: &ClusterState, report: &mut Report) {
             .iter()
             .filter(|it| it.metadata.namespace == namespace.metadata.name)
             .collect();
-        if state.could_list("limitranges")
+        if state.has_list_permission("limitranges")
             && let Some(problem) = find_quota_conflict(&Resources::default(), &quotas, &ranges)
         {
-            let (message, remedy) = split_remedy(&problem);
+            let (message, remedy) = split_problem_and_remedy(&problem);
             report
-                .about("Namespace", &name)
+                .recorder_for("Namespace", &name)
                 .add(severity, "QuotaForbids", message, remedy);
         }
     }
     if report.findings.len() > findings_before && !report.agents_unsupported {
-        report.set_value("nodeAgent.enabled", "true");
+        report.set_helm_value("nodeAgent.enabled", "true");
     }
 }

@@ -15,8 +15,8 @@ use crate::cluster::object_reference;
 
 /// Maximum time to wait for a primary key server (Raft leader) to reach an expected state. This
 /// covers elections, joining peers and key creation.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+const PRIMARY_WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const RECOVERY_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) async fn rekey(
     servers: &KeyServerClients,
@@ -117,7 +117,7 @@ pub(super) async fn recover(
     };
     // Retry the recovery request if it fails. Key servers that were restarted with an empty data
     // directory may not be up yet.
-    let deadline = runtime::clock::now() + START_TIMEOUT;
+    let deadline = runtime::clock::now() + RECOVERY_RETRY_TIMEOUT;
     while let Err(error) = servers
         .request_to(survivor, async |client| {
             client.recover(&RecoverRequest { force }).await
@@ -153,7 +153,7 @@ pub(super) async fn wait_for_primary(
     goal: &str,
     is_done: impl Fn(&ServerStatus) -> bool,
 ) -> Result<(), CommandError> {
-    let deadline = runtime::clock::now() + WAIT_TIMEOUT;
+    let deadline = runtime::clock::now() + PRIMARY_WAIT_TIMEOUT;
     loop {
         let mut states = Vec::new();
         for (name, status) in servers.fetch_statuses().await {

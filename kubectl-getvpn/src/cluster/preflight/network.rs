@@ -7,7 +7,7 @@ use super::state::ClusterState;
 use crate::cluster::diagnosis::Severity;
 
 /// Known CNI plugins, as pairs of display name and DaemonSet name substring.
-const PLUGINS: [(&str, &str); 11] = [
+const CNI_PLUGINS: [(&str, &str); 11] = [
     ("Cilium", "cilium"),
     ("GKE Dataplane V2", "anetd"),
     ("Calico", "calico-node"),
@@ -21,12 +21,12 @@ const PLUGINS: [(&str, &str); 11] = [
     ("kube-router", "kube-router"),
 ];
 /// Minimum pod MTU: the 1280 bytes that IPv6 requires, plus the encryption overhead.
-const MIN_MTU: u16 = 1360;
+const MIN_POD_MTU: u16 = 1360;
 
 pub(super) fn check(state: &ClusterState, report: &mut Report) {
-    let (mut names, daemon_sets): (Vec<_>, Vec<_>) = PLUGINS
+    let (mut names, daemon_sets): (Vec<_>, Vec<_>) = CNI_PLUGINS
         .into_iter()
-        .filter_map(|(name, part)| Some((name, state.daemon_set(part)?)))
+        .filter_map(|(name, part)| Some((name, state.find_daemon_set(part)?)))
         .unzip();
     // Also detect Flannel from the node metadata, because k3s runs it without a DaemonSet.
     if names.is_empty() && state.has_node_metadata("flannel.alpha.coreos.com/backend-type") {
@@ -39,7 +39,7 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         let message = format!(
             "members enforce only Kubernetes NetworkPolicies; {name}'s own policy resources see encrypted traffic as UDP port 4500"
         );
-        report.about("Cluster", "network").add(
+        report.recorder_for("Cluster", "network").add(
             Severity::Note,
             "PluginPolicies",
             &message,
@@ -48,56 +48,56 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
     }
     report.cluster.network_plugins = names;
     report.cluster.proxy_mode = detect_proxy_mode(state);
-    if state.daemon_set("multus").is_some() {
-        report.reject_node_agents(
+    if state.find_daemon_set("multus").is_some() {
+        report.mark_node_agents_unsupported(
             state,
             "Multus",
             "node agents do not work with Multus",
             "use sidecars",
         );
     }
-    if state.setting("cilium-config", "cni-exclusive") == Some("true") {
-        report.reject_node_agents(
+    if state.config_map_value("cilium-config", "cni-exclusive") == Some("true") {
+        report.mark_node_agents_unsupported(
             state,
             "ExclusivePlugin",
             "Cilium removes the CNI configuration of node agents",
             "set `cni.exclusive=false` in Cilium's chart, or use sidecars",
         );
     }
-    check_directories(state, &daemon_sets, report);
+    check_cni_directories(state, &daemon_sets, report);
 
     let settings = [
-        state.setting("cilium-config", "mtu"),
-        state.setting("calico-config", "veth_mtu"),
+        state.config_map_value("cilium-config", "mtu"),
+        state.config_map_value("calico-config", "veth_mtu"),
     ];
     // Skip an MTU of 0, which makes Cilium and Calico detect the MTU automatically.
     report.cluster.mtu = settings
         .into_iter()
         .filter_map(|text| text?.parse().ok())
         .find(|mtu| *mtu != 0);
-    if let Some(mtu @ ..MIN_MTU) = report.cluster.mtu {
+    if let Some(mtu @ ..MIN_POD_MTU) = report.cluster.mtu {
         let message = format!("a pod MTU of {mtu} leaves less than 1280 bytes after encryption");
-        let remedy = format!("raise the MTU to {MIN_MTU} if pods use IPv6");
+        let remedy = format!("raise the MTU to {MIN_POD_MTU} if pods use IPv6");
         report
-            .about("Cluster", "network")
+            .recorder_for("Cluster", "network")
             .add_warning("SmallMTU", &message, &remedy);
     }
 }
 
 fn detect_proxy_mode(state: &ClusterState) -> Option<String> {
-    if let Some("true" | "strict") = state.setting("cilium-config", "kube-proxy-replacement") {
+    if let Some("true" | "strict") = state.config_map_value("cilium-config", "kube-proxy-replacement") {
         return Some("Cilium".to_owned());
     }
     let config = state
-        .setting("kube-proxy", "config.conf")
-        .or(state.setting("kube-proxy-config", "config"))?;
+        .config_map_value("kube-proxy", "config.conf")
+        .or(state.config_map_value("kube-proxy-config", "config"))?;
     let config: serde_json::Value = serde_saphyr::from_str(config).ok()?;
     let mode = config["mode"].as_str().filter(|mode| !mode.is_empty());
     Some(format!("kube-proxy ({})", mode.unwrap_or("iptables")))
 }
 
 /// Returns the CNI configuration and binary directories, based on a DaemonSet's `hostPath` volumes.
-fn mounted_directories(daemon_set: &DaemonSet) -> Option<[&str; 2]> {
+fn mounted_cni_directories(daemon_set: &DaemonSet) -> Option<[&str; 2]> {
     let volumes = daemon_set
         .spec
         .as_ref()?
@@ -121,9 +121,9 @@ fn mounted_directories(daemon_set: &DaemonSet) -> Option<[&str; 2]> {
     Some([find(&["/net.d"])?, find(&["/bin", "/data/cni"])?])
 }
 
-fn check_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &mut Report) {
-    let of_plugin = plugins.iter().find_map(|it| mounted_directories(it));
-    let of_agent = state.node_agent().and_then(mounted_directories);
+fn check_cni_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &mut Report) {
+    let of_plugin = plugins.iter().find_map(|it| mounted_cni_directories(it));
+    let of_agent = state.node_agent().and_then(mounted_cni_directories);
     if let Some(directories) = of_plugin.or(of_agent) {
         [
             report.cluster.cni_config_directory,
@@ -140,7 +140,7 @@ fn check_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &mut 
         ];
         for ((key, default), directory) in defaults.into_iter().zip(directories) {
             if directory != default {
-                report.set_value(key, directory);
+                report.set_helm_value(key, directory);
             }
         }
     }
@@ -155,7 +155,7 @@ fn check_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &mut 
         }
         let remedy = "apply the Helm values below, and label the operator's namespace `pod-security.kubernetes.io/enforce=privileged`; the agents' Events show the cause";
         report
-            .about("Cluster", "node-agents")
+            .recorder_for("Cluster", "node-agents")
             .add_error("AgentsNotReady", &message, remedy);
     }
 }

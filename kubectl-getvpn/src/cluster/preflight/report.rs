@@ -38,17 +38,17 @@ pub(super) struct ClusterSummary {
 }
 
 impl Report {
-    pub(super) fn about(&mut self, kind: &str, name: &str) -> FindingRecorder<'_> {
+    pub(super) fn recorder_for(&mut self, kind: &str, name: &str) -> FindingRecorder<'_> {
         FindingRecorder::new(kind, name, &mut self.findings)
     }
 
-    pub(super) fn set_value(&mut self, key: &'static str, value: &str) {
+    pub(super) fn set_helm_value(&mut self, key: &'static str, value: &str) {
         self.helm_values.insert(key, value.to_owned());
     }
 
     /// Records why node agents cannot work in this cluster. Reports an error if node agents are
     /// installed, and a warning otherwise.
-    pub(super) fn reject_node_agents(
+    pub(super) fn mark_node_agents_unsupported(
         &mut self,
         state: &ClusterState,
         reason: &str,
@@ -59,7 +59,7 @@ impl Report {
         let severity = state
             .node_agent()
             .map_or(Severity::Warning, |_| Severity::Error);
-        self.about("Cluster", "node-agents")
+        self.recorder_for("Cluster", "node-agents")
             .add(severity, reason, message, remedy);
     }
 }

@@ -7,7 +7,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
 
 /// Names of the ConfigMaps in which network plugins and kube-proxy keep their settings.
-pub const CONFIG_MAPS: [&str; 4] = [
+pub const NETWORK_CONFIG_MAPS: [&str; 4] = [
     "calico-config",
     "cilium-config",
     "kube-proxy",
@@ -34,13 +34,13 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
-    pub(super) fn could_list(&self, resource: &str) -> bool {
+    pub(super) fn has_list_permission(&self, resource: &str) -> bool {
         self.forbidden.iter().all(|name| name != resource)
     }
 
     /// Finds a DaemonSet whose name contains `part`. Kubernetes distributions add prefixes and
     /// suffixes, so an exact match would fail.
-    pub(super) fn daemon_set(&self, part: &str) -> Option<&DaemonSet> {
+    pub(super) fn find_daemon_set(&self, part: &str) -> Option<&DaemonSet> {
         let matching = self
             .daemon_sets
             .iter()
@@ -49,10 +49,10 @@ impl ClusterState {
     }
 
     pub(super) fn node_agent(&self) -> Option<&DaemonSet> {
-        self.daemon_set("getvpn-node-agent")
+        self.find_daemon_set("getvpn-node-agent")
     }
 
-    pub(super) fn setting(&self, config_map: &str, key: &str) -> Option<&str> {
+    pub(super) fn config_map_value(&self, config_map: &str, key: &str) -> Option<&str> {
         let found = self
             .config_maps
             .iter()

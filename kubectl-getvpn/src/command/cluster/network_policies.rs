@@ -35,7 +35,7 @@ impl ClusterSession {
                 .iter()
                 .filter(|it| it.metadata.namespace == namespace && !is_gateway(it))
                 .collect();
-            let (options, note) = choose_options(&members, &groups);
+            let (options, note) = build_network_policy_options(&members, &groups);
             let before = companions.len();
             companions.extend(
                 policies
@@ -62,7 +62,7 @@ impl ClusterSession {
 
 /// Builds the options for generating a namespace's additional NetworkPolicies. Also returns a note
 /// for the user if any GroupMember does not enforce NetworkPolicies.
-fn choose_options(
+fn build_network_policy_options(
     members: &[&GroupMember],
     groups: &[GetVpnGroup],
 ) -> (CompanionOptions, Option<String>) {

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::ClusterSession;
 use crate::cluster::error::{ClusterError, is_forbidden};
-use crate::cluster::preflight::{self, CONFIG_MAPS, ClusterState};
+use crate::cluster::preflight::{self, NETWORK_CONFIG_MAPS, ClusterState};
 use crate::cluster::protect_preflight::get_namespace;
 use crate::cluster::table::render_structured;
 use crate::command::{CommandError, exit_code_for_checks};
@@ -36,9 +36,9 @@ impl ClusterSession {
             version.map_err(ClusterError::wrap_api_error("read the Kubernetes version"))?;
         let (mut config_maps, mut namespaces, mut forbidden) =
             (Vec::new(), Vec::<Namespace>::new(), Vec::new());
-        for name in CONFIG_MAPS {
+        for name in NETWORK_CONFIG_MAPS {
             config_maps.extend(
-                self.list_everywhere(&format!("metadata.name={name}"), &mut forbidden)
+                self.list_cluster_wide(&format!("metadata.name={name}"), &mut forbidden)
                     .await?,
             );
         }
@@ -46,7 +46,7 @@ impl ClusterSession {
             namespaces.push(get_namespace(&self.connection, name).await?);
         }
         if names.is_empty() {
-            namespaces = self.list_everywhere("", &mut forbidden).await?;
+            namespaces = self.list_cluster_wide("", &mut forbidden).await?;
             namespaces.retain(|namespace| {
                 let name = namespace.name_any();
                 !["kube-", "openshift", "getvpn-system"]
@@ -56,12 +56,12 @@ impl ClusterSession {
         }
         Ok(ClusterState {
             version: version.git_version,
-            nodes: self.list_everywhere("", &mut forbidden).await?,
-            daemon_sets: self.list_everywhere("", &mut forbidden).await?,
-            webhooks: self.list_everywhere("", &mut forbidden).await?,
-            storage_classes: self.list_everywhere("", &mut forbidden).await?,
-            quotas: self.list_everywhere("", &mut forbidden).await?,
-            limit_ranges: self.list_everywhere("", &mut forbidden).await?,
+            nodes: self.list_cluster_wide("", &mut forbidden).await?,
+            daemon_sets: self.list_cluster_wide("", &mut forbidden).await?,
+            webhooks: self.list_cluster_wide("", &mut forbidden).await?,
+            storage_classes: self.list_cluster_wide("", &mut forbidden).await?,
+            quotas: self.list_cluster_wide("", &mut forbidden).await?,
+            limit_ranges: self.list_cluster_wide("", &mut forbidden).await?,
             default_pod_security: self.detect_default_pod_security(&namespaces).await,
             config_maps,
             namespaces,
@@ -71,7 +71,7 @@ impl ClusterSession {
 
     /// Lists objects across the cluster. If RBAC denies the request, adds the resource type to
     /// `forbidden` and returns an empty list.
-    async fn list_everywhere<K>(
+    async fn list_cluster_wide<K>(
         &self,
         field_selector: &str,
         forbidden: &mut Vec<String>,
