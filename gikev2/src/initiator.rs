@@ -116,8 +116,8 @@ impl Initiator {
     /// Takes the policy that caused the last [`Event::RegistrationUnusable`] or
     /// [`Event::RekeyUnusable`], if any.
     ///
-    /// The policy has no usable keys, but it is authentic. Traffic that the policy covers must
-    /// therefore not be sent unencrypted.
+    /// The policy is authentic, so it shows which traffic needs encryption. The caller must not
+    /// send that traffic unencrypted, even though there are no usable keys.
     pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.rejected_policy.take()
     }
@@ -186,9 +186,9 @@ impl Initiator {
         {
             RetransmitAction::Wait => {}
             RetransmitAction::Resend => {
-                // If the IKE_SA_INIT response was an error, stop retransmitting so that the member
-                // can quickly try another key server. The error is unauthenticated. Trusting it
-                // adds no risk, because an attacker could also forge a success response.
+                // If the IKE_SA_INIT response was an error, give up so that the member can try
+                // another key server. An attacker could forge this error, but could equally disrupt
+                // the handshake with a forged success response.
                 let unauthenticated_error = match &mut self.state {
                     State::SaInit(sa_init) => sa_init.unauthenticated_error.take(),
                     _ => None,
@@ -323,9 +323,9 @@ impl Initiator {
         let datagrams = schedule
             .seal(&header, &chain, fragment_size)
             .map_err(encode_error)?;
-        // Also encode the request in small fragments, as a fallback for a low path MTU. Do this
-        // even for a short request, because the peer copies the fragment size for its response.
-        // Skip INFORMATIONAL exchanges, which are short in both directions.
+        // Also encode the request in small fragments, as a fallback for a low path MTU. Even a
+        // short request needs this, because small fragments make the peer respond in small
+        // fragments. INFORMATIONAL requests are exempt, because their responses are short too.
         let small_fragments = if fragmentation && exchange != ExchangeType::INFORMATIONAL {
             schedule.seal_small_fragments(&header, &chain, &datagrams)
         } else {

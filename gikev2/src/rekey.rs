@@ -26,8 +26,8 @@ pub use mac_message::MacMessageError;
 /// The Message ID (and GDOI sequence number) of the rekey that resets a group after a key server
 /// cold start. This rekey deletes the Rekey SA and tells members to register again.
 ///
-/// The value is reserved because the Message ID counter may be restored from an old snapshot. An ID
-/// from that counter may already have been used.
+/// The rekey needs a reserved ID because a cold start may restore an outdated Message ID counter.
+/// That counter could repeat an earlier ID.
 pub const RESET_MESSAGE_ID: u32 = u32::MAX;
 
 /// Maximum interval between registration checks. In each check, a member asks a key server to

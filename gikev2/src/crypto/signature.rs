@@ -100,8 +100,8 @@ impl SignatureAlgorithm {
             .find(|algorithm| der.starts_with(algorithm.algorithm_identifier()))
     }
 
-    /// Returns this algorithm's hash function. The algorithm can be used for signing only if the
-    /// peer announced this hash in SIGNATURE_HASH_ALGORITHMS (RFC 7427 §4).
+    /// Returns the ID of this signature algorithm's hash function. Before signing, check that the
+    /// peer listed this ID in SIGNATURE_HASH_ALGORITHMS (RFC 7427 §4).
     pub fn hash_algorithm_id(self) -> HashAlgorithmId {
         match self {
             Self::EcdsaSha256 | Self::RsaPssSha256 => HashAlgorithmId::SHA2_256,

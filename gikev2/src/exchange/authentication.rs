@@ -37,8 +37,8 @@ pub(crate) const SUPPORTED_SIGNATURE_HASHES: [HashAlgorithmId; 4] = [
 
 /// A store of members' pre-shared keys.
 ///
-/// Implementations should keep the lookup time independent of whether the identity exists, as far
-/// as possible. The AUTH verification that follows takes the same time in both cases.
+/// As far as possible, a lookup should take equally long for known and unknown identities. AUTH
+/// verification already does, so timing then does not reveal which identities exist.
 pub trait PreSharedKeys: Send + Sync {
     /// Returns the pre-shared key for `identity`, if any.
     fn key(&self, identity: &Identification) -> Option<&Secret>;

@@ -40,8 +40,8 @@ pub fn strip_non_esp_marker(
     if local.port() == NAT_TRAVERSAL_PORT {
         return stripped;
     }
-    // Also accept a datagram without the non-ESP marker. A NAT may have mapped the peer's ordinary
-    // IKE port to 4500.
+    // Only the remote port is 4500, so treat the non-ESP marker as optional. The peer may be using
+    // its ordinary IKE port behind a NAT that mapped the port to 4500.
     Some(stripped.unwrap_or(datagram))
 }
 

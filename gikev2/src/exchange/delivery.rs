@@ -31,7 +31,7 @@ pub struct Registration {
     /// The registration ID to include in rekey acknowledgements. Set only if the key server
     /// requests acknowledgements.
     pub registration_id: Option<u64>,
-    /// The decoding mode for IANA private-use values. It applies to this group's rekey messages.
+    /// Whether to decode IANA private-use values in this group's rekeys as getvpn extensions.
     pub private: PrivateUseMode,
     /// The key that authenticates rekey acknowledgements.
     pub acknowledgement_key: Secret,

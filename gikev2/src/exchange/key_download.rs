@@ -40,7 +40,7 @@ pub(crate) fn unwrap_data_keys(
             .find(|policy| policy.spi == bag.spi && policy.protocol == bag.protocol)
             .ok_or("received a data SA key without a matching policy")?;
         if !seen.insert(bag.spi) {
-            return Err("a data SA has two key bags");
+            return Err("the Key Download payload has two entries for one data SA");
         }
         if bag.sa_key.key_id != 0 || bag.sa_key.kwk_id != 0 {
             return Err("a data SA's key is not wrapped with the default key wrap key (GSK_w)");

@@ -114,8 +114,8 @@ impl KeySchedule {
     /// Re-encrypts an outgoing message in smaller fragments, as a fallback for a low path MTU.
     /// `datagrams` is the message's current encoding.
     ///
-    /// Returns an empty list if the new fragment count exceeds the limit or is not above the
-    /// current count. Receivers accept a refragmented message only if the count increases
+    /// Returns an empty list if the message needs too many fragments. Also returns an empty list if
+    /// the fragment count would not increase, because the peer would then ignore the new fragments
     /// (RFC 7383 §2.6).
     pub(crate) fn seal_small_fragments(
         &mut self,

@@ -9,7 +9,7 @@ use crate::wire::{
     RekeySaPolicy, SequenceNumbersId, Spi, Transform, TransformType,
 };
 
-/// A description of a mismatch between policy and keys.
+/// An error message that explains why a group policy or its keys are invalid.
 pub(crate) type KeyPolicyMismatch = &'static str;
 
 /// The key wrap algorithm of every IKE SA and Rekey SA.
@@ -63,7 +63,7 @@ pub(crate) fn validate_gsa(
             Err("unexpected GWP_SENDER_ID_BITS in a rekey: it is only allowed in a registration")
         }
         Some(bits) if !(1..=32).contains(&bits) => {
-            Err("GWP_SENDER_ID_BITS must be between 1 and 32")
+            Err("the Sender-ID width (GWP_SENDER_ID_BITS) must be between 1 and 32")
         }
         _ => Ok(()),
     }
@@ -74,7 +74,7 @@ fn validate_rekey_sa_policy(
     exchange: GsaExchangeKind,
 ) -> Result<(), KeyPolicyMismatch> {
     if policy.spi.initiator_half().is_zero() || policy.spi.responder_half().is_zero() {
-        return Err("invalid Rekey SA SPI: the initiator or responder half is zero");
+        return Err("invalid Rekey SA SPI: its first or last 8 bytes are all zero");
     }
     if !is_valid_lifetime(
         policy.lifetime_seconds,
@@ -174,8 +174,8 @@ fn check_transform_types(
 
 /// Returns the cipher of a Rekey SA.
 ///
-/// Fails unless the key wrap algorithm is KW_5649_256, the same as for the IKE SA. The algorithms
-/// must match because both SAs use the same logical key hierarchy (LKH) keys.
+/// Fails unless the Rekey SA wraps keys with KW_5649_256, as the IKE SA does. Both SAs use the same
+/// logical key hierarchy (LKH) keys, so they need the same key wrap algorithm.
 pub(crate) fn rekey_sa_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
     let cipher = policy
         .transform(TransformType::ENCRYPTION)

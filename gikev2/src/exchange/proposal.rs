@@ -63,8 +63,8 @@ impl IkeSaAlgorithms {
 /// Builds the proposals for the initiator's SA payload. Adds a key wrap transform to each entry of
 /// `proposals`.
 ///
-/// If `childless` is set, appends proposals with the same key exchanges but no key wrap transform.
-/// Standard IKEv2 peers reject any proposal with an unknown transform type, such as key wrap.
+/// Standard IKEv2 peers reject a proposal with a key wrap transform, because they do not know that
+/// transform type. Set `childless` to also offer the same key exchanges without key wrap.
 pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal> {
     let mut offered: Vec<Vec<Transform>> = proposals
         .iter()
@@ -129,9 +129,9 @@ fn build_standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transfo
 pub(crate) struct ProposalSelectionCriteria<'a> {
     /// The IKE proposals that are allowed for group registration, in order of preference.
     pub(crate) proposals: &'a [IkeProposal],
-    /// Whether to accept proposals for a childless, standard IKEv2 SA. Such an SA has no key wrap
-    /// algorithm, so it cannot be used to join a group. It may therefore use any supported
-    /// algorithm.
+    /// Whether to accept a standard IKEv2 SA without a Child SA. Such an SA cannot be used to join
+    /// a group, because it has no key wrap algorithm. It may use any supported algorithm, even one
+    /// that is not in `proposals`.
     pub(crate) childless: bool,
     /// Whether the peer supports IKE_INTERMEDIATE, which an additional key exchange requires.
     pub(crate) intermediate: bool,
@@ -140,8 +140,8 @@ pub(crate) struct ProposalSelectionCriteria<'a> {
 /// Selects one of the initiator's proposals. Returns the chosen algorithms and the proposal to send
 /// back, or `None` for NO_PROPOSAL_CHOSEN.
 ///
-/// Tries the proposals with a key wrap algorithm first, in the initiator's order. The key server
-/// has no single order of its own, because each group may prefer different algorithms.
+/// Prefers proposals that include a key wrap algorithm. Among those, follows the initiator's order
+/// of preference, because the key server's groups may each prefer different algorithms.
 pub(crate) fn select_proposal(
     offered: &[Proposal],
     criteria: ProposalSelectionCriteria<'_>,
@@ -213,9 +213,9 @@ fn select_transforms(
         .collect();
     transform_types.sort();
     transform_types.dedup();
-    // Search all seven Additional Key Exchange transform types, because the initiator may use any
-    // of them (RFC 9370 §2.2.1). Prefer a type that is mandatory, meaning that it does not offer
-    // transform ID 0 (NONE).
+    // Find the transform type that offers the additional key exchange method. The initiator may use
+    // any of ADDKE1 to ADDKE7 (RFC 9370 §2.2.1). If several match, prefer one without a NONE
+    // option, because that type cannot be declined.
     let additional = match choice.additional_key_exchange() {
         None => None,
         Some(method) => {
@@ -235,8 +235,8 @@ fn select_transforms(
             TransformType::KEY_WRAP if key_wrap => {
                 chosen.push(pick(transform_type, KeyWrapId::KW_5649_256.0)?.clone());
             }
-            // Select transform ID 0 (NONE) for integrity, because the cipher is AEAD. Only one
-            // additional key exchange is supported, so decline the others with ID 0 too.
+            // Select NONE (ID 0) for integrity, because the cipher is AEAD. Also select NONE for
+            // every additional key exchange except the one chosen above.
             TransformType::INTEGRITY => chosen.push(pick(transform_type, 0)?.clone()),
             other if other.additional_key_exchange_number().is_some() => {
                 let selected = additional.filter(|(slot, _)| *slot == other);

@@ -3,8 +3,8 @@
 //! Only fragments with a valid ICV are stored. Limits apply to the fragment count, the total size
 //! and the reassembly time.
 //!
-//! Any host can complete a key exchange and produce valid ICVs. The key server therefore applies
-//! stricter limits until a peer has authenticated.
+//! The key server applies stricter limits to unauthenticated peers, because any host can complete a
+//! key exchange and produce valid ICVs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

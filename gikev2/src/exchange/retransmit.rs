@@ -118,9 +118,11 @@ impl OutstandingRequest {
 
     /// Returns the datagrams to send in this attempt, without the non-ESP marker.
     ///
-    /// Later attempts start with a copy of the request in small fragments, so that the peer also
-    /// responds in small fragments. The original datagrams are always included. Once the peer has
-    /// updated its IKE SA keys, it recognizes only the originals.
+    /// After repeated timeouts, the list starts with a copy of the request in small fragments. This
+    /// makes the peer respond in small fragments too.
+    ///
+    /// The list always includes the original datagrams. If the peer has since updated its IKE SA
+    /// keys, it can recognize only an exact retransmission.
     pub fn datagrams(&self) -> Vec<Vec<u8>> {
         let small_fragments: &[Vec<u8>] = if self.retransmissions < SMALL_FRAGMENTS_RETRY_THRESHOLD
         {

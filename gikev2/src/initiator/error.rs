@@ -46,8 +46,8 @@ pub enum InitiatorError {
     Configuration(&'static str),
 }
 
-/// Returns advice about the path MTU to append to a timeout error. The text is empty except for the
-/// large handshake messages that follow IKE_SA_INIT.
+/// Returns a path MTU hint to append to a timeout error. Only IKE_INTERMEDIATE, GSA_AUTH and
+/// IKE_AUTH get a hint, because their messages are large.
 fn path_mtu_hint(exchange: ExchangeType) -> &'static str {
     match exchange {
         ExchangeType::IKE_INTERMEDIATE | ExchangeType::GSA_AUTH | ExchangeType::IKE_AUTH => {

@@ -33,7 +33,7 @@ pub enum Event {
     Left,
     /// The registration attempt or IKE SA failed. No further events follow.
     Failed(InitiatorError),
-    /// The IKE SA was deleted, either locally or by the key server. A member with a Rekey SA stays
-    /// registered (RFC 9838 §2.3.3).
+    /// The IKE SA was deleted, either locally or by the key server. The member stays registered if
+    /// it can still receive rekeys over a Rekey SA (RFC 9838 §2.3.3).
     Deleted,
 }

@@ -115,7 +115,7 @@ fn check_sender_ids(
         .and_then(|policy| policy.sender_id_bits)
         .unwrap_or(0);
     if !(1..=32).contains(&bits) {
-        return Err("received Sender-IDs without a valid GWP_SENDER_ID_BITS");
+        return Err("received Sender-IDs without a valid bit width (GWP_SENDER_ID_BITS)");
     }
     if sender_ids
         .iter()

@@ -218,9 +218,10 @@ impl Initiator {
         Ok(())
     }
 
-    /// Completes the additional key exchange and updates the IKE SA keys. Call `update_int_auth`
-    /// with the IKE_INTERMEDIATE response first, because the response's MAC (IntAuth) uses the old
-    /// keys.
+    /// Completes the additional key exchange and updates the IKE SA keys.
+    ///
+    /// The caller must first pass the IKE_INTERMEDIATE response to `update_int_auth`, which needs
+    /// the old keys to compute the response's MAC.
     pub(super) fn handle_intermediate_response(
         &mut self,
         cx: &mut ExchangeContext<'_>,

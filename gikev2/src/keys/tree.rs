@@ -89,10 +89,10 @@ impl WorkingKeyPath {
         Err(outcome)
     }
 
-    /// Decrypts `sa_key` through a chain of wrapped keys.
+    /// Decrypts `sa_key`, whose wrapping key may itself be wrapped with another key.
     ///
-    /// Each wrapped key carries the ID of its wrapping key (KWK ID). This method follows the IDs
-    /// until it finds a key that the member has. It then decrypts the chain from that end.
+    /// Each wrapped key carries the ID of its wrapping key. This method follows those IDs to a key
+    /// that the member already has, then decrypts the keys in reverse order.
     fn unwrap_chain(
         &self,
         sa_key: &WrappedKey,
@@ -143,11 +143,14 @@ impl WorkingKeyPath {
         })
     }
 
-    /// Appends wrapping keys to `chain` until it reaches a key that this member has. Returns the
-    /// known key's index in `self.keys`, or `Some(None)` if it is the default wrapping key (GSK_w).
+    /// Finds the wrapping keys needed to decrypt the last key in `chain`, and appends them. The
+    /// search is depth-first, because a message may hold one copy of a key per subtree.
     ///
-    /// A message may contain several copies of a key, each wrapped for a different subtree. A
-    /// depth-first search tries each copy.
+    /// The search ends at a key that this member already has. Returns:
+    ///
+    /// * `Some(Some(index))` if that key is `self.keys[index]`.
+    /// * `Some(None)` if that key is the default wrapping key (GSK_w).
+    /// * `None` if no such key is found.
     fn find_key_chain<'m>(
         &self,
         chain: &mut Vec<&'m WrappedKey>,

@@ -65,7 +65,7 @@ pub(super) fn rekey_sa_from_registration(
         .ok_or("the Rekey SA policy has no signature algorithm")?;
     let auth_key = registration.auth_key.as_deref().ok_or("no AUTH_KEY")?;
     let auth_key = parse_auth_key(auth_key, algorithm)
-        .ok_or("AUTH_KEY does not match the signature algorithm")?;
+        .ok_or("the key server's public key (AUTH_KEY) does not match the signature algorithm")?;
     let keys = key_download::split_rekey_sa_keys(policy, material)?;
     let expires = expiry_time(now, policy).ok_or("no lifetime")?;
     let first_message_id = policy.initial_message_id.unwrap_or(0);
@@ -83,7 +83,7 @@ pub(super) fn rekey_sa_from_registration(
     Ok(Some(sa))
 }
 
-/// Returns the next rekey signing key, if the policy announces one.
+/// Returns the key server's next public key for rekey signatures, if the policy announces one.
 fn parse_next_auth_key(
     gsa: &GroupSecurityAssociation,
     algorithm_identifier: &[u8],
@@ -94,7 +94,7 @@ fn parse_next_auth_key(
     };
     parse_auth_key(bytes, algorithm_identifier)
         .map(Some)
-        .ok_or("the announced AUTH_KEY does not match the signature algorithm")
+        .ok_or("the key server's next public key does not match the signature algorithm")
 }
 
 /// Builds the new Rekey SA from a GSA_INBAND_REKEY, if the message contains one.
@@ -179,7 +179,7 @@ pub(super) fn parse(
         .and_then(|bag| bag.auth_key.as_deref())
     {
         let key = parse_auth_key(auth_key, &sa.algorithm_identifier).ok_or(RekeyError::Content(
-            "the new AUTH_KEY does not match the signature algorithm",
+            "the key server's new public key (AUTH_KEY) does not match the signature algorithm",
         ))?;
         content.auth_key = Some(key);
     }
@@ -229,7 +229,7 @@ fn validate_rekey(
     }
     match (gsa.rekey_sa_policy(), keys.rekey_sa_key_bag()) {
         (None, None) => {}
-        // Accept the active Rekey SA's policy without a key. Only a new Rekey SA needs a key
+        // A rekey may repeat the current Rekey SA's policy without resending its key
         // (RFC 9838 §2.4.1).
         (Some(policy), None) if policy.spi == sa.spi => {}
         (Some(policy), Some(bag)) => {
@@ -239,7 +239,7 @@ fn validate_rekey(
                 );
             }
             if bag.sa_keys.iter().any(|key| key.key_id != 0) {
-                return Err("an SA_KEY has a non-zero Key ID");
+                return Err("the Rekey SA's key (SA_KEY attribute) must have Key ID 0");
             }
         }
         _ => {
@@ -247,7 +247,7 @@ fn validate_rekey(
         }
     }
     if keys.wrap_keys().iter().any(|key| key.key_id == 0) {
-        return Err("a WRAP_KEY has no Key ID");
+        return Err("an LKH key (WRAP_KEY attribute) must have a non-zero Key ID");
     }
     Ok(())
 }

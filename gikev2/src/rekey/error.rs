@@ -27,11 +27,12 @@ pub enum RekeyError {
         /// The lowest acceptable Message ID.
         expected: u32,
     },
-    /// The rekey is authentic and not a replay, but it exceeds the maximum age. That limit is based
-    /// on how long the key server retransmits a rekey.
+    /// The rekey is authentic and not a replay, but it is too old. The maximum age is based on how
+    /// long the key server retransmits a rekey.
     ///
     /// Either an attacker delayed the rekey, or the member's estimate of the group clock
-    /// (pseudotime) is wrong. A retransmission can still be accepted.
+    /// (pseudotime) is wrong. The Message ID is not recorded, so the member can accept a
+    /// retransmission after correcting its clock.
     #[error(
         "rekey too old: created at pseudotime {created_ms} ms, local pseudotime is {local_ms} ms, maximum age is {max_age_ms} ms"
     )]

@@ -53,8 +53,8 @@ pub struct TreeChange {
 pub struct RegistrationKeys {
     /// The Rekey SA's keying material, encrypted with the member's topmost LKH key.
     pub sa_key: WrappedKey,
-    /// The inner-node keys between the root and the member's leaf. Each is encrypted with the key
-    /// of its child on that path.
+    /// The LKH keys on the path from the root to the member's leaf, excluding both ends. Each key
+    /// is encrypted with the key below it.
     pub wrap_keys: Vec<WrappedKey>,
     /// The Key ID of the member's leaf key.
     pub leaf_key_id: u32,
@@ -81,13 +81,13 @@ pub enum KeyTreeError {
     #[error("leaf {0} is outside the LKH key tree")]
     NoSuchLeaf(u32),
     /// The leaf is in use already.
-    #[error("leaf {0} is in use")]
+    #[error("leaf {0} of the LKH key tree is already in use")]
     LeafInUse(u32),
     /// The leaf is not in use.
-    #[error("leaf {0} is not in use")]
+    #[error("leaf {0} of the LKH key tree is not in use")]
     LeafFree(u32),
     /// The change is out of date, because the tree was modified after the change was computed.
-    #[error("the key tree was modified after the change was planned")]
+    #[error("cannot apply a stale update: the LKH key tree has changed in the meantime")]
     Stale,
     /// The Key IDs are exhausted. The group must start over with entirely new keys.
     #[error("LKH key IDs are exhausted")]

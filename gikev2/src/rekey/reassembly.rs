@@ -1,11 +1,12 @@
 //! Forgery-resistant reassembly of GSA_REKEY fragments (RFC 7383 §2.6).
 //!
-//! All members share the encryption key, and only the complete message is signed. A member could
-//! therefore forge a fragment to block the rekey that evicts it from the group.
+//! Any member can forge a fragment, because all members share the encryption key and fragments are
+//! not signed individually. A member could use this to block the rekey that evicts it from the
+//! group. Two rules prevent the attack:
 //!
-//! Two rules prevent this. Fragments with different Total Fragments values go into separate
-//! buffers. A new fragment replaces a stored fragment with the same number, even after a failed
-//! signature check. A retransmission of the genuine rekey thus overwrites any forgeries.
+//! * Fragments with different Total Fragments values go into separate buffers.
+//! * A new fragment replaces a stored fragment with the same number, even after a failed signature
+//!   check. A retransmission of the genuine rekey thus overwrites any forgeries.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -46,9 +47,9 @@ struct FragmentSet {
 impl FragmentSet {
     /// Returns whether this fragment is already stored and can be ignored.
     ///
-    /// Always returns `false` if all fragments are present. A retransmission then retries the
-    /// failed signature check, in case the member has since received the key server's new public
-    /// key.
+    /// Always returns `false` for a fully reassembled rekey, so that a retransmission triggers
+    /// another signature check. The earlier check may have failed only because the member lacked
+    /// the key server's new public key.
     fn is_duplicate(&self, number: u16, digest: &[u8; 32]) -> bool {
         self.digests.len() < usize::from(self.total) && self.digests.get(&number) == Some(digest)
     }
@@ -78,7 +79,7 @@ impl RekeyReassembly {
         if duplicate || !ReassemblyBuffer::default().accepts_fragment(message_id, position) {
             return Err(RekeyError::Fragment);
         }
-        // Verify the ICV first, so that an invalid fragment is not stored and evicts nothing.
+        // Verify the ICV first, so that an invalid fragment cannot displace buffered fragments.
         let decrypted = DecryptedFragment::open(message_id, fragment, key)
             .map_err(|_| RekeyError::Integrity)?;
         let mut set = match existing {

@@ -84,8 +84,8 @@ impl Receiver {
     /// Takes the policy from the last rekey that failed with [`RekeyError::Content`] or
     /// [`RekeyError::Excluded`], if any.
     ///
-    /// The policy has no usable keys, but it is authentic. Traffic that the policy covers must
-    /// therefore not be sent unencrypted.
+    /// The policy is authentic, so it shows which traffic needs encryption. The caller must not
+    /// send that traffic unencrypted, even though there are no usable keys.
     pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.rejected_policy.take()
     }
@@ -99,14 +99,14 @@ impl Receiver {
         })
     }
 
-    /// Returns whether `registration` is stale, meaning that this receiver has already seen a later
-    /// rekey or Rekey SA. The caller can tell why from [`Self::rekey_position`]:
+    /// Returns whether this receiver has newer rekey state than `registration`.
     ///
-    /// * If the position changed during registration, a rekey overtook the registration response.
-    ///   Retransmitted responses are never updated. The caller must register again, because the
-    ///   stale response would restore deleted keys.
-    /// * If the position did not change, the key servers were rolled back, for example to a backup.
-    ///   The caller must create a new receiver with [`Self::from_registration`].
+    /// If so, the caller should compare [`Self::rekey_position`] before and after registering:
+    ///
+    /// * If the value changed, a rekey arrived before the registration response. The response is
+    ///   stale even if retransmitted, and would restore deleted keys. Register again.
+    /// * If the value is the same, the key servers were rolled back, for example to a backup.
+    ///   Create a new receiver with [`Self::from_registration`].
     pub fn is_newer_than(&self, registration: &Registration) -> bool {
         let Some(policy) = registration.gsa.rekey_sa_policy() else {
             return false;
@@ -124,8 +124,8 @@ impl Receiver {
     /// Updates the receiver after a re-registration. Call [`Self::is_newer_than`] first to detect a
     /// stale registration.
     ///
-    /// Never lowers an existing Rekey SA's expected Message ID, even if a rekey arrived during
-    /// registration (RFC 9838 §2.4.1.4).
+    /// If a rekey arrived during registration, the response may carry an outdated Message ID. The
+    /// Rekey SA then keeps its higher expected Message ID (RFC 9838 §2.4.1.4).
     ///
     /// # Errors
     ///

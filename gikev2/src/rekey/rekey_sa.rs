@@ -105,8 +105,8 @@ impl RekeySa {
         }
     }
 
-    /// Resets the expected Message ID to `message_id`, which is the ID of the last rekey. A
-    /// retransmission of that rekey is then treated as new.
+    /// Rolls back the anti-replay state, so that a retransmission of the last rekey is treated as
+    /// new. `message_id` is that rekey's Message ID.
     pub(super) fn roll_back_replay_state(&mut self, message_id: u32) {
         self.next_message_id = Some(message_id);
         self.last_message = None;

@@ -1,12 +1,12 @@
 //! Encoding, signing and encryption of GSA_REKEY messages (RFC 9838 §2.4.1).
 //!
-//! A rekey's IV consists of the Message ID and the fragment number. RSA-PSS signatures are
-//! randomized, unlike Ed25519 signatures. Building a rekey twice could thus encrypt two different
-//! plaintexts with one IV. Each rekey is therefore built once and committed to the replicated
-//! state. All key servers retransmit the same bytes.
+//! Each rekey must be built only once, to avoid IV reuse. The IV consists of the Message ID and the
+//! fragment number, so a second build would use the same IV. The plaintext could differ, because
+//! RSA-PSS signatures (unlike Ed25519) are randomized. The built rekey is committed to the
+//! replicated state, and all key servers retransmit the same bytes.
 //!
-//! The exception is the rekey sent after a cold start ([`RESET_MESSAGE_ID`]). It is rebuilt on
-//! every restore from a snapshot, so its IV is derived from the plaintext instead.
+//! The exception is the rekey sent after a cold start ([`RESET_MESSAGE_ID`]). It is rebuilt each
+//! time the key server restores its saved state, so its IV is derived from the plaintext.
 
 use super::RESET_MESSAGE_ID;
 use crate::Secret;
@@ -119,9 +119,9 @@ pub fn build(
 
 /// Derives an IV by hashing `plaintext`.
 ///
-/// Sets the top two bits so that the result cannot collide with an ordinary IV. Ordinary IVs start
-/// with the Message ID. No Message ID has both bits set, because the Rekey SA is replaced when the
-/// ID reaches 2^31.
+/// Sets the top two bits to avoid colliding with the IVs of other rekeys, which start with the
+/// Message ID. Those IDs never grow large enough to set both bits, because the Rekey SA is replaced
+/// at ID 2^31.
 fn derive_synthetic_iv(plaintext: &[u8]) -> u64 {
     let digest = sha256(&[plaintext]);
     u64::from_be_bytes(std::array::from_fn(|index| digest[index])) | 0b11 << 62

@@ -105,8 +105,8 @@ pub struct Limits {
     pub cookie_threshold_per_source: usize,
     /// Maximum number of half-open IKE SAs.
     pub max_half_open: usize,
-    /// Maximum number of half-open IKE SAs per source address. The limit must allow for all pods on
-    /// a node sharing one address.
+    /// Maximum number of half-open IKE SAs per source address. When choosing a value, note that all
+    /// pods on a node may share one source address.
     pub max_half_open_per_source: usize,
     /// How long an IKE SA may stay half-open.
     pub half_open_lifetime: Duration,

@@ -10,8 +10,8 @@ use crate::wire::{
     GroupSecurityAssociation, Identification, NotifyType, Proposal, RekeySpi, Spi, WrappedKey,
 };
 
-/// Maximum number of SPIs in a member's key usage report. The report lists the data SAs that are
-/// close to their usage limit. No group has this many SAs.
+/// Maximum number of data SAs that a member can report as close to their key usage limit. This is
+/// more than the number of SAs in any group.
 pub(super) const MAX_NEARLY_EXHAUSTED_SAS: usize = 64;
 
 /// A handle to a pending registration request. It becomes stale once the response is sent or the
@@ -127,7 +127,7 @@ pub struct RegistrationRequest {
     pub private_extensions: bool,
     /// Whether the member can acknowledge rekeys.
     pub supports_rekey_acks: bool,
-    /// SPIs of the data SAs that are close to the policy's usage limit on this member. Holds at
+    /// SPIs of the data SAs for which the member has almost reached the key usage limit. Holds at
     /// most 64 entries.
     pub used_traffic_keys: Vec<Spi>,
     /// The key that authenticates this registration's rekey acknowledgements.

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::Limits;
 
-/// Grace period for a new half-open IKE SA. During this period, requests from the SA's own source
-/// address cannot evict it.
+/// Minimum age of a half-open IKE SA before another request from the same source can evict it.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Half-open IKE SAs and their creation times, grouped by source (an IPv4 address or an IPv6 /64).
@@ -61,8 +60,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
 
     /// Returns whether an IKE_SA_INIT request from `source` needs a cookie.
     ///
-    /// A spoofed request cannot return a cookie. The thresholds ensure that spoofed requests use at
-    /// most half of `max_registrations` and never evict an SA.
+    /// Cookies stop requests with spoofed addresses. They become mandatory before such requests can
+    /// evict an SA or take more than half of the `max_registrations` slots.
     pub(super) fn requires_cookie(&self, source: IpAddr, limits: &Limits) -> bool {
         let limit = limits
             .effective_capacity(limits.max_half_open)
@@ -86,12 +85,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         sas.first_key_value().map(|(oldest, _)| *oldest)
     }
 
-    /// Selects a half-open SA to evict, to make room for `requester`. Returns the SA and its
-    /// creation time.
+    /// Selects a half-open SA to evict: the oldest SA of the source address with the most SAs.
+    /// Returns the SA and its creation time.
     ///
-    /// Finds the source address with the most SAs and picks its oldest SA. If the requester has `n`
-    /// SAs, that source must have at least `2 * (n + 1)`. The margin keeps sources with similar
-    /// counts from evicting each other.
+    /// Returns `None` unless that source has at least twice as many SAs as `requester`, counting
+    /// the requested SA. This keeps sources with similar counts from evicting each other's SAs.
     fn find_sa_to_evict(&self, requester: IpAddr) -> Option<(Name, Instant)> {
         let (prefix, min_count) = (
             source_prefix(requester),
@@ -117,12 +115,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
 
     /// Checks whether there is room for another half-open IKE SA from `source`.
     ///
-    /// At the per-source limit, the source's oldest SA is evicted. This keeps an attacker from
-    /// locking out members that share its address. New SAs cannot be evicted this way during a
-    /// grace period, so members behind one address do not evict each other.
-    ///
-    /// At the total limit, an SA is evicted from the source with the most SAs. This keeps a few
-    /// addresses from monopolizing the table.
+    /// * If `source` is at its limit, selects its oldest SA for eviction. Otherwise an attacker
+    ///   could lock out members that share the address. New SAs are exempt for a grace period, so
+    ///   that those members do not evict each other's SAs.
+    /// * If the table is full, selects an SA of the source with the most SAs. This keeps a few
+    ///   addresses from monopolizing the table.
     pub fn check_capacity(
         &self,
         now: Instant,

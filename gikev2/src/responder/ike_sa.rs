@@ -121,8 +121,8 @@ struct CachedResponse {
 }
 
 impl CachedResponse {
-    /// Returns the cached response's datagrams, or an empty list if the rate limit applies. If a
-    /// datagram exceeds `size` bytes, returns the response in minimum-size fragments instead.
+    /// Returns the cached response's datagrams, or an empty list if they were resent too recently.
+    /// If a datagram exceeds `size` bytes, returns the response in minimum-size fragments instead.
     fn prepare_retransmission(&mut self, now: Instant, size: usize) -> Vec<Vec<u8>> {
         if self
             .retransmitted_at
@@ -167,7 +167,7 @@ pub(super) struct IkeSa {
     pub(super) close_after_response: bool,
     /// The time at which the current state times out.
     pub(super) deadline: Instant,
-    /// A lower bound on the idle deadline. Set when the application asks to keep this SA open.
+    /// The earliest time at which this SA may be closed as idle, if the application has set one.
     keep_open_until: Option<Instant>,
     /// The deadline currently registered in the responder's timer queue.
     pub(super) timer: Option<Instant>,
@@ -285,8 +285,8 @@ impl IkeSa {
     }
 
     /// Returns the cached IKE_SA_INIT response if `datagram` is a retransmitted IKE_SA_INIT
-    /// request. The list is empty if the rate limit applies. Returns `None` for any other datagram,
-    /// or once a later exchange has started.
+    /// request. Returns an empty list if the response was resent too recently. Returns `None` for
+    /// any other datagram, or once a later exchange has started.
     pub(super) fn retransmit_sa_init_response(
         &mut self,
         now: Instant,

@@ -144,9 +144,9 @@ impl Responder {
         }
     }
 
-    /// Sends an error response to a malformed request that passed the integrity check
-    /// (RFC 7296 §2.5, §2.21.3). Then closes the IKE SA, unless the SA is established and the error
-    /// is an unknown critical payload.
+    /// Sends an error response to a malformed request that passed the integrity check, and closes
+    /// the IKE SA (RFC 7296 §2.5, §2.21.3). As an exception, an unknown critical payload does not
+    /// close an established SA.
     fn handle_malformed_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,

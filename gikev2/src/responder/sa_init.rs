@@ -235,12 +235,12 @@ impl Responder {
 
     /// Checks whether there is room for another IKE SA. Returns the SA to evict first, if any.
     ///
-    /// If there is no room, the IKE_SA_INIT request is dropped silently to save work. A later
-    /// retransmission can still succeed.
+    /// If all `max_registrations` slots are in use, a half-open SA must be evicted. A source
+    /// address that holds more than half of the slots loses its oldest SA immediately. SAs from
+    /// other sources get a grace period, so that legitimate members can finish registering.
     ///
-    /// When `max_registrations` is reached, looks for a source address that holds more than half of
-    /// the slots and evicts its oldest SA. Any other SA can be evicted only after a grace period.
-    /// This gives legitimate members time to finish when many register at once.
+    /// On error, the IKE_SA_INIT request is dropped silently to save work. A later retransmission
+    /// can still succeed.
     fn check_ike_sa_capacity(
         &self,
         now: Instant,

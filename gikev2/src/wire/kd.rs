@@ -140,7 +140,7 @@ impl KeyDownload {
         })
     }
 
-    /// Returns the WRAP_KEYs of the Member Key Bag, or an empty slice if the bag is absent.
+    /// Returns the encrypted LKH keys (WRAP_KEY attributes), or an empty slice if there are none.
     pub(crate) fn wrap_keys(&self) -> &[WrappedKey] {
         self.member_key_bag().map_or(&[], |bag| &bag.wrap_keys)
     }

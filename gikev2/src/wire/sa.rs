@@ -16,9 +16,9 @@ pub const MAX_TRANSFORMS: usize = 64;
 /// Maximum number of attributes in a transform.
 const MAX_TRANSFORM_ATTRIBUTES: usize = 8;
 
-/// The "more proposals follow" value for a proposal's first byte (the Last Substructure field).
+/// The value of a proposal's Last Substructure field when another proposal follows.
 const MORE_PROPOSALS: u8 = 2;
-/// The "more transforms follow" value for a transform's first byte (the Last Substructure field).
+/// The value of a transform's Last Substructure field when another transform follows.
 const MORE_TRANSFORMS: u8 = 3;
 
 /// A Security Association payload. It lists the initiator's proposals, the responder's choice, or a

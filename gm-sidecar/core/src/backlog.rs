@@ -1,8 +1,8 @@
 //! Fair queueing of packets read from the TUN device.
 //!
 //! The TUN device is a FIFO, so a bulk transfer would delay small packets (head-of-line blocking).
-//! This module reads large packets early and sends them round-robin by flow. Small packets of other
-//! flows skip the queue.
+//! This module moves large packets into per-flow queues and serves the queues round-robin. A small
+//! packet is sent immediately unless its flow has queued packets.
 
 use std::collections::VecDeque;
 

@@ -34,9 +34,8 @@ pub struct Group {
     pub direction: Direction,
     /// The group's access list; the first matching rule decides.
     pub rules: Vec<Rule>,
-    /// The alternate access list during a policy change. If `rules` holds the old list, this holds
-    /// the new list, and vice versa. An inbound packet may have been encrypted according to either
-    /// list.
+    /// A second access list that inbound packets may match during a policy change, when senders may
+    /// use either the old or the new list. This field holds whichever list is not in `rules`.
     pub transition_rules: Option<Vec<Rule>>,
     /// The group's shared clock. Required for time-based anti-replay.
     pub pseudotime: Option<Pseudotime>,

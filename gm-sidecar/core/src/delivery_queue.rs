@@ -59,17 +59,17 @@ impl ReceiveBuffer {
 pub struct DeliveryQueue {
     full: VecDeque<ReceiveBuffer>,
     current: ReceiveBuffer,
-    /// Number of queued packets at the start of `self.current`. The remaining packets have just
-    /// arrived and have not been classified yet.
+    /// Number of packets in `self.current` that are already queued for delivery. Any packets after
+    /// them are new, and [`Self::enqueue`] has not processed them yet.
     queued: usize,
     /// Whether the queue has overflowed. After an overflow, packets bypass the queue until the
     /// socket is drained. Queueing under overload would only waste CPU cache.
     overrun: bool,
     /// Total number of buffers that have been dequeued and delivered.
     delivered: u64,
-    /// A table indexed by flow hash. Each entry is the serial number of the newest buffer that
-    /// holds a packet of that flow. The flow has queued packets until `self.delivered` reaches this
-    /// number.
+    /// Per-flow queue positions, indexed by flow hash. A flow has queued packets while its entry is
+    /// greater than `self.delivered`. The entry is the serial number of the buffer that holds the
+    /// flow's last queued packet.
     drained_after: Box<[u64]>,
     bypassing: Vec<Range<usize>>,
     free: Vec<ReceiveBuffer>,

@@ -50,9 +50,9 @@ drop_reasons! {
     /// Outbound: the kernel failed to send the encrypted datagram (no route, no buffer space, or
     /// filtered).
     SendFailed = "send_failed",
-    /// Inbound: shorter than the smallest ESP packet, or not a multiple of 4 bytes.
+    /// Inbound: the packet is too short for ESP, or its length is not a multiple of 4 bytes.
     EspMalformed = "esp_malformed",
-    /// Inbound: larger than the receive buffer.
+    /// Inbound: the datagram is larger than the receive buffer.
     ReceiveTruncated = "receive_truncated",
     /// Inbound: an IKE datagram arrived on the ESP port, but no IKE handler is available.
     IkeDatagram = "ike_datagram",

@@ -37,8 +37,8 @@ pub(super) fn check_name_constraints(
         };
         let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));
-        // Reject a name that is not permitted or is excluded. If the comparison with an excluded
-        // subtree is inconclusive, fail closed and reject the name too.
+        // Reject the name if it is outside the permitted subtrees or inside an excluded one. Fail
+        // closed: treat a name as excluded if it cannot be compared with an excluded subtree.
         if !is_permitted || excluded.iter().any(|it| *it != Some(false)) {
             return Err(violation());
         }

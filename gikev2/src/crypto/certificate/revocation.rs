@@ -20,7 +20,7 @@ pub(super) struct RevocationList {
     /// Serial numbers of the revoked certificates.
     revoked: BTreeSet<Vec<u8>>,
     tbs_cert_list: Vec<u8>,
-    /// The bytes after the tbsCertList: the signature algorithm and the signature.
+    /// The CRL's encoded signature algorithm and signature, which follow the tbsCertList.
     after_tbs: Vec<u8>,
     signature: Vec<u8>,
     /// The issuer's public key, if the CRL's signature has already been verified with it. This

@@ -103,7 +103,8 @@ pub(super) fn build_issuer_error<'a, 'c: 'a>(
 
 /// Parses a certificate's signature algorithm from the bytes that follow tbsCertificate.
 ///
-/// Unlike IKE AUTH payloads, certificates can use PKCS#1 v1.5 with SHA-2, because CAs sign with it.
+/// Accepts PKCS#1 v1.5 with SHA-2, because CAs sign with it. That scheme is not accepted in IKE
+/// AUTH payloads.
 pub(super) fn parse_signature_algorithm(
     key: &PublicKey,
     after_tbs: &[u8],

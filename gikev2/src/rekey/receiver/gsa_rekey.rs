@@ -14,8 +14,8 @@ use crate::wire::{ExchangeType, GroupSecurityAssociation, Header, Message, Notif
 
 use super::Receiver;
 
-/// Tolerance for network delay and clock skew when checking a rekey's age. The key server
-/// retransmits each rekey for a limited time. The maximum age is that time plus this tolerance.
+/// Allowance for network delay and clock skew. A rekey is rejected if its age exceeds the key
+/// server's retransmission period by more than this.
 const REKEY_AGE_TOLERANCE: Duration = Duration::from_secs(10);
 
 /// The result of processing a GSA_REKEY datagram.
@@ -161,8 +161,8 @@ impl Receiver {
             return Err(error);
         }
 
-        // Mark the rekey as acknowledged now, since the remaining steps cannot fail. Installing a
-        // new Rekey SA may shift `self.sas` and invalidate `index`.
+        // Mark the rekey as acknowledged before installing a new Rekey SA, which may invalidate
+        // `index`. Marking it early is safe, because the remaining steps cannot fail.
         if let Some(sa) = self.sas.get_mut(index) {
             sa.mark_last_rekey_acknowledged(now);
         }
@@ -179,8 +179,8 @@ impl Receiver {
         if let Some(new) = content.new_rekey_sa {
             self.install_rekey_sa(now, new);
         }
-        // Copy the key server's next signing key from the policy. Every policy repeats this key
-        // while it is pending, so clear the stored key if the policy omits it.
+        // Store the key server's next public key. During a signing key rotation, every policy
+        // includes that key. A policy without it means that no rotation is pending.
         if content.gsa.is_some() {
             for sa in &mut self.sas {
                 sa.next_auth_key.clone_from(&content.next_auth_key);

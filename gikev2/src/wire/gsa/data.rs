@@ -35,7 +35,7 @@ pub struct DataSaPolicy {
     pub destination: TrafficSelector,
     /// The encryption (ENCR) and sequence number (SN) transforms (RFC 9838 §4.4.2.1).
     pub transforms: Vec<Transform>,
-    /// GSA_KEY_LIFETIME: the SA's lifetime in seconds, counted from receipt.
+    /// The SA's lifetime in seconds, starting when the member receives it (GSA_KEY_LIFETIME).
     pub lifetime_seconds: Option<u32>,
     /// SPIs reserved for the future SAs that will replace this one (GSA_NEXT_SPI).
     pub next_spis: Vec<Spi>,

@@ -26,7 +26,7 @@ pub struct RekeySaPolicy {
     /// response, the list also holds the rekey authentication method (GCAUTH). A non-AEAD cipher
     /// needs an integrity transform as well.
     pub transforms: Vec<Transform>,
-    /// GSA_KEY_LIFETIME: the SA's lifetime in seconds, counted from receipt.
+    /// The SA's lifetime in seconds, starting when the member receives it (GSA_KEY_LIFETIME).
     pub lifetime_seconds: Option<u32>,
     /// GSA_INITIAL_MESSAGE_ID: the first Message ID to accept. Defaults to 0.
     pub initial_message_id: Option<u32>,

@@ -41,8 +41,8 @@ impl EspLayout {
     /// (RFC 4303 §2.4).
     #[inline]
     pub const fn padding_length(self, inner_len: usize) -> usize {
-        // Leave the anti-replay timestamp header out of the sum. Its length (12 bytes) is a
-        // multiple of 4.
+        // The anti-replay timestamp header does not affect the padding, because its length (12
+        // bytes) is a multiple of 4.
         (4 - (inner_len + ESP_TRAILER_LEN) % 4) % 4
     }
 

@@ -24,11 +24,11 @@ pub struct Relay {
     publisher: Publisher,
     /// Each local pod's request to join the group, keyed by the ID of the pod's subscription.
     pods: BTreeMap<u64, JoinRequest>,
-    /// Local sequence numbers of forwarded updates. An update stays here until the relay
-    /// acknowledges it to the operator.
+    /// The updates that were forwarded to members but not yet acknowledged to the operator. Each
+    /// entry is a sequence number assigned by this relay.
     unacknowledged: VecDeque<u64>,
-    /// The newest update's sequence number, saved at each heartbeat. If it is unchanged at the next
-    /// heartbeat, the stream is idle.
+    /// The update sequence number at the last heartbeat. Used to detect that no update has been
+    /// forwarded since then.
     heartbeat: u64,
     outputs: Vec<RelayOutput>,
 }
@@ -78,8 +78,8 @@ impl Relay {
         }
     }
 
-    /// Handles a new connection to the operator. Discards acknowledgements owed on the old
-    /// connection, and resends each pod's request to join the group.
+    /// Handles a new connection to the operator. Discards the old connection's pending
+    /// acknowledgements, and resends each pod's request to join the group.
     pub fn handle_connect(&mut self) {
         self.unacknowledged.clear();
         let joins = self.pods.values().cloned().map(Request::Join);

@@ -24,17 +24,15 @@ use crds::v1alpha1::MigrationStep;
 /// the datagram.
 pub const HELLO_PORT: u16 = crds::pod::HELLO_PORT;
 
-/// Lifetime of a learned member entry. An unknown address is learned as a group member when an
-/// authenticated packet arrives from it.
+/// How long an unknown address is treated as a group member after it sends an authenticated packet.
 pub const LEARNED_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of announcements (hellos) that a new pod must send before starting. They go to each
-/// member that has not acknowledged the pod.
+/// Number of times that a new pod announces itself before starting. Each time, it sends a hello
+/// datagram to every member that has not acknowledged the pod.
 const INITIAL_HELLO_ROUNDS: u8 = 3;
 const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between a new pod's announcements (hellos) once the pod has started. Peers forget an
-/// announced pod after [`LEARNED_MEMBER_TIMEOUT`]. The interval is much shorter, to tolerate packet
-/// loss.
+/// Interval between the hello datagrams that announce a new pod, once the pod has started. It is
+/// well below [`LEARNED_MEMBER_TIMEOUT`], so that peers do not forget the pod if a hello is lost.
 const HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Delay before removing a member that is missing from the operator's full member list.
@@ -47,8 +45,8 @@ pub struct GroupReplica {
     /// Members that are missing from the operator's latest full member list, with their scheduled
     /// removal times.
     retained: BTreeMap<IpAddr, Instant>,
-    /// This pod's last known step in the migration from plaintext to encryption, by pod IP. The
-    /// operator does not list the pod during startup and shutdown, so this value is used then.
+    /// This pod's last known step in the migration from plaintext to encryption, by pod IP. Used
+    /// during startup and shutdown, when the pod is missing from the operator's member list.
     own: BTreeMap<IpAddr, MigrationStep>,
     /// The members that have not yet acknowledged this pod as a new member. The value is `None`
     /// until the operator has admitted the pod.
@@ -66,8 +64,11 @@ pub struct ReplicaChanges {
     pub members: BTreeSet<IpAddr>,
     /// The identifiers of the Service ports that changed.
     pub ports: BTreeSet<String>,
-    /// Whether the node addresses or Service networks changed. Also covers the cluster IPs of
-    /// Services that have no group member as an endpoint.
+    /// Whether any of the following changed:
+    ///
+    /// * the node addresses,
+    /// * the Service networks,
+    /// * the cluster IPs of Services whose endpoints are all outside the group.
     pub addresses: bool,
 }
 
@@ -141,7 +142,7 @@ impl GroupReplica {
         }
     }
 
-    /// Returns the group's members and Services, or `None` before the operator's first snapshot.
+    /// Returns the group's members and Services, or `None` until the operator has sent them.
     pub fn group_state(&self) -> Option<&FeedState> {
         self.items.as_ref()
     }
@@ -192,8 +193,8 @@ impl GroupReplica {
             .collect()
     }
 
-    /// Returns whether this pod is ready to start. Each existing member must have acknowledged the
-    /// pod or been sent the pod's initial announcements.
+    /// Returns whether this pod is ready to start. It is ready once all members have acknowledged
+    /// it, or once it has announced itself `INITIAL_HELLO_ROUNDS` times to those that have not.
     pub fn can_pod_start(&self) -> bool {
         self.rounds >= INITIAL_HELLO_ROUNDS
     }

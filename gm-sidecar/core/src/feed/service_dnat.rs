@@ -21,8 +21,8 @@ pub struct ServiceFrontend {
 
 /// A change to the DNAT endpoints of one Service address and port.
 ///
-/// `before` and `after` list the endpoints. An empty list makes the pod reject connections. A value
-/// of `None` leaves DNAT to the node.
+/// `before` and `after` list the old and new endpoints. An empty list means that connections to the
+/// Service are rejected. `None` means that the node performs the DNAT instead of the pod.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DnatChange {
     pub target: ServiceFrontend,
@@ -197,8 +197,10 @@ fn dnat_frontends<'a>(
         })
 }
 
-/// Returns the Service endpoints for new connections, followed by the endpoints that existing UDP
-/// flows may keep using. New connections use terminating endpoints only if no endpoint is ready.
+/// Returns two sets of Service endpoints:
+///
+/// 1. The endpoints for new connections. Terminating endpoints are used only if none is ready.
+/// 2. The endpoints that existing UDP flows may keep using.
 fn select_endpoints(
     target: ServiceFrontend,
     port: &PortMapping,

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use crds::feed::{Flow, MigrationProblem, TrafficReport};
 use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
 
-/// The reporting window for unexpected plaintext between members that should be encrypting, in
-/// seconds. Plaintext seen within this window is reported as a problem.
+/// How long a plaintext flow is reported as a problem after its last packet, in seconds. Applies to
+/// flows between members that should already be encrypting.
 const UNENCRYPTED_REPORT_WINDOW_SECS: u32 = 2;
 
 /// Counts the probes that each peer has not answered.
@@ -28,7 +28,8 @@ struct PeerProbeState {
 }
 
 impl ProbeTracker {
-    /// Starts a round of connectivity probes. Counts one more unanswered probe for each given peer.
+    /// Records that a connectivity probe is being sent to each of `peers`. A probe counts as
+    /// unanswered until the peer responds.
     pub fn start_probe_round(&mut self, peers: &BTreeSet<IpAddr>) {
         self.peers.retain(|address, _| peers.contains(address));
         for address in peers {
@@ -68,16 +69,16 @@ impl ProbeTracker {
 
 /// Adds the flows that are still unencrypted to `report`.
 ///
-/// `recorded` holds the plaintext flows that the kernel saw, each with its idle time in seconds.
-/// Members migrate to encryption in steps. `step_for_peer` returns the step that applies to traffic
-/// with a peer, or `None` for a non-member.
+/// * `recorded` holds the plaintext flows that the kernel saw, each with its idle time in seconds.
+/// * `step_for_peer` returns how far traffic with a peer has migrated from plaintext to encryption,
+///   or `None` if the peer is not a member.
 pub fn report_unencrypted_flows(
     report: &mut TrafficReport,
     mut recorded: Vec<(Flow, u32)>,
     step_for_peer: impl Fn(IpAddr) -> Option<MigrationStep>,
 ) {
-    // Keep only the newest record of each flow. A kernel record includes the reason that the flow
-    // is unencrypted, so a changed reason creates a duplicate.
+    // Keep only the newest record of each flow. The kernel adds another record whenever a flow is
+    // left unencrypted for a different reason.
     let key = |flow: &Flow| (flow.direction, flow.peer, flow.protocol, flow.port);
     recorded.sort_by_key(|(flow, idle)| (key(flow), *idle));
     recorded.dedup_by_key(|(flow, _)| key(flow));

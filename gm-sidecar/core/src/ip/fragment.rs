@@ -106,8 +106,8 @@ impl<'a> Fragments<'a> {
         head.copy_from_slice(header);
         payload.copy_from_slice(&self.packet[range.clone()]);
         head[2..4].copy_from_slice(&length.to_be_bytes());
-        // Add the original packet's fragment offset, because that packet may already be a fragment.
-        // For the same reason, copy its More Fragments flag to the last fragment.
+        // The original packet may itself be a fragment. Add its offset to each new fragment's
+        // offset, and copy its More Fragments flag to the last new fragment.
         let flags_and_offset = u16::from_be_bytes([self.packet[6], self.packet[7]]);
         let offset = (flags_and_offset & FRAGMENT_OFFSET_MASK)
             + ((range.start - self.header_length) / 8) as u16;
