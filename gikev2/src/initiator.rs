@@ -43,7 +43,7 @@ use crate::wire::{
 use crate::{Entropy, Transmit};
 
 use established::CachedResponse;
-use state::{KeyedSa, PendingRequest, State};
+use state::{IkeSaWithKeys, PendingRequest, State};
 
 /// A registration attempt and the resulting IKE SA.
 pub struct Initiator {
@@ -302,7 +302,7 @@ impl Initiator {
     fn send_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
-        sa: &mut KeyedSa,
+        sa: &mut IkeSaWithKeys,
         exchange: ExchangeType,
         payloads: &[Payload],
     ) -> Result<(), InitiatorError> {

@@ -13,13 +13,13 @@ use crate::wire::{
     RekeyKeyBag, RekeySaPolicy, RekeySpi, Spi, WrappedKey,
 };
 
-use super::policy::{KeyPolicyMismatch, data_sa_cipher, rekey_sa_cipher};
+use super::policy::{PolicyOrKeyError, data_sa_cipher, rekey_sa_cipher};
 
 /// Splits keying material into the keys of a Rekey SA. Fails if the length is wrong.
 pub(crate) fn split_rekey_sa_keys(
     policy: &RekeySaPolicy,
     material: &Secret,
-) -> Result<RekeySaKeys, KeyPolicyMismatch> {
+) -> Result<RekeySaKeys, PolicyOrKeyError> {
     let cipher = rekey_sa_cipher(policy)?;
     RekeySaKeys::new(cipher, material)
         .map_err(|_| "the Rekey SA's keying material has the wrong length")
@@ -31,7 +31,7 @@ pub(crate) fn unwrap_data_keys(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,
     default_key: &Secret,
-) -> Result<Vec<(Spi, Secret)>, KeyPolicyMismatch> {
+) -> Result<Vec<(Spi, Secret)>, PolicyOrKeyError> {
     let mut seen = BTreeSet::new();
     let mut keys = Vec::new();
     for bag in download.data_sa_key_bags() {

@@ -10,7 +10,7 @@ use crate::wire::{
 };
 
 /// An error message that explains why a group policy or its keys are invalid.
-pub(crate) type KeyPolicyMismatch = &'static str;
+pub(crate) type PolicyOrKeyError = &'static str;
 
 /// The key wrap algorithm of every IKE SA and Rekey SA.
 const KEY_WRAP_ALGORITHM: KeyWrapId = KeyWrapId::KW_5649_256;
@@ -32,7 +32,7 @@ pub(crate) fn validate_gsa(
     gsa: &GroupSecurityAssociation,
     notifies: &[Notify],
     exchange: GsaExchangeKind,
-) -> Result<(), KeyPolicyMismatch> {
+) -> Result<(), PolicyOrKeyError> {
     if gsa.policies.is_empty() {
         return Err("the GSA payload contains no SA");
     }
@@ -72,7 +72,7 @@ pub(crate) fn validate_gsa(
 fn validate_rekey_sa_policy(
     policy: &RekeySaPolicy,
     exchange: GsaExchangeKind,
-) -> Result<(), KeyPolicyMismatch> {
+) -> Result<(), PolicyOrKeyError> {
     if policy.spi.initiator_half().is_zero() || policy.spi.responder_half().is_zero() {
         return Err("invalid Rekey SA SPI: its first or last 8 bytes are all zero");
     }
@@ -104,7 +104,7 @@ fn validate_data_sa_policy(
     policy: &DataSaPolicy,
     exchange: GsaExchangeKind,
     with_rekey_sa: bool,
-) -> Result<(), KeyPolicyMismatch> {
+) -> Result<(), PolicyOrKeyError> {
     if policy.spi < Spi::MIN_UNRESERVED {
         return Err("a data SA's SPI is in the reserved range");
     }
@@ -145,7 +145,7 @@ fn is_valid_lifetime(seconds: Option<u32>, multicast_rekey: bool) -> bool {
 fn check_key_wrap_strength(
     key_wrap: KeyWrapId,
     cipher: AeadAlgorithm,
-) -> Result<(), KeyPolicyMismatch> {
+) -> Result<(), PolicyOrKeyError> {
     match key_wrap.key_length() {
         Some(length) if length >= cipher.key_length() => Ok(()),
         _ => Err("the wrapping key is shorter than the cipher key that it protects"),
@@ -157,7 +157,7 @@ fn check_key_wrap_strength(
 fn check_transform_types(
     transforms: &[Transform],
     allowed: &[TransformType],
-) -> Result<(), KeyPolicyMismatch> {
+) -> Result<(), PolicyOrKeyError> {
     let mut seen = BTreeSet::new();
     for transform in transforms {
         let is_integ_none =
@@ -176,7 +176,7 @@ fn check_transform_types(
 ///
 /// Fails unless the Rekey SA wraps keys with KW_5649_256, as the IKE SA does. Both SAs use the same
 /// logical key hierarchy (LKH) keys, so they need the same key wrap algorithm.
-pub(crate) fn rekey_sa_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
+pub(crate) fn rekey_sa_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, PolicyOrKeyError> {
     let cipher = policy
         .transform(TransformType::ENCRYPTION)
         .and_then(AeadAlgorithm::from_transform)
@@ -192,7 +192,7 @@ pub(crate) fn rekey_sa_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, K
 
 /// Returns the cipher of a data SA. Fails unless the SA uses ESP with an AEAD cipher and 32-bit
 /// sequence numbers (RFC 9838 §4.4.2.1).
-pub(crate) fn data_sa_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, KeyPolicyMismatch> {
+pub(crate) fn data_sa_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, PolicyOrKeyError> {
     if policy.protocol != ProtocolId::ESP {
         return Err("a data SA's protocol is not ESP");
     }
@@ -221,7 +221,7 @@ mod tests {
         for cipher in [AesGcm128, AesGcm256, ChaCha20Poly1305] {
             assert_eq!(check_key_wrap_strength(KEY_WRAP_ALGORITHM, cipher), Ok(()));
         }
-        const WRAP_KEY_TOO_SHORT: Result<(), KeyPolicyMismatch> =
+        const WRAP_KEY_TOO_SHORT: Result<(), PolicyOrKeyError> =
             Err("the wrapping key is shorter than the cipher key that it protects");
         assert_eq!(
             check_key_wrap_strength(KeyWrapId::KW_5649_128, AesGcm128),

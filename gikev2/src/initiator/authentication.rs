@@ -9,7 +9,7 @@ use crate::wire::{
 };
 
 use super::registration::parse_registration_response;
-use super::state::{AuthenticatedSa, KeyedSa, PendingRequest, State};
+use super::state::{AuthenticatedSa, IkeSaWithKeys, PendingRequest, State};
 use super::{
     Config, Event, ExchangeContext, IkeSaPurpose, Initiator, InitiatorError,
     RegistrationParameters, RegistrationRejection,
@@ -20,7 +20,7 @@ impl Initiator {
     pub(super) fn send_auth_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
-        mut sa: Box<KeyedSa>,
+        mut sa: Box<IkeSaWithKeys>,
     ) -> Result<(), InitiatorError> {
         let local_identity = &self.config.identity;
         let auth_context = AuthContext {
@@ -81,7 +81,7 @@ impl Initiator {
     pub(super) fn handle_auth_response(
         &mut self,
         cx: &mut ExchangeContext<'_>,
-        mut sa: Box<KeyedSa>,
+        mut sa: Box<IkeSaWithKeys>,
         message_id: u32,
         response: Payloads,
     ) {
@@ -163,7 +163,7 @@ impl Initiator {
     /// Checks that the key server's identity is allowed, then verifies its AUTH payload.
     fn authenticate_key_server(
         &self,
-        sa: &KeyedSa,
+        sa: &IkeSaWithKeys,
         message_id: u32,
         response: &Payloads,
     ) -> Result<Identification, AuthenticationError> {

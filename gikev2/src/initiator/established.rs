@@ -16,7 +16,7 @@ use crate::wire::{
 
 use super::authentication::build_registration_payloads;
 use super::inband_rekey;
-use super::state::{KeyedSa, PendingRequest, State};
+use super::state::{IkeSaWithKeys, PendingRequest, State};
 use super::{Event, ExchangeContext, Initiator, InitiatorError, RegistrationParameters};
 
 /// The last response sent, cached for retransmitted requests.
@@ -124,7 +124,7 @@ impl Initiator {
         {
             return;
         }
-        let Some(KeyedSa { schedule, peer, .. }) = self.state.keyed_sa() else {
+        let Some(IkeSaWithKeys { schedule, peer, .. }) = self.state.keyed_sa() else {
             return;
         };
         if matches!(message.protected, Some(ProtectedPayload::Fragment(_))) && !peer.fragmentation {
@@ -205,7 +205,7 @@ impl Initiator {
         let State::Established(authenticated_sa, _) = &self.state else {
             return;
         };
-        let KeyedSa { schedule, peer, .. } = &authenticated_sa.keyed_sa;
+        let IkeSaWithKeys { schedule, peer, .. } = &authenticated_sa.keyed_sa;
         let is_unfragmented = matches!(message.protected, Some(ProtectedPayload::Unfragmented(_)));
         let allowed = match header.exchange {
             // Ignore INFORMATIONAL and CREATE_CHILD_SA requests if they are fragmented. Valid

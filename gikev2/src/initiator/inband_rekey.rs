@@ -5,7 +5,7 @@ use crate::exchange::delivery::{InbandRekey, merge_delete_payloads};
 use crate::exchange::key_download;
 use crate::exchange::key_schedule::KeySchedule;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, GsaExchangeKind, KeyPolicyMismatch};
+use crate::exchange::policy::{self, GsaExchangeKind, PolicyOrKeyError};
 
 use super::registration::unwrap_rekey_sa_key;
 
@@ -14,7 +14,7 @@ pub(super) fn parse_rekey(
     schedule: &KeySchedule,
     message_id: u32,
     request: Payloads,
-) -> Result<InbandRekey, KeyPolicyMismatch> {
+) -> Result<InbandRekey, PolicyOrKeyError> {
     if request.authentication.is_some() {
         return Err("unexpected AUTH payload in GSA_INBAND_REKEY");
     }

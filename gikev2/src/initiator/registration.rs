@@ -4,11 +4,11 @@
 use crate::Secret;
 use crate::exchange::key_download;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, GsaExchangeKind, KeyPolicyMismatch};
+use crate::exchange::policy::{self, GsaExchangeKind, PolicyOrKeyError};
 use crate::keys::tree::WorkingKeyPath;
 use crate::wire::{GroupSecurityAssociation, KeyDownload, NotifyType, RekeySpi};
 
-use super::state::{AuthenticatedSa, KeyedSa};
+use super::state::{AuthenticatedSa, IkeSaWithKeys};
 use super::{InitiatorError, Registration, RegistrationParameters};
 
 /// Maximum number of Sender-IDs accepted, regardless of how many were requested.
@@ -20,7 +20,7 @@ pub(super) fn parse_registration_response(
     parameters: &RegistrationParameters,
     response: Payloads,
 ) -> Result<Registration, InitiatorError> {
-    let KeyedSa { schedule, peer, .. } = &authenticated_sa.keyed_sa;
+    let IkeSaWithKeys { schedule, peer, .. } = &authenticated_sa.keyed_sa;
     let registration_id = response
         .find_notify(NotifyType::GETVPN_REGISTRATION_ID)
         .filter(|_| peer.is_getvpn)
@@ -74,7 +74,7 @@ pub(super) fn unwrap_rekey_sa_key(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,
     default_key: &Secret,
-) -> Result<(Option<(RekeySpi, Secret)>, WorkingKeyPath), KeyPolicyMismatch> {
+) -> Result<(Option<(RekeySpi, Secret)>, WorkingKeyPath), PolicyOrKeyError> {
     let (policy, bag) = match (gsa.rekey_sa_policy(), download.rekey_sa_key_bag()) {
         (None, None) => return Ok((None, WorkingKeyPath::default())),
         (Some(policy), Some(bag)) if policy.spi == bag.spi => (policy, bag),
@@ -99,7 +99,7 @@ fn check_sender_ids(
     gsa: &GroupSecurityAssociation,
     parameters: &RegistrationParameters,
     sender_ids: &[u32],
-) -> Result<(), KeyPolicyMismatch> {
+) -> Result<(), PolicyOrKeyError> {
     if sender_ids.is_empty() {
         return Ok(());
     }

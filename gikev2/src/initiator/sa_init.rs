@@ -16,7 +16,7 @@ use crate::wire::{
     NotifyType, Payload, SecurityAssociation, VendorId,
 };
 
-use super::state::{KeyedSa, PeerCapabilities, SaInitState, State};
+use super::state::{IkeSaWithKeys, PeerCapabilities, SaInitState, State};
 use super::{Config, ExchangeContext, IkeSaPurpose, Initiator, InitiatorError, NatTraversal};
 
 /// Maximum number of IKE_SA_INIT retries for a cookie or a different key exchange method.
@@ -207,7 +207,7 @@ impl Initiator {
     fn send_intermediate_request(
         &mut self,
         cx: &mut ExchangeContext<'_>,
-        mut sa: Box<KeyedSa>,
+        mut sa: Box<IkeSaWithKeys>,
         method: KeyExchangeMethod,
     ) -> Result<(), InitiatorError> {
         let key_exchange = begin_key_exchange(method, cx)?;
@@ -225,7 +225,7 @@ impl Initiator {
     pub(super) fn handle_intermediate_response(
         &mut self,
         cx: &mut ExchangeContext<'_>,
-        mut sa: Box<KeyedSa>,
+        mut sa: Box<IkeSaWithKeys>,
         key_exchange: &PendingKeyExchange,
         response: &Payloads,
     ) -> Result<(), InitiatorError> {
@@ -267,7 +267,7 @@ fn derive_ike_sa(
     response: &Payloads,
     header: &Header,
     bytes: &[u8],
-) -> Option<Box<KeyedSa>> {
+) -> Option<Box<IkeSaWithKeys>> {
     let selected = response.security_association.as_ref()?;
     let peer_ke = response.key_exchange.as_ref()?;
     let nonce = response.nonce.as_ref()?;
@@ -305,7 +305,7 @@ fn derive_ike_sa(
         request: sa_init.request.clone(),
         response: bytes.to_vec(),
     };
-    Some(Box::new(KeyedSa {
+    Some(Box::new(IkeSaWithKeys {
         schedule,
         transcript,
         peer,

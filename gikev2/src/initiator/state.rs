@@ -13,9 +13,9 @@ pub(super) enum State {
     /// Waiting for the IKE_SA_INIT response.
     SaInit(Box<SaInitState>),
     /// Waiting for the IKE_INTERMEDIATE response that completes the additional key exchange.
-    Intermediate(Box<KeyedSa>, Box<PendingKeyExchange>),
+    Intermediate(Box<IkeSaWithKeys>, Box<PendingKeyExchange>),
     /// Waiting for the GSA_AUTH or IKE_AUTH response.
-    Authenticating(Box<KeyedSa>),
+    Authenticating(Box<IkeSaWithKeys>),
     /// The IKE SA is established.
     Established(Box<AuthenticatedSa>, PendingRequest),
     Closed,
@@ -23,7 +23,7 @@ pub(super) enum State {
 
 impl State {
     /// Returns the IKE SA, or `None` during IKE_SA_INIT and after the SA is closed.
-    pub(super) fn keyed_sa(&self) -> Option<&KeyedSa> {
+    pub(super) fn keyed_sa(&self) -> Option<&IkeSaWithKeys> {
         match self {
             Self::Intermediate(sa, _) | Self::Authenticating(sa) => Some(sa),
             Self::Established(authenticated_sa, _) => Some(&authenticated_sa.keyed_sa),
@@ -52,7 +52,7 @@ pub(super) struct SaInitState {
 }
 
 /// An IKE SA whose keys have been derived.
-pub(super) struct KeyedSa {
+pub(super) struct IkeSaWithKeys {
     pub(super) schedule: KeySchedule,
     /// The IKE_SA_INIT messages, cleared after authentication.
     pub(super) transcript: Transcript,
@@ -61,7 +61,7 @@ pub(super) struct KeyedSa {
 
 /// An IKE SA whose key server is authenticated.
 pub(super) struct AuthenticatedSa {
-    pub(super) keyed_sa: KeyedSa,
+    pub(super) keyed_sa: IkeSaWithKeys,
     pub(super) identity: crate::wire::Identification,
     /// Whether the member is registered with a group over this IKE SA.
     pub(super) registered: bool,

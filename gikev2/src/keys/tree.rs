@@ -80,7 +80,7 @@ impl WorkingKeyPath {
         }
         let mut outcome = KeyPathError::NoPath;
         for sa_key in sa_keys {
-            match self.unwrap_chain(sa_key, wrap_keys, default_key) {
+            match self.unwrap_key_chain(sa_key, wrap_keys, default_key) {
                 Ok(found) => return Ok(found),
                 Err(KeyPathError::NoPath) => {}
                 Err(error) => outcome = error,
@@ -93,7 +93,7 @@ impl WorkingKeyPath {
     ///
     /// Each wrapped key carries the ID of its wrapping key. This method follows those IDs to a key
     /// that the member already has, then decrypts the keys in reverse order.
-    fn unwrap_chain(
+    fn unwrap_key_chain(
         &self,
         sa_key: &WrappedKey,
         wrap_keys: &[WrappedKey],

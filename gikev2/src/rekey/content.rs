@@ -8,7 +8,7 @@ use crate::crypto::public_key::PublicKey;
 use crate::exchange::delivery::{InbandRekey, Registration, SaDeletions, merge_delete_payloads};
 use crate::exchange::key_download;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, GsaExchangeKind, KeyPolicyMismatch};
+use crate::exchange::policy::{self, GsaExchangeKind, PolicyOrKeyError};
 use crate::keys::tree::WorkingKeyPath;
 use crate::wire::payload::PayloadChain;
 use crate::wire::private::PrivateUseMode;
@@ -45,7 +45,7 @@ pub(super) struct RekeyContent {
 pub(super) fn rekey_sa_from_registration(
     now: Instant,
     registration: &Registration,
-) -> Result<Option<RekeySa>, KeyPolicyMismatch> {
+) -> Result<Option<RekeySa>, PolicyOrKeyError> {
     let Some(policy) = registration.gsa.rekey_sa_policy() else {
         return Ok(None);
     };
@@ -87,7 +87,7 @@ pub(super) fn rekey_sa_from_registration(
 fn parse_next_auth_key(
     gsa: &GroupSecurityAssociation,
     algorithm_identifier: &[u8],
-) -> Result<Option<PublicKey>, KeyPolicyMismatch> {
+) -> Result<Option<PublicKey>, PolicyOrKeyError> {
     let group_wide = gsa.group_wide.as_ref();
     let Some(bytes) = group_wide.and_then(|policy| policy.next_auth_key.as_deref()) else {
         return Ok(None);
@@ -105,7 +105,7 @@ pub(super) fn rekey_sa_from_inband_rekey(
     now: Instant,
     current: Option<&RekeySa>,
     rekey: &InbandRekey,
-) -> Result<Option<RekeySa>, KeyPolicyMismatch> {
+) -> Result<Option<RekeySa>, PolicyOrKeyError> {
     let policy = rekey
         .gsa
         .as_ref()
@@ -219,7 +219,7 @@ fn validate_rekey(
     gsa: &GroupSecurityAssociation,
     notifies: &[Notify],
     keys: &KeyDownload,
-) -> Result<(), KeyPolicyMismatch> {
+) -> Result<(), PolicyOrKeyError> {
     policy::validate_gsa(gsa, notifies, GsaExchangeKind::Rekey)?;
     if keys
         .member_key_bag()

@@ -223,7 +223,7 @@ impl KeyTree {
         let missing = TreePosition::from_leaf_index(leaf)
             .path_to_root()
             .filter(|position| !self.nodes.contains_key(position));
-        self.build_change(Vec::new(), missing, entropy)
+        self.build_tree_change(Vec::new(), missing, entropy)
     }
 
     /// Computes the tree change that excludes the members at `leaves`. The change removes those
@@ -256,14 +256,14 @@ impl KeyTree {
             }
         }
         ancestors.retain(|position| !removed.contains(position));
-        self.build_change(
+        self.build_tree_change(
             removed.into_iter().collect(),
             ancestors.into_iter(),
             entropy,
         )
     }
 
-    fn build_change(
+    fn build_tree_change(
         &self,
         removed: Vec<TreePosition>,
         created: impl Iterator<Item = TreePosition>,

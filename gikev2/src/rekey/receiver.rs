@@ -157,7 +157,7 @@ impl Receiver {
         let new = content::rekey_sa_from_inband_rekey(now, self.sas.last(), rekey)
             .map_err(RekeyError::Setup)?;
         if let Some(gsa) = &rekey.gsa {
-            self.record_next_spis_and_delay(gsa);
+            self.store_next_spis_and_deactivation_delay(gsa);
         }
         let spi = new.as_ref().map(|sa| sa.spi);
         if let Some(new) = new {
@@ -169,7 +169,7 @@ impl Receiver {
 
     fn apply_registration(&mut self, now: Instant, sa: RekeySa, registration: &mut Registration) {
         self.private = registration.private;
-        self.record_next_spis_and_delay(&registration.gsa);
+        self.store_next_spis_and_deactivation_delay(&registration.gsa);
         self.working_key_path = std::mem::take(&mut registration.working_key_path);
         let key = &registration.acknowledgement_key;
         self.acknowledgement = registration
@@ -198,7 +198,7 @@ impl Receiver {
         self.sas.push(sa);
     }
 
-    fn record_next_spis_and_delay(&mut self, gsa: &GroupSecurityAssociation) {
+    fn store_next_spis_and_deactivation_delay(&mut self, gsa: &GroupSecurityAssociation) {
         if let Some(policy) = gsa.rekey_sa_policy() {
             for spi in policy.next_spis.iter().take(MAX_ANNOUNCED_SPIS) {
                 if self.announced_spis.len() < MAX_ANNOUNCED_SPIS {

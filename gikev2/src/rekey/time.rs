@@ -87,7 +87,7 @@ pub(super) fn build_time_query(
     estimate_ms: u64,
     key: &Secret,
 ) -> Result<Vec<u8>, WriteError> {
-    let content = encode_content(registration_id, nonce, estimate_ms);
+    let content = encode_notify_content(registration_id, nonce, estimate_ms);
     mac_message::build(QUERY_MESSAGE_KIND, spi, 0, &content, key)
 }
 
@@ -101,7 +101,7 @@ pub(super) fn build_registration_check(
     nonce: u64,
     key: &Secret,
 ) -> Result<Vec<u8>, WriteError> {
-    let content = encode_content(registration_id, nonce, 0);
+    let content = encode_notify_content(registration_id, nonce, 0);
     let header_message_id = next_message_id.saturating_add(1);
     mac_message::build(QUERY_MESSAGE_KIND, spi, header_message_id, &content, key)
 }
@@ -128,7 +128,7 @@ pub(super) fn parse_registration_check_response(
 /// [`MacMessageError`].
 pub fn parse(message: &[u8]) -> Result<TimeQuery, MacMessageError> {
     let message = MacMessage::parse(QUERY_MESSAGE_KIND, message)?;
-    let [registration_id, nonce, estimate_ms] = decode_content(&message.content);
+    let [registration_id, nonce, estimate_ms] = decode_notify_content(&message.content);
     Ok(TimeQuery {
         registration_id,
         estimate_ms,
@@ -168,7 +168,7 @@ impl TimeQuery {
     ///
     /// Never fails in practice. The `Result` comes from the encoder.
     pub fn build_response(&self, pseudotime_ms: u64, key: &Secret) -> Result<Vec<u8>, WriteError> {
-        let content = encode_content(self.registration_id, self.nonce, pseudotime_ms);
+        let content = encode_notify_content(self.registration_id, self.nonce, pseudotime_ms);
         mac_message::build(RESPONSE_MESSAGE_KIND, self.message.spi, 0, &content, key)
     }
 }
@@ -182,17 +182,17 @@ pub(super) fn parse_time_response(
     key: &Secret,
 ) -> Option<u64> {
     let response = MacMessage::parse(RESPONSE_MESSAGE_KIND, message).ok()?;
-    let [registration, echoed_nonce, pseudotime_ms] = decode_content(&response.content);
+    let [registration, echoed_nonce, pseudotime_ms] = decode_notify_content(&response.content);
     let matches_query = registration == registration_id && echoed_nonce == nonce;
     (matches_query && response.verify(key)).then_some(pseudotime_ms)
 }
 
-fn encode_content(registration_id: u64, nonce: u64, pseudotime_ms: u64) -> Vec<u8> {
+fn encode_notify_content(registration_id: u64, nonce: u64, pseudotime_ms: u64) -> Vec<u8> {
     let numbers = [registration_id, nonce, pseudotime_ms];
     numbers.map(u64::to_be_bytes).concat()
 }
 
-fn decode_content(content: &[u8; NOTIFY_CONTENT_LENGTH]) -> [u64; 3] {
+fn decode_notify_content(content: &[u8; NOTIFY_CONTENT_LENGTH]) -> [u64; 3] {
     let mut numbers = [0; 3];
     for (number, bytes) in numbers.iter_mut().zip(content.as_chunks::<8>().0) {
         *number = u64::from_be_bytes(*bytes);

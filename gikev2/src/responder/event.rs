@@ -12,7 +12,7 @@ use crate::wire::{
 
 /// Maximum number of data SAs that a member can report as close to their key usage limit. This is
 /// more than the number of SAs in any group.
-pub(super) const MAX_NEARLY_EXHAUSTED_SAS: usize = 64;
+pub(super) const MAX_USAGE_REPORT_SPIS: usize = 64;
 
 /// A handle to a pending registration request. It becomes stale once the response is sent or the
 /// IKE SA closes.

@@ -11,7 +11,7 @@ use crate::wire::group_id::is_valid_group_id;
 use crate::wire::{Header, KeyDownload, MemberKeyBag, Notify, NotifyType, Payload};
 use crate::{Entropy, Secret};
 
-use super::event::MAX_NEARLY_EXHAUSTED_SAS;
+use super::event::MAX_USAGE_REPORT_SPIS;
 use super::ike_sa::{IkeSa, PendingRegistration, State};
 use super::{
     Event, ExchangeContext, IkeSaHandle, RegistrationHandle, RegistrationRejection,
@@ -181,7 +181,7 @@ impl Responder {
             .filter(|_| sa.peer.is_getvpn)
             .and_then(Notify::data_as_spis)
             .unwrap_or_default();
-        used_traffic_keys.truncate(MAX_NEARLY_EXHAUSTED_SAS);
+        used_traffic_keys.truncate(MAX_USAGE_REPORT_SPIS);
         let (Ok(acknowledgement_key), Some(proposal)) = (
             sa.schedule.derive_acknowledgement_key(),
             sa.schedule.suite().ike_proposal(),

@@ -64,5 +64,5 @@ pub mod protocol {
     pub const SCTP: u8 = 132;
     /// An experimental protocol number (RFC 3692). getvpn uses it as the ESP Next Header value when
     /// the payload starts with an anti-replay timestamp header (IP-D3P).
-    pub const EXPERIMENTAL: u8 = 253;
+    pub const TIMESTAMP_HEADER: u8 = 253;
 }

@@ -33,7 +33,7 @@ pub(super) fn check_name_constraints(
         let match_subtrees = |trees: Option<&[GeneralSubtree<'_>]>| -> Vec<Option<bool>> {
             let trees = trees.unwrap_or_default().iter();
             let trees = trees.filter(|it| is_same_name_type(&it.base, name));
-            trees.map(|it| is_in_subtree(name, &it.base)).collect()
+            trees.map(|it| matches_name_constraint(name, &it.base)).collect()
         };
         let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));
@@ -52,7 +52,7 @@ fn is_same_name_type(left: &GeneralName<'_>, right: &GeneralName<'_>) -> bool {
 
 /// Returns whether `name` falls under the X.509 name constraint `base`. Returns `None` if the two
 /// have different or unsupported name types.
-fn is_in_subtree(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
+fn matches_name_constraint(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
             Some(host_matches_constraint(name, base, true))

@@ -167,7 +167,7 @@ impl Receiver {
             sa.mark_last_rekey_acknowledged(now);
         }
         if let Some(gsa) = &content.gsa {
-            self.record_next_spis_and_delay(gsa);
+            self.store_next_spis_and_deactivation_delay(gsa);
         }
         if let Some(path) = content.new_path {
             self.working_key_path = path;

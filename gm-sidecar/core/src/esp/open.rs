@@ -44,7 +44,7 @@ impl EspHeader {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OpenedPacket {
+pub struct DecryptedPacket {
     /// Byte range of the inner packet within the ESP packet, including any TFC padding.
     pub inner: Range<usize>,
     /// The packet's anti-replay timestamp on the group clock, in milliseconds, if present.
@@ -64,7 +64,7 @@ pub fn open(
     family: Family,
     delay_header: bool,
     packet: &mut [u8],
-) -> Result<OpenedPacket, DropReason> {
+) -> Result<DecryptedPacket, DropReason> {
     let text_and_icv = packet
         .get_mut(ESP_HEADER_LEN..)
         .ok_or(DropReason::EspMalformed)?;
@@ -101,15 +101,15 @@ pub fn open(
     }
     if !delay_header {
         return match next {
-            _ if next == next_header(family) => Ok(OpenedPacket {
+            _ if next == next_header(family) => Ok(DecryptedPacket {
                 inner: ESP_HEADER_LEN..ESP_HEADER_LEN + inner_length,
                 pseudotime: None,
             }),
-            protocol::EXPERIMENTAL => Err(DropReason::DelayHeader),
+            protocol::TIMESTAMP_HEADER => Err(DropReason::DelayHeader),
             _ => Err(DropReason::UnexpectedNextHeader),
         };
     }
-    if next != protocol::EXPERIMENTAL {
+    if next != protocol::TIMESTAMP_HEADER {
         return Err(DropReason::DelayHeader);
     }
     let (inner_protocol, milliseconds) = inner
@@ -119,7 +119,7 @@ pub fn open(
     if inner_protocol != next_header(family) {
         return Err(DropReason::UnexpectedNextHeader);
     }
-    Ok(OpenedPacket {
+    Ok(DecryptedPacket {
         inner: ESP_HEADER_LEN + timestamp_header::HEADER_LEN..ESP_HEADER_LEN + inner_length,
         pseudotime: Some(milliseconds),
     })

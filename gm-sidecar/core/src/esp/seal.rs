@@ -63,7 +63,7 @@ impl Sealer {
                 next_header(self.family),
                 milliseconds,
             ));
-            next = protocol::EXPERIMENTAL;
+            next = protocol::TIMESTAMP_HEADER;
         }
         let padding = layout.padding_length(inner_len);
         let end = text.len();

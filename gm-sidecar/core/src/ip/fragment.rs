@@ -9,7 +9,7 @@ use super::header::{Header, IPV4_HEADER_LEN, MalformedPacket};
 const MORE_FRAGMENTS: u16 = 0x2000;
 const FRAGMENT_OFFSET_MASK: u16 = 0x1fff;
 /// The "copied" flag of an IPv4 option type: the option is repeated in every fragment.
-const OPTION_COPIED: u8 = 0x80;
+const IP_OPTION_COPIED_FLAG: u8 = 0x80;
 
 /// An IPv4 packet split into fragments.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl<'a> Fragments<'a> {
         let mut later = [0; 60];
         later[..IPV4_HEADER_LEN].copy_from_slice(&packet[..IPV4_HEADER_LEN]);
         let options = packet.get(IPV4_HEADER_LEN..length).ok_or(MalformedPacket)?;
-        let later_length = IPV4_HEADER_LEN + copy_options(options, &mut later[IPV4_HEADER_LEN..])?;
+        let later_length = IPV4_HEADER_LEN + copy_ipv4_options(options, &mut later[IPV4_HEADER_LEN..])?;
         later[0] = 0x40 | (later_length / 4) as u8;
         let round_down_to_8 = |space: usize| space / 8 * 8;
         let first_payload = round_down_to_8(mtu.saturating_sub(length));
@@ -125,7 +125,7 @@ impl<'a> Fragments<'a> {
 
 /// Writes the IPv4 options that every fragment must repeat. Returns the number of bytes written to
 /// `out`, rounded up to a multiple of 4.
-fn copy_options(options: &[u8], out: &mut [u8]) -> Result<usize, MalformedPacket> {
+fn copy_ipv4_options(options: &[u8], out: &mut [u8]) -> Result<usize, MalformedPacket> {
     let mut from = 0;
     let mut to = 0;
     while let Some(&kind) = options.get(from) {
@@ -138,7 +138,7 @@ fn copy_options(options: &[u8], out: &mut [u8]) -> Result<usize, MalformedPacket
             .get(from..from + length)
             .filter(|_| length > 0)
             .ok_or(MalformedPacket)?;
-        if kind & OPTION_COPIED != 0 {
+        if kind & IP_OPTION_COPIED_FLAG != 0 {
             out.get_mut(to..to + length)
                 .ok_or(MalformedPacket)?
                 .copy_from_slice(option);
