@@ -47,7 +47,9 @@ fn write_field_rows(page: &mut String, node: &Value, path: &str) {
         let path = format!("{path}.{name}");
         let default = match child.get("default") {
             Some(default) if !default.is_object() => format_as_inline_code(default),
-            _ if json_array_strings(&node["required"]).any(|it| it == name) => "required".to_owned(),
+            _ if json_array_strings(&node["required"]).any(|it| it == name) => {
+                "required".to_owned()
+            }
             _ => String::new(),
         };
         let (field_type, meaning) = (describe_type(child), escaped_description(child));

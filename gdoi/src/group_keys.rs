@@ -68,9 +68,9 @@ pub(crate) fn validate_key_download(
     }
     if kind == KeyDownloadKind::Incremental {
         return match keys.sender_ids {
-            Some(_) => Err(
-                "the rekey contains Sender-IDs, which can only be assigned during registration",
-            ),
+            Some(_) => {
+                Err("the rekey contains Sender-IDs, which can only be assigned during registration")
+            }
             None => Ok(()),
         };
     }

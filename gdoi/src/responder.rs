@@ -18,7 +18,7 @@ use std::time::Instant;
 
 pub use config::{Config, Limits, PreSharedKeys};
 pub use event::{
-    Phase1SaHandle, Event, RegistrationHandle, RegistrationRequest, RejectReason, RespondError,
+    Event, Phase1SaHandle, RegistrationHandle, RegistrationRequest, RejectReason, RespondError,
 };
 
 use gikev2::exchange::ExchangeContext;

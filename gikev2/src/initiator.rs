@@ -26,7 +26,7 @@ pub use config::{Config, IkeSaPurpose, NatTraversal, RegistrationParameters};
 pub use error::InitiatorError;
 pub use event::Event;
 #[cfg(debug_assertions)]
-pub use key_export::DissectorKeys;
+pub use key_export::ExportedIkeSaKeys;
 
 use crate::exchange::ExchangeContext;
 use crate::exchange::datagram::{NAT_TRAVERSAL_PORT, add_non_esp_marker, strip_non_esp_marker};

@@ -43,7 +43,8 @@ impl CredentialWatcher {
     /// Polls the credential files and resolves the DNS names in `keyServerNames`. Sends changes to
     /// `updates` until the channel closes.
     pub async fn run(mut self, updates: mpsc::Sender<ConfigUpdate>) {
-        let [mut poll, mut resolve] = [POLL_INTERVAL, DNS_REFRESH_INTERVAL].map(tokio::time::interval);
+        let [mut poll, mut resolve] =
+            [POLL_INTERVAL, DNS_REFRESH_INTERVAL].map(tokio::time::interval);
         loop {
             let update = tokio::select! {
                 _ = poll.tick() => {

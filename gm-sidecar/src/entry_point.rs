@@ -225,7 +225,9 @@ fn run_pod() -> Result<(), ExitError> {
     // replacement process can bind the same ports.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
     handed_over.map_err(|error| {
-        ExitError::runtime_error(format!("cannot hand over traffic to the new member process: {error}"))
+        ExitError::runtime_error(format!(
+            "cannot hand over traffic to the new member process: {error}"
+        ))
     })
 }
 

@@ -313,7 +313,10 @@ impl RoutingManager {
             if let (Some(rule), Ok(offset)) = (old_rules.get(index), u32::try_from(index)) {
                 let preference = old_first.saturating_add(offset);
                 self.kernel
-                    .delete_rule(&self.replace_main_lookup_with_goto(rule, preference), preference)
+                    .delete_rule(
+                        &self.replace_main_lookup_with_goto(rule, preference),
+                        preference,
+                    )
                     .await?;
             }
         }
@@ -450,7 +453,10 @@ impl RoutingManager {
             if let (Some(rule), Ok(offset)) = (desired.get(index), u32::try_from(index)) {
                 let preference = first.saturating_add(offset);
                 self.kernel
-                    .add_rule(&self.replace_main_lookup_with_goto(rule, preference), preference)
+                    .add_rule(
+                        &self.replace_main_lookup_with_goto(rule, preference),
+                        preference,
+                    )
                     .await?;
             }
         }

@@ -100,7 +100,7 @@ impl Site {
 
     /// Returns the IKE identity (`FQDN:HOST`) of the GroupMember called `name`. Returns `name`
     /// unchanged if there is no such GroupMember.
-    pub(crate) fn resolve_member(&self, name: String) -> String {
+    pub(crate) fn resolve_member_identity(&self, name: String) -> String {
         self.members
             .get(&name)
             .map_or(name, |host| format!("FQDN:{host}"))

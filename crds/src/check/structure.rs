@@ -134,7 +134,9 @@ impl StructureValidator {
                 format!("{field}.{key}")
             }
         };
-        for missing in json_array_strings(&schema["required"]).filter(|key| !object.contains_key(*key)) {
+        for missing in
+            json_array_strings(&schema["required"]).filter(|key| !object.contains_key(*key))
+        {
             self.add_violation(&join(missing), "is required");
         }
         if let Some(maximum) = schema.get("maxProperties").and_then(Value::as_u64)

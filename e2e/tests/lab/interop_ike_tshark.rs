@@ -16,7 +16,7 @@ use gikev2::crypto::signature::{PrivateKey, Signer};
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
-use gikev2::initiator::{self, DissectorKeys, IkeSaPurpose, Initiator, RegistrationParameters};
+use gikev2::initiator::{self, ExportedIkeSaKeys, IkeSaPurpose, Initiator, RegistrationParameters};
 use gikev2::responder::{
     self, RegistrationResponse, RegistrationResponseKeys, RekeySaKeyMaterial, RekeySaSpiAndKey,
     Responder,
@@ -80,7 +80,7 @@ fn grant(signer: &dyn Signer) -> RegistrationResponse {
 
 /// The packets and IKE SA keys of a complete registration.
 struct RegistrationTranscript {
-    keys: DissectorKeys,
+    keys: ExportedIkeSaKeys,
     packets: Vec<Vec<u8>>,
 }
 
@@ -170,7 +170,7 @@ fn register(
         matches!(event, Some(initiator::Event::Registered(_))),
         "{event:?}"
     );
-    let keys = member.dissector_keys().expect("an established IKE SA");
+    let keys = member.export_ike_sa_keys().expect("an established IKE SA");
     RegistrationTranscript { keys, packets }
 }
 
@@ -189,7 +189,7 @@ fn decryption_table_line(spis: [&[u8]; 2], keys: [&[u8]; 2]) -> String {
     )
 }
 
-fn registration_keys(keys: &DissectorKeys) -> String {
+fn registration_keys(keys: &ExportedIkeSaKeys) -> String {
     decryption_table_line(
         [&keys.initiator_spi.0, &keys.responder_spi.0],
         [

@@ -187,7 +187,10 @@ fn inband_rekey_wraps_keys_with_ike_sa_key_and_has_no_auth() {
         "{event:?}"
     );
 
-    let keys = pair.member.dissector_keys().expect("an established IKE SA");
+    let keys = pair
+        .member
+        .export_ike_sa_keys()
+        .expect("an established IKE SA");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/inband.py");
     let job = serde_json::json!({
         "message": hex::encode(message),

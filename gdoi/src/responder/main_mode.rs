@@ -9,7 +9,7 @@ use gikev2::responder::half_open::HalfOpenCapacity;
 use gikev2::wire::IkeSpi;
 
 use super::association::{
-    ResponderSa, AuthState, EstablishedSa, KeyExchangeState, ResponseCache, State,
+    AuthState, EstablishedSa, KeyExchangeState, ResponderSa, ResponseCache, State,
 };
 use super::{ExchangeContext, RejectReason, ReplyPath, Responder, SaDisposition};
 use crate::crypto::KeyExchange;

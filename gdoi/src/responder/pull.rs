@@ -7,10 +7,10 @@ use gikev2::Entropy;
 use gikev2::wire::{IkeSpi, WriteError};
 
 use super::association::{
-    ResponderSa, EstablishedSa, PullExchange, PullState, ResponseCache, State,
+    EstablishedSa, PullExchange, PullState, ResponderSa, ResponseCache, State,
 };
 use super::event::{Event, RegistrationHandle, RegistrationRequest, RejectReason, RespondError};
-use super::{Phase1SaHandle, ExchangeContext, ReplyPath, Responder};
+use super::{ExchangeContext, Phase1SaHandle, ReplyPath, Responder};
 use crate::group_keys::{self, KeyDownloadKind};
 use crate::phase1::{self, NONCE_LENGTH, Phase1Sa};
 use crate::wire::{

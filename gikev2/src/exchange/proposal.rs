@@ -260,7 +260,7 @@ fn select_transforms(
 
 /// Validates the responder's choice against the offered proposals. Returns the chosen suite, or
 /// `None` if the choice is invalid.
-pub(crate) fn validate_selection(
+pub(crate) fn validate_chosen_proposal(
     offered: &[Proposal],
     response: &[Proposal],
 ) -> Option<IkeSaAlgorithms> {

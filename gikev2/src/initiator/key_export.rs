@@ -8,7 +8,7 @@ use crate::Secret;
 use crate::wire::IkeSpi;
 
 /// The SPIs and keys that a packet dissector needs to decrypt an IKE SA's messages.
-pub struct DissectorKeys {
+pub struct ExportedIkeSaKeys {
     /// SPIi.
     pub initiator_spi: IkeSpi,
     /// SPIr.
@@ -25,10 +25,10 @@ pub struct DissectorKeys {
 impl Initiator {
     /// Returns the current keys, or `None` before IKE_SA_INIT completes or after the SA is closed.
     /// Debug builds only.
-    pub fn dissector_keys(&self) -> Option<DissectorKeys> {
+    pub fn export_ike_sa_keys(&self) -> Option<ExportedIkeSaKeys> {
         let schedule = &self.state.keyed_sa()?.schedule;
         let [derivation, initiator_encryption, responder_encryption] = schedule.export_keys();
-        Some(DissectorKeys {
+        Some(ExportedIkeSaKeys {
             initiator_spi: self.initiator_spi,
             responder_spi: self.responder_spi,
             derivation,

@@ -271,7 +271,7 @@ fn derive_ike_sa(
     let selected = response.security_association.as_ref()?;
     let peer_ke = response.key_exchange.as_ref()?;
     let nonce = response.nonce.as_ref()?;
-    let suite = proposal::validate_selection(&sa_init.offer, &selected.proposals)?;
+    let suite = proposal::validate_chosen_proposal(&sa_init.offer, &selected.proposals)?;
     if header.responder_spi.is_zero()
         || suite.method != sa_init.key_exchange.method()
         || peer_ke.method != suite.method

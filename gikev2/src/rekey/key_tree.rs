@@ -23,7 +23,7 @@ use crate::{Entropy, Secret};
 pub use position::{MAX_LEAVES, TREE_DEGREE, TREE_DEPTH, TreePosition};
 
 /// Length of a tree key in bytes, equal to the KW_5649_256 key size.
-pub const TREE_KEY_LENGTH: usize = 32;
+pub const LKH_KEY_LENGTH: usize = 32;
 
 /// A node of the LKH key tree: a position, a Key ID and a key.
 pub struct TreeNode {
@@ -146,7 +146,7 @@ impl KeyTree {
             let acceptable = node.position.is_valid()
                 && node.key_id != 0
                 && node.key_id < next_key_id
-                && node.key.as_bytes().len() == TREE_KEY_LENGTH
+                && node.key.as_bytes().len() == LKH_KEY_LENGTH
                 && key_ids.insert(node.key_id);
             if !acceptable || tree.nodes.insert(node.position, node).is_some() {
                 return Err(KeyTreeError::Malformed);
@@ -279,7 +279,7 @@ impl KeyTree {
             nodes.push(TreeNode {
                 position,
                 key_id,
-                key: Secret::random(TREE_KEY_LENGTH, entropy),
+                key: Secret::random(LKH_KEY_LENGTH, entropy),
             });
         }
         Ok(TreeChange {

@@ -8,7 +8,7 @@ pub const VENDOR_ID: [u8; 16] = [
 ];
 
 /// The string that is hashed to produce [`VENDOR_ID`].
-pub const VENDOR_ID_TEXT: &str = "getvpn private extensions 1";
+pub const VENDOR_ID_HASH_INPUT: &str = "getvpn private extensions 1";
 
 /// The label for deriving a member's rekey acknowledgement key. The key is the first
 /// [`ACKNOWLEDGEMENT_KEY_LENGTH`] bytes of `prf+(SK_d, label)`.

@@ -377,6 +377,6 @@ fn accepts_only_supported_ciphers_and_key_lengths() {
 
 #[test]
 fn vendor_id_is_hash_of_vendor_string() {
-    let hash = sha256(&[private::VENDOR_ID_TEXT.as_bytes()]);
+    let hash = sha256(&[private::VENDOR_ID_HASH_INPUT.as_bytes()]);
     assert_eq!(hash[..16], private::VENDOR_ID);
 }

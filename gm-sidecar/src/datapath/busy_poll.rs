@@ -247,7 +247,8 @@ impl BusyPoll {
         self.short_waits = if elapsed < STEADY_TRAFFIC_MAX_GAP {
             (self.short_waits + 1).min(4 * MIN_SHORT_WAITS_TO_BUSY_POLL)
         } else {
-            self.short_waits.saturating_sub(MIN_SHORT_WAITS_TO_BUSY_POLL)
+            self.short_waits
+                .saturating_sub(MIN_SHORT_WAITS_TO_BUSY_POLL)
         };
     }
 }

@@ -259,7 +259,8 @@ impl Firewall {
         let mut own: Vec<String> = ports.map(|port| format!("udp dport {port} ")).collect();
         own.push("meta l4proto esp ".to_owned());
         if let Some(operator) = self.operator {
-            let matches = operator_connections::build_match_expressions(operator, Direction::Outbound);
+            let matches =
+                operator_connections::build_match_expressions(operator, Direction::Outbound);
             own.extend(matches.map(|conditions| conditions + " "));
         }
         own
@@ -286,7 +287,8 @@ impl Firewall {
         if let Some(operator) = self.operator {
             // Accept TCP replies from the Kubernetes operator, but no new connections. Only the
             // member's own sockets, identified by `SO_MARK`, can connect to the operator.
-            let matches = operator_connections::build_match_expressions(operator, Direction::Inbound);
+            let matches =
+                operator_connections::build_match_expressions(operator, Direction::Inbound);
             rules.extend(
                 matches.map(|conditions| conditions + " tcp flags & (syn | ack) != syn accept"),
             );

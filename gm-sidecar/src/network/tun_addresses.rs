@@ -30,7 +30,9 @@ impl RoutingManager {
             // Add a dummy address, because loose `rp_filter` acts as strict on a device with no
             // address. Strict filtering drops decrypted packets if their return route depends on an
             // fwmark.
-            self.kernel.add_host_address(tun_index, DUMMY_TUN_ADDRESS).await?;
+            self.kernel
+                .add_host_address(tun_index, DUMMY_TUN_ADDRESS)
+                .await?;
         }
         Ok(())
     }

@@ -137,8 +137,9 @@ impl Agent {
         fs::set_permissions(&feed_path, fs::Permissions::from_mode(0o600))
             .map_err(NodeError::with_path(&feed_path))?;
         self.spawn_critical_thread("feed", move |_| {
-            feed_relay::serve_members(feeds)
-                .map_err(NodeError::with_operation("forward address and Service updates to members"))
+            feed_relay::serve_members(feeds).map_err(NodeError::with_operation(
+                "forward address and Service updates to members",
+            ))
         });
 
         self.spawn_critical_thread("members", move |agent| {

@@ -77,7 +77,10 @@ impl CniInstaller {
         list: &mut Value,
         plugins: &mut Vec<Value>,
     ) -> Result<(), NodeError> {
-        let (Some(name), false) = (list["name"].as_str(), list[LOAD_ONLY_INLINED_PLUGINS_KEY] == true) else {
+        let (Some(name), false) = (
+            list["name"].as_str(),
+            list[LOAD_ONLY_INLINED_PLUGINS_KEY] == true,
+        ) else {
             return Ok(());
         };
         let mut paths = list_directory(&self.config_directory.join(name));

@@ -240,7 +240,11 @@ fn build_member_command(sandbox: &Sandbox) -> Command {
         .env(pod::STATE, member_directory(&sandbox.id))
         .env(pod::INTERFACES, sandbox.member.interfaces.join(","))
         .env(pod::FAILURE_MODE, sandbox.member.failure_mode.as_str())
-        .envs(sandbox.was_running.then_some((POD_WAS_RUNNING_ENV_VAR, "true")))
+        .envs(
+            sandbox
+                .was_running
+                .then_some((POD_WAS_RUNNING_ENV_VAR, "true")),
+        )
         .env("GETVPN_LOG", &sandbox.member.log)
         .env("GETVPN_LOG_FORMAT", "json");
     command

@@ -29,7 +29,9 @@ pub(crate) fn run(uid: &str, arguments: &[String]) -> Result<(), NodeError> {
         }
     });
     let error = Command::new("/proc/self/exe").args(arguments).exec();
-    Err(NodeError::with_operation("run gm-sidecar in the pod")(error))
+    Err(NodeError::with_operation("run gm-sidecar in the pod")(
+        error,
+    ))
 }
 
 /// Returns the pod's newest sandbox. A pod can have several sandboxes if the container runtime

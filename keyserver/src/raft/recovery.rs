@@ -19,7 +19,9 @@ use crate::raft_types::{Membership, NodeId};
 /// The reason why a key server refuses to recover the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    #[error("this key server has no data; send the recovery request to a key server that kept its data directory")]
+    #[error(
+        "this key server has no data; send the recovery request to a key server that kept its data directory"
+    )]
     NoData,
     #[error("the key servers have a quorum and need no recovery")]
     HasQuorum,

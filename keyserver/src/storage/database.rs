@@ -15,7 +15,8 @@ use super::format::{
     SNAPSHOT_TABLE, STATE_TABLE,
 };
 use super::init::{
-    create_redb_builder, create_store_file, open_in_memory_copy, open_database, read_header, write_header,
+    create_redb_builder, create_store_file, open_database, open_in_memory_copy, read_header,
+    write_header,
 };
 use super::lock::DirectoryLock;
 use super::sealing::SealingKey;

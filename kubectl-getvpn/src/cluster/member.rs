@@ -145,7 +145,9 @@ pub async fn retry_by_port_forward(
 ) -> Result<String, ClusterError> {
     let (connection, name) = &split_namespaced_name(connection, name);
     if !result.as_ref().is_err_and(ClusterError::is_forbidden)
-        || get_pod_if_using_node_agent(connection, name).await?.is_none()
+        || get_pod_if_using_node_agent(connection, name)
+            .await?
+            .is_none()
     {
         return result;
     }

@@ -18,7 +18,7 @@ use operator_core::namespace_protection::check_default_storage_class;
 
 use super::diagnosis::Severity;
 pub use report::Report;
-pub use state::{NETWORK_CONFIG_MAPS, ClusterState};
+pub use state::{ClusterState, NETWORK_CONFIG_MAPS};
 
 /// Runs all preflight checks on the cluster.
 pub fn check(state: &ClusterState) -> Report {
@@ -122,7 +122,12 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
             let message = format!(
                 "node agents need containerd 1.6 or later, or CRI-O, but some nodes run {runtime}"
             );
-            report.mark_node_agents_unsupported(state, "UnsupportedRuntime", &message, "use sidecars");
+            report.mark_node_agents_unsupported(
+                state,
+                "UnsupportedRuntime",
+                &message,
+                "use sidecars",
+            );
         }
     }
     report.cluster.runtimes = runtimes;
@@ -199,9 +204,12 @@ fn check_namespaces(state: &ClusterState, report: &mut Report) {
             let remedy = format!(
                 "use node agents, or label the namespace `{POD_SECURITY_ENFORCE_LABEL}=privileged`"
             );
-            report
-                .recorder_for("Namespace", &name)
-                .add(severity, "PodSecurityForbids", &message, &remedy);
+            report.recorder_for("Namespace", &name).add(
+                severity,
+                "PodSecurityForbids",
+                &message,
+                &remedy,
+            );
         }
         let quotas: Vec<_> = state
             .quotas

@@ -101,7 +101,8 @@ pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode
         }
         SiteCommand::Evict { group, member } => {
             let servers = site.connect()?;
-            let result = admin::evict_member(&servers, &group, site.resolve_member(member)).await;
+            let result =
+                admin::evict_member(&servers, &group, site.resolve_member_identity(member)).await;
             // Record the eviction even if waiting for the members' acknowledgements failed.
             let recorded = record_evictions(&mut site, &servers, &group).await;
             return result.and_then(|code| Ok(recorded.map(|()| code)?));
@@ -109,7 +110,7 @@ pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode
         SiteCommand::Admit { group, member } => {
             let servers = site.connect()?;
             let before = fetch_evictions(&servers, &group).await?;
-            admin::readmit_member(&servers, &group, site.resolve_member(member)).await?;
+            admin::readmit_member(&servers, &group, site.resolve_member_identity(member)).await?;
             let admitted = &before - &fetch_evictions(&servers, &group).await?;
             site.evicted
                 .entry(group)

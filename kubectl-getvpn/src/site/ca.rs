@@ -46,8 +46,8 @@ impl Ca {
                 unit: "site",
                 host: None,
             };
-            let mut params =
-                build_certificate_params(&subject, CA_VALIDITY_DAYS).map_err(error_with_path(&certificate))?;
+            let mut params = build_certificate_params(&subject, CA_VALIDITY_DAYS)
+                .map_err(error_with_path(&certificate))?;
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
             let signed = params
@@ -89,7 +89,8 @@ impl Ca {
         certificate: &Path,
         key: &Path,
     ) -> Result<(), ClusterError> {
-        let mut params = build_certificate_params(subject, LEAF_CERT_VALIDITY_DAYS).map_err(error_with_path(certificate))?;
+        let mut params = build_certificate_params(subject, LEAF_CERT_VALIDITY_DAYS)
+            .map_err(error_with_path(certificate))?;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ClientAuth];
@@ -103,7 +104,10 @@ impl Ca {
     }
 }
 
-fn build_certificate_params(subject: &Subject<'_>, days: u32) -> Result<CertificateParams, rcgen::Error> {
+fn build_certificate_params(
+    subject: &Subject<'_>,
+    days: u32,
+) -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(subject.host.as_slice())?;
     params.distinguished_name = DistinguishedName::new();
     params

@@ -18,7 +18,7 @@ use operator_core::{member_configuration, names};
 use testbed::resources::ValidatedManifests;
 use zeroize::Zeroizing;
 
-use super::ca::{Ca, Subject, LEAF_CERT_VALIDITY_DAYS};
+use super::ca::{Ca, LEAF_CERT_VALIDITY_DAYS, Subject};
 use super::{Site, read_file_if_exists, write_private_file, write_yaml};
 use crate::cluster::error::ClusterError;
 use crate::cluster::gateway_config;

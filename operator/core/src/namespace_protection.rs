@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::group_sharing::{self, GroupKey};
 use crate::labels::{self, POD_SECURITY_ENFORCE_LABEL};
-use crate::network_policies::{CompanionOptions, build_vpn_traffic_policy};
+use crate::network_policies::{VpnTrafficPolicyOptions, build_vpn_traffic_policy};
 use crate::pod_selection;
 
 /// The name of the default group, which is in the operator's namespace.
@@ -258,7 +258,7 @@ fn build_allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value
 /// Builds a companion NetworkPolicy for `policy` that allows getvpn's encrypted packets. An owner
 /// reference makes Kubernetes delete the companion together with `policy`.
 pub fn build_owned_vpn_traffic_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
-    let mut transport = build_vpn_traffic_policy(policy, &CompanionOptions::default())?;
+    let mut transport = build_vpn_traffic_policy(policy, &VpnTrafficPolicyOptions::default())?;
     let transport_labels = transport.metadata.labels.insert(labels::for_operator());
     transport_labels.extend(labels::from_pairs(&[CREATED_BY_LABEL]));
     transport.metadata.owner_references = Some(vec![OwnerReference {

@@ -28,7 +28,7 @@ use crate::list_utils::sorted_unique;
 use crate::services::parse_protocol;
 
 pub use crate::labels::Labels;
-pub use transport::{CompanionOptions, build_vpn_traffic_policy};
+pub use transport::{VpnTrafficPolicyOptions, build_vpn_traffic_policy};
 
 /// A pod with the data needed to evaluate NetworkPolicies.
 #[derive(Clone, Copy, Debug)]

@@ -33,7 +33,9 @@ pub(super) fn check_name_constraints(
         let match_subtrees = |trees: Option<&[GeneralSubtree<'_>]>| -> Vec<Option<bool>> {
             let trees = trees.unwrap_or_default().iter();
             let trees = trees.filter(|it| is_same_name_type(&it.base, name));
-            trees.map(|it| matches_name_constraint(name, &it.base)).collect()
+            trees
+                .map(|it| matches_name_constraint(name, &it.base))
+                .collect()
         };
         let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));

@@ -28,7 +28,7 @@ fn the_hybrid_key_exchange_is_chosen_when_both_ends_have_it() {
     assert_eq!(suite.method, KeyExchangeMethod::CURVE25519);
     assert_eq!(suite.additional_method, Some(KeyExchangeMethod::ML_KEM_768));
     assert!(suite.key_wrap);
-    assert_eq!(validate_selection(&offered, &[response]), Some(suite));
+    assert_eq!(validate_chosen_proposal(&offered, &[response]), Some(suite));
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn each_proposal_matches_only_itself() {
         let (suite, response) =
             select_proposal(&offered, criteria_for(&[proposal])).expect("a choice");
         assert_eq!(suite.ike_proposal(), Some(proposal));
-        assert_eq!(validate_selection(&offered, &[response]), Some(suite));
+        assert_eq!(validate_chosen_proposal(&offered, &[response]), Some(suite));
         let others: Vec<IkeProposal> = IkeProposal::all().filter(|it| *it != proposal).collect();
         assert!(
             select_proposal(&offered, criteria_for(&others)).is_none(),
@@ -98,7 +98,7 @@ fn non_hybrid_offer_selects_no_additional_key_exchange() {
         (suite.method, suite.additional_method),
         (KeyExchangeMethod::ECP_384, None)
     );
-    assert_eq!(validate_selection(&offered, &[response]), Some(suite));
+    assert_eq!(validate_chosen_proposal(&offered, &[response]), Some(suite));
 }
 
 #[test]
@@ -187,11 +187,11 @@ fn rejects_selection_with_added_missing_or_duplicate_transform() {
         .transforms
         .push(Transform::new_prf(PrfId::HMAC_SHA2_512));
     for bad in [added, dropped, doubled] {
-        assert_eq!(validate_selection(&offered, &[bad]), None);
+        assert_eq!(validate_chosen_proposal(&offered, &[bad]), None);
     }
-    assert_eq!(validate_selection(&offered, &[]), None);
+    assert_eq!(validate_chosen_proposal(&offered, &[]), None);
     assert_eq!(
-        validate_selection(&offered, &[response.clone(), response]),
+        validate_chosen_proposal(&offered, &[response.clone(), response]),
         None
     );
 }

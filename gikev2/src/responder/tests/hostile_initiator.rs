@@ -95,7 +95,7 @@ impl HostileInitiator {
             .security_association
             .expect("SA")
             .proposals;
-        let suite = proposal::validate_selection(&proposals, &chosen).expect("a suite");
+        let suite = proposal::validate_chosen_proposal(&proposals, &chosen).expect("a suite");
         let init_params = SaInitParams {
             initiator_spi: SPI,
             responder_spi,

@@ -35,7 +35,8 @@ impl<'a> Fragments<'a> {
         let mut later = [0; 60];
         later[..IPV4_HEADER_LEN].copy_from_slice(&packet[..IPV4_HEADER_LEN]);
         let options = packet.get(IPV4_HEADER_LEN..length).ok_or(MalformedPacket)?;
-        let later_length = IPV4_HEADER_LEN + copy_ipv4_options(options, &mut later[IPV4_HEADER_LEN..])?;
+        let later_length =
+            IPV4_HEADER_LEN + copy_ipv4_options(options, &mut later[IPV4_HEADER_LEN..])?;
         later[0] = 0x40 | (later_length / 4) as u8;
         let round_down_to_8 = |space: usize| space / 8 * 8;
         let first_payload = round_down_to_8(mtu.saturating_sub(length));

@@ -5,7 +5,7 @@
 
 use gikev2::Entropy;
 use gikev2::rekey::key_tree::{
-    KeyTree, KeyTreeError, MAX_LEAVES, TREE_DEPTH, TREE_KEY_LENGTH, TreeChange, TreeNode,
+    KeyTree, KeyTreeError, LKH_KEY_LENGTH, MAX_LEAVES, TREE_DEPTH, TreeChange, TreeNode,
     TreePosition,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::secret::SecretBytes;
 
 /// Maximum number of random bytes that a registration needs: one key per tree level.
-pub const REGISTRATION_ENTROPY_LEN: usize = TREE_DEPTH as usize * TREE_KEY_LENGTH;
+pub const REGISTRATION_ENTROPY_LEN: usize = TREE_DEPTH as usize * LKH_KEY_LENGTH;
 
 /// The serialisable form of a key tree node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -144,7 +144,7 @@ impl GroupKeyTree {
             return None;
         }
         let key_id = self.tree.next_key_id();
-        let mut key = vec![0; TREE_KEY_LENGTH];
+        let mut key = vec![0; LKH_KEY_LENGTH];
         CommandEntropy::new(entropy)?.fill(&mut key);
         let change = TreeChange {
             expected_next_key_id: key_id,

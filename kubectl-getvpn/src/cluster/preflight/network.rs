@@ -85,7 +85,9 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
 }
 
 fn detect_proxy_mode(state: &ClusterState) -> Option<String> {
-    if let Some("true" | "strict") = state.config_map_value("cilium-config", "kube-proxy-replacement") {
+    if let Some("true" | "strict") =
+        state.config_map_value("cilium-config", "kube-proxy-replacement")
+    {
         return Some("Cilium".to_owned());
     }
     let config = state

@@ -9,7 +9,7 @@ use kube::ResourceExt;
 use operator_core::group_sharing::GroupKey;
 use operator_core::list_utils::sorted_unique;
 use operator_core::member_configuration::external_key_servers;
-use operator_core::network_policies::{CompanionOptions, build_vpn_traffic_policy};
+use operator_core::network_policies::{VpnTrafficPolicyOptions, build_vpn_traffic_policy};
 use operator_core::pod_selection::is_gateway;
 use serde_json::json;
 
@@ -65,7 +65,7 @@ impl ClusterSession {
 fn build_network_policy_options(
     members: &[&GroupMember],
     groups: &[GetVpnGroup],
-) -> (CompanionOptions, Option<String>) {
+) -> (VpnTrafficPolicyOptions, Option<String>) {
     let external = members.iter().filter_map(|member| {
         let group = groups
             .iter()
@@ -78,7 +78,7 @@ fn build_network_policy_options(
     let ignoring = members
         .iter()
         .filter(|member| member.spec.network_policies != NetworkPolicyMode::Enforce);
-    let mut options = CompanionOptions {
+    let mut options = VpnTrafficPolicyOptions {
         excluded_members: ignoring.map(|member| member.name_any()).collect(),
         external_key_servers: sorted_unique(external.flatten()),
     };

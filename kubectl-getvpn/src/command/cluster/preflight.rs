@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::ClusterSession;
 use crate::cluster::error::{ClusterError, is_forbidden};
-use crate::cluster::preflight::{self, NETWORK_CONFIG_MAPS, ClusterState};
+use crate::cluster::preflight::{self, ClusterState, NETWORK_CONFIG_MAPS};
 use crate::cluster::protect_preflight::get_namespace;
 use crate::cluster::table::render_structured;
 use crate::command::{CommandError, exit_code_for_checks};

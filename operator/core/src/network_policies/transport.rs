@@ -27,7 +27,7 @@ const NAT_T_PORT: u16 = 4500;
 /// Per-namespace options for generating the NetworkPolicies that allow getvpn's ESP and control
 /// traffic.
 #[derive(Debug, Default)]
-pub struct CompanionOptions {
+pub struct VpnTrafficPolicyOptions {
     /// GroupMembers to exclude from the generated NetworkPolicies. Their pods do not filter
     /// decrypted traffic, so allowing ESP would bypass the user's policies.
     pub excluded_members: Vec<String>,
@@ -43,7 +43,7 @@ pub struct CompanionOptions {
 /// therefore never isolates an unrestricted pod.
 pub fn build_vpn_traffic_policy(
     policy: &NetworkPolicy,
-    options: &CompanionOptions,
+    options: &VpnTrafficPolicyOptions,
 ) -> Option<NetworkPolicy> {
     let name = policy.metadata.name.as_deref()?;
     let spec = policy.spec.as_ref()?;
@@ -93,7 +93,7 @@ pub(super) fn is_getvpn_policy(policy: &NetworkPolicy) -> bool {
     labels::get(&policy.metadata, label) == Some(product)
 }
 
-fn build_ingress_rules(options: &CompanionOptions) -> Vec<NetworkPolicyIngressRule> {
+fn build_ingress_rules(options: &VpnTrafficPolicyOptions) -> Vec<NetworkPolicyIngressRule> {
     // Allow ingress from any source, because a NetworkPolicy cannot select gateways by label. Only
     // getvpn listens on these ports.
     let mut ports = vec![NAT_T_PORT, IKE_PORT];
@@ -114,7 +114,7 @@ fn build_ingress_rules(options: &CompanionOptions) -> Vec<NetworkPolicyIngressRu
     }]
 }
 
-fn build_egress_rules(options: &CompanionOptions) -> Vec<NetworkPolicyEgressRule> {
+fn build_egress_rules(options: &VpnTrafficPolicyOptions) -> Vec<NetworkPolicyEgressRule> {
     let to = |peer: Option<NetworkPolicyPeer>, port| NetworkPolicyEgressRule {
         to: peer.map(|peer| vec![peer]),
         ports: Some(vec![port]),

@@ -8,7 +8,7 @@ use crds::services::ServiceProtocol;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use operator_core::network_policies::{
-    CompanionOptions, Labels, NetworkPolicyPodInfo, build_vpn_traffic_policy,
+    Labels, NetworkPolicyPodInfo, VpnTrafficPolicyOptions, build_vpn_traffic_policy,
     compute_allowed_traffic, depends_on_namespace,
 };
 use serde::Deserialize;
@@ -157,8 +157,9 @@ fn resolved_policies_match_expected_connectivity() {
 #[test]
 fn companion_policy_allows_esp_without_isolating_more_pods() {
     let spec = json!({ "podSelector": { "matchLabels": { "app": "db" } }, "egress": [{}] });
-    let companion = build_vpn_traffic_policy(&policy("db", &spec), &CompanionOptions::default())
-        .expect("a companion policy");
+    let companion =
+        build_vpn_traffic_policy(&policy("db", &spec), &VpnTrafficPolicyOptions::default())
+            .expect("a companion policy");
     let companion = serde_json::to_value(companion).expect("JSON");
     assert_eq!(companion["metadata"]["name"], "getvpn-db");
     let spec = &companion["spec"];
@@ -171,7 +172,7 @@ fn companion_policy_allows_esp_without_isolating_more_pods() {
     assert_eq!(spec["egress"][0], json!({ "ports": esp }));
     let companion = serde_json::from_value(companion).expect("a policy");
     assert_eq!(
-        build_vpn_traffic_policy(&companion, &CompanionOptions::default()),
+        build_vpn_traffic_policy(&companion, &VpnTrafficPolicyOptions::default()),
         None,
         "a companion policy gets no companion"
     );
@@ -213,7 +214,7 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
 
 #[test]
 fn companion_policy_excludes_members_and_admits_external_key_servers() {
-    let options = CompanionOptions {
+    let options = VpnTrafficPolicyOptions {
         excluded_members: vec!["db".to_owned()],
         external_key_servers: vec![([192, 0, 2, 1], 848).into()],
     };

@@ -11,7 +11,10 @@ use crate::cache::member_lists::RegisteredMembersByName;
 use crate::cache::sharing;
 use crate::status::now;
 
-fn create_migration_planner<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<MigrationPlanner<'a>> {
+fn create_migration_planner<'a>(
+    group: &'a GetVpnGroup,
+    now: &'a Time,
+) -> Option<MigrationPlanner<'a>> {
     Some(MigrationPlanner {
         spec: group.spec.migration.as_ref()?,
         object: &group.metadata,
@@ -26,7 +29,9 @@ pub(super) fn current_migration_status(
     policy: Option<&GroupPolicy>,
 ) -> Option<MigrationStatus> {
     let stored = networks::migration_status(group).cloned();
-    stored.or_else(|| networks::initial_status(&create_migration_planner(group, &now())?, group, policy?))
+    stored.or_else(|| {
+        networks::initial_status(&create_migration_planner(group, &now())?, group, policy?)
+    })
 }
 
 /// Builds the group's status, including its next migration status. `current` is the migration

@@ -159,7 +159,11 @@ impl Membership {
 
     /// Applies a clock correction to the key deadlines, unless a group reset is pending. Members
     /// that missed the reset still use the old deadlines, and this member must match them.
-    pub(super) fn adjust_key_deadlines(&mut self, now: Instant, corrected: Option<ClockCorrection>) {
+    pub(super) fn adjust_key_deadlines(
+        &mut self,
+        now: Instant,
+        corrected: Option<ClockCorrection>,
+    ) {
         if let Some(correction) = corrected.filter(|_| !self.reset_received) {
             self.keys.apply_correction(correction, now);
             self.list.apply_clock_correction(correction, now);

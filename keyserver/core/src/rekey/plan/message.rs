@@ -43,7 +43,9 @@ pub(super) fn build_gsa_rekey(
     let signing_key = signing_key.ok_or(PlanError::NotEstablished)?;
     let (time, begins_epoch) = (planner.time, rekey.reason == RekeyReason::Epoch);
     let announced = rekey.rekey_sa.as_ref().filter(|_| !begins_epoch);
-    let exclusion = announced.map_or(Ok(MemberExclusion::None), |sa| build_member_exclusion(group, sa))?;
+    let exclusion = announced.map_or(Ok(MemberExclusion::None), |sa| {
+        build_member_exclusion(group, sa)
+    })?;
 
     let mut entries = group_policy::current_and_staged_keys(associations, time);
     let incremental = can_omit_existing_keys(planner, rekey.reason);
