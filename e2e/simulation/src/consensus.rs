@@ -246,6 +246,10 @@ impl Consensus {
         ConsensusEvent::Truncated(length)
     }
 
+    pub(super) fn has_pending_proposals(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
     /// Queues a proposed command. The result is decided later and may never be reported.
     pub(super) fn propose(
         &mut self,

@@ -267,6 +267,10 @@ impl World {
         let Some(leader) = self.acting_leader() else {
             return Some("there is no primary".to_owned());
         };
+        // A pending command may replace all keys, for example after a restore.
+        if self.consensus.has_pending_proposals() {
+            return Some("a command is not committed yet".to_owned());
+        }
         if let Some(site) = self.checker.lost_evictions.first() {
             return Some(format!("the eviction of site {site} is lost"));
         }
