@@ -143,7 +143,10 @@ pub(super) async fn create_protected_namespace(client: &Client, name: &str) -> R
 /// that pod.
 async fn create_node(client: &Client, number: u32) -> Result<String> {
     let name = format!("load-{number}");
-    let node = json!({ "metadata": { "name": name }, "status": { "capacity": { "cpu": "64", "memory": "64Gi", "pods": "110" } } });
+    let node = json!({
+        "metadata": { "name": name, "labels": { "kubernetes.io/os": "linux" } },
+        "status": { "capacity": { "cpu": "64", "memory": "64Gi", "pods": "110" } },
+    });
     create(client, Request::new("/api/v1/nodes"), node).await?;
     let on_node = ListParams::default().fields(&format!("spec.nodeName={name}"));
     let agent = retry(async || {
