@@ -250,8 +250,8 @@ impl CaStore {
         )?;
         let ca_bundle = match (user_secret, &group.spec.key_servers_from) {
             (Some(secret), _) => self.read_user_ca_bundle(&namespace, secret).await?,
-            // Use the CA of the group named in `keyServersFrom`. That CA issued the key server
-            // certificate.
+            // This group uses the key servers of another group (`keyServersFrom`). Members need
+            // that group's CA to verify the key servers.
             (None, Some(from)) => {
                 let host = self.get(&namespace, &from.group_ref.name).await?;
                 host.ike.certificate().to_owned()

@@ -32,11 +32,11 @@ pub struct Context {
     pub unwatched_pods: UnwatchedPods,
     /// Status reports received from members.
     pub reports: MemberReports,
-    /// The publish/subscribe topics for membership updates, keyed by the group's `NAMESPACE/NAME`.
-    /// Only the operator's leader replica publishes updates.
+    /// One publish/subscribe topic per group, keyed by `NAMESPACE/NAME`. The operator's leader
+    /// replica uses it to send pod and Service updates to the group's members.
     pub topics: Arc<Mutex<BTreeMap<String, MembershipTopic>>>,
-    /// UIDs of the GroupMembers that received a gateway certificate from this operator replica. The
-    /// set identifies new gateways whose status does not have the `Gateway` condition yet.
+    /// UIDs of the GroupMembers for which this operator replica has issued a gateway certificate.
+    /// The GroupMember controller reads this set to add the `Gateway` condition to their status.
     pub certified_gateways: Arc<Mutex<HashSet<String>>>,
     pub ca_store: CaStore,
     /// Publishes Kubernetes Events on user resources.

@@ -162,8 +162,7 @@ async fn run_controller<K: StaticResource, F>(
 ) where
     F: Future<Output = Result<Action, Error>> + Send + 'static,
 {
-    // Skip objects that are not in this controller's store. The controller for another namespace
-    // handles them.
+    // Skip objects from other namespaces. Each watched namespace has its own controller and store.
     let known = store.clone();
     let queue = receiver
         .take_until(async move { shutdown.wait().await })
@@ -239,8 +238,8 @@ async fn run_controller<K: StaticResource, F>(
 
 /// Returns the requeue delay after a failed reconcile.
 ///
-/// Caps the backoff at the normal polling interval if the group is `Stalled`. Such a group still
-/// has running key servers and members, so its status needs regular updates.
+/// For an error that needs manual intervention (`Stalled`), the delay is at most the normal polling
+/// interval. The group's key servers keep running, so its status still needs regular updates.
 fn requeue_delay(error: &Error, backoff: Duration) -> Duration {
     match error {
         Error::Stalled(_) => backoff.min(with_jitter(group::POLL_INTERVAL)),

@@ -55,8 +55,8 @@ const MAX_REQUEST_BYTES: usize = 64 << 10;
 const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Long-poll timeout, in seconds, for a member that has no keys yet.
 ///
-/// Each poll reports why the member's pod is not starting. Only the operator's leader replica acts
-/// on the report. A short timeout lets a member that reached another replica retry sooner.
+/// Each poll request explains why the member's pod is not starting, but only the operator's leader
+/// replica reports this. Frequent polls reach the leader sooner.
 const POLL_TIMEOUT_SECONDS_WITHOUT_KEYS: u32 = 10;
 
 /// State shared by the enrolment request handlers.
@@ -257,8 +257,8 @@ async fn watch_config(
                 return Ok(Json(pod_member.response).into_response());
             }
             Ok(_) => {}
-            // If no configuration can be built yet, keep waiting. The pod continues with its
-            // current configuration.
+            // The new configuration is temporarily unavailable, so keep the long poll open. The pod
+            // continues with its current configuration.
             Err(rejection) if rejection.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Err(rejection) => {
                 log_and_count_request(&enrolment, "watch", Some(&caller), Some(&rejection));

@@ -34,8 +34,8 @@ pub enum Error {
     /// The operator cannot create some objects, because unrelated objects already have their names.
     #[error("{}", ownership::format_name_conflicts(.0))]
     NameConflict(Vec<ConflictingObject>),
-    /// Required data is missing and must not be regenerated. An example is the key servers' volume
-    /// encryption key.
+    /// Required data is missing, and generating new data cannot replace it. An example is the key
+    /// that encrypts the key servers' volumes.
     #[error("{0}")]
     Irreplaceable(String),
     /// A transient failure that is reported in the status and retried.

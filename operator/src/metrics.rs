@@ -63,7 +63,7 @@ struct FlowLabel {
     reason: String,
 }
 
-/// Number of seconds that an idle unencrypted flow remains in the metrics.
+/// Seconds after its last packet for which an unencrypted flow is still counted in the metrics.
 const FLOW_IDLE_TIMEOUT_SECONDS: i64 = 300;
 
 /// All metrics of the operator. Clones update the same values.

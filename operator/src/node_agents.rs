@@ -63,8 +63,8 @@ pub(crate) async fn run_controller(context: Context) {
                             .await
                             .is_err()
                     }
-                    // Reconcile if the deleted pod was a node agent, or may have been the last pod
-                    // to use an agent. The node's getvpn label may now be obsolete.
+                    // A node label marks where pods that need a node agent can run. Recheck the
+                    // labels if the deleted pod was an agent, or possibly the last pod to use one.
                     WatchEvent::Deleted(pod) => {
                         is_agent(pod) || (!agents_needed && uses_node_agent(pod))
                     }
@@ -74,9 +74,8 @@ pub(crate) async fn run_controller(context: Context) {
                 }
             }
         };
-        // Wait until the first GroupMember needs node agents, or the last one stops needing them.
-        // Filter events before the slow scan of all GroupMembers, because one group update causes
-        // many events.
+        // Wait until `agents_needed` changes. Recomputing it scans all GroupMembers, and one group
+        // update causes many events, so skip the events that cannot change it.
         let member_changed = wait_for_change(&mut members, |event| {
             let uses_agent =
                 matches!(event, WatchEvent::Applied(it) if running_pods::has_node_placement(it));

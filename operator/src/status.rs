@@ -42,8 +42,8 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
         "metadata": { "name": name, "uid": object.meta().uid },
         "status": status,
     });
-    // While traffic is migrating to or from encryption, add a `resourceVersion` precondition.
-    // Otherwise a stale status could undo a migration step.
+    // The status stores the current step of a migration between plaintext and encryption. Add a
+    // `resourceVersion` precondition, so that a stale write cannot undo a step.
     let migration = &patch["status"]["migration"];
     if *migration != json!(current)["migration"] || !migration["from"].is_null() {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
@@ -66,9 +66,10 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
     }
 }
 
-/// Returns a short requeue delay if a migration is in progress or its status has just changed.
+/// Returns a short requeue delay while a migration between plaintext and encryption is in progress,
+/// or if its status has just changed.
 ///
-/// The requeue also retries the status update, which [`write_if_changed`] drops on a conflict.
+/// The requeue also retries a status update that [`write_if_changed`] skipped after a conflict.
 pub(crate) fn migration_requeue_delay(
     before: Option<&MigrationStatus>,
     after: Option<&MigrationStatus>,

@@ -144,7 +144,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
 /// Builds the error for a background task that exited unexpectedly.
 fn unexpected_exit_error(task: &str, result: Result<(), JoinError>) -> anyhow::Error {
     result.map_or_else(Into::into, |()| {
-        anyhow::anyhow!("{task} task exited unexpectedly")
+        anyhow::anyhow!("the operator is stopping: {task} task exited unexpectedly")
     })
 }
 
@@ -281,7 +281,7 @@ async fn run_leader_election(
                 }
             }
             (false, Some(running)) => {
-                tracing::warn!("this operator replica lost leadership");
+                tracing::warn!("this operator replica lost leadership; stopping its controllers");
                 running.abort().await;
             }
             (_, unchanged) => leader_tasks = unchanged,

@@ -113,8 +113,8 @@ async fn handle_admission_review(
             context, &review, &decision, &resources, started,
         )));
     }
-    // Before skipping or rejecting the pod, check the API server for uncached GroupMembers. A
-    // wrongly skipped pod would send plaintext.
+    // The cache may lack a new GroupMember that selects this pod, and a pod without a sidecar sends
+    // plaintext. Check with the API server before skipping or rejecting the pod.
     //
     // Drop the parsed request during the wait, to save memory.
     let namespace = namespace_from_admission_review(&review).to_owned();

@@ -61,7 +61,7 @@ impl NodeAddresses {
     }
 }
 
-/// Truncates `value` to one byte of an IPv4 address. The limits on node counts keep every input
+/// Returns the low byte of `value`, for use in an IPv4 address. The lab's node limits keep `value`
 /// below 256.
 fn low_byte(value: u16) -> u8 {
     value.to_be_bytes()[1]

@@ -20,7 +20,7 @@ pub enum LabError {
     /// The lab's name is malformed.
     #[error(transparent)]
     Name(#[from] InvalidLabName),
-    /// A lab of this name exists already.
+    /// A lab with this name already exists.
     #[error(
         "lab `{name}` is already up (or a crash left parts of it behind): remove it with `kubectl getvpn lab down --name {name}`"
     )]
@@ -71,7 +71,7 @@ pub enum LabError {
     Deadline {
         waiting_for: String,
         after: Duration,
-        /// The last state observed before the timeout.
+        /// A description of the last observed state, which shows why the wait timed out.
         last: String,
     },
     /// A key server's admin API rejected a request or did not respond.

@@ -122,8 +122,8 @@ fn blank_out_non_getvpn_documents(text: &str) -> (String, Vec<String>) {
 /// Returns `None` for a getvpn object or invalid YAML. Invalid YAML is reported later, when the
 /// manifests are loaded.
 fn describe_non_getvpn_object(document: &str) -> Option<String> {
-    // Return early if a text search finds getvpn's `apiVersion`. This avoids slowly parsing
-    // thousands of YAML documents.
+    // Recognize getvpn objects with a text search for their `apiVersion`. Parsing thousands of YAML
+    // documents would be slow.
     let own = format!("apiVersion: {}/", crds::GROUP);
     if document.lines().any(|line| line.starts_with(&own)) {
         return None;

@@ -21,15 +21,18 @@ use super::site::{self, BEHIND_ANNOTATION, GatewaySpec, Site};
 /// GroupMember annotation that selects the lab's member nodes, by count or by name.
 pub const MEMBERS_ANNOTATION: &str = "lab.getvpn.dev/members";
 
-/// GetVpnGroup annotation with a scale factor for all of the group's timers.
+/// GetVpnGroup annotation that shortens the group's timers, such as key lifetimes. Each timer is
+/// multiplied by its value.
 pub const TIME_SCALE_ANNOTATION: &str = "lab.getvpn.dev/time-scale";
 
-/// Number of members for a GroupMember without the members annotation.
+/// Number of member nodes that the lab runs for a GroupMember without the `lab.getvpn.dev/members`
+/// annotation.
 const DEFAULT_MEMBER_COUNT: u16 = 2;
 
 /// Default leader election priority of a cluster's first key server.
 const FIRST_KEY_SERVER_PRIORITY: u8 = 100;
-/// Decrease in default priority for each subsequent key server.
+/// Amount by which each key server's default leader election priority is lower than the previous
+/// server's.
 const KEY_SERVER_PRIORITY_DECREMENT: u8 = 5;
 
 /// A planned key server cluster.
@@ -63,8 +66,7 @@ pub struct GroupPlan {
 pub struct MemberPlan {
     pub name: String,
     pub addresses: NodeAddresses,
-    /// The member's groups. Each pair holds an index into `LabPlan::groups` and the matching
-    /// GroupMember.
+    /// The groups that this member joins, as `(index into LabPlan::groups, GroupMember resource)`.
     pub memberships: Vec<(usize, GroupMember)>,
 }
 
@@ -294,7 +296,8 @@ fn plan_members(
         .collect())
 }
 
-/// Assigns node numbers for one GroupMember. For example, number 3 stands for the lab node `m-3`.
+/// Chooses the lab nodes to run for one GroupMember, and returns their numbers. For example, 3
+/// means the node `m-3`.
 fn assign_member_numbers(
     resource: &GroupMember,
     count: Option<u16>,

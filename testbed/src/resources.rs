@@ -99,7 +99,8 @@ impl ValidatedManifests {
         let validated = validation.group(name).ok_or_else(|| {
             LabError::Usage(format!("there is no GetVpnGroup `{name}` in the manifests"))
         })?;
-        policy::build(validated)
-            .map_err(|error| LabError::Usage(format!("GetVpnGroup `{name}`: {error}")))
+        policy::build(validated).map_err(|error| {
+            LabError::Usage(format!("invalid policy in GetVpnGroup `{name}`: {error}"))
+        })
     }
 }

@@ -19,12 +19,13 @@ use super::error::LabError;
 /// the gateways.
 pub const BEHIND_ANNOTATION: &str = "lab.getvpn.dev/behind";
 
-/// Offset of the host's address within its site network, as in `10.101.0.10` and `fd00:2:1::10`.
+/// Host part of the address of a LAN's single host, as in `10.101.0.10` and `fd00:2:1::10`.
 const HOST_OFFSET_IPV4: u32 = 10;
 const HOST_OFFSET_IPV6: u128 = 0x10;
 /// IPv4 and IPv6 prefix lengths of a node's subnet.
 const NODE_PREFIX_LENS: (u8, u8) = (24, 64);
-/// Longest IPv4 and IPv6 prefixes for a LAN. The LAN must have room for one host and its gateways.
+/// IPv4 and IPv6 prefix lengths of the smallest allowed LAN. It must have room for one host and its
+/// gateways.
 const MAX_PREFIX_LENS: (u8, u8) = (27, 120);
 /// Maximum length of a site (LAN) name. Gateways use it as an interface name, and Linux limits
 /// those to 15 characters.
@@ -36,11 +37,12 @@ const RESERVED_SITE_NAMES: [&str; 6] = ["core", "admin", "all", "eth0", "getvpn0
 /// A network behind one or more gateway members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Site {
-    /// Name of the site. The site's single host or lab node has the same name.
+    /// Name of the LAN, and also of the single machine on it.
     pub name: String,
-    /// Whether this LAN contains a host without getvpn, instead of a key server or member.
+    /// Whether the machine on this LAN is a plain host without getvpn. Otherwise it is a key server
+    /// or a member.
     pub has_host: bool,
-    /// IP addresses of the LAN's single host or lab node, including the default gateway addresses.
+    /// IP addresses of the single machine on this LAN, and of its default gateway.
     pub addresses: NodeAddresses,
     pub networks: (Ipv4Net, Ipv6Net),
     /// The site's gateway members, in order of preference.
@@ -77,7 +79,7 @@ pub(super) fn parse_sites(
     for spec in specs {
         let invalid = |item: &str, problem: &str| {
             LabError::Usage(format!(
-                "{}: annotation {BEHIND_ANNOTATION}: `{item}` {problem}",
+                "member {} has an invalid annotation {BEHIND_ANNOTATION}: the entry `{item}` {problem}",
                 spec.member
             ))
         };
@@ -244,7 +246,7 @@ fn ipv6_subnet_containing(address: Ipv6Addr, length: u8) -> Ipv6Net {
 fn validate_sites(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError> {
     let usage = |text: String| {
         Err(LabError::Usage(format!(
-            "annotation {BEHIND_ANNOTATION}: {text}"
+            "cannot plan the lab's networks: invalid GroupMember annotation {BEHIND_ANNOTATION}: {text}"
         )))
     };
     let mut taken: Vec<(&str, Ipv4Net, Ipv6Net)> = nodes
@@ -285,8 +287,8 @@ fn validate_sites(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(),
     Ok(())
 }
 
-/// Returns every gateway between the named node and the core router, including gateways of
-/// gateways.
+/// Returns all gateways on the paths from the named node to the lab's core router. A gateway can
+/// itself be behind another gateway.
 pub fn find_upstream_gateways<'a>(sites: &'a [Site], name: &str) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::new();
     let mut next = vec![name];
@@ -326,8 +328,8 @@ pub fn compute_site_routes(sites: &[Site]) -> Vec<SiteRoute<'_>> {
     found
 }
 
-/// Adds a route to `site` on each router upstream of `gateway`, up to and including the core
-/// router.
+/// Adds a route to the LAN `site` on the lab's core router, and on each router between it and
+/// `gateway`.
 fn add_upstream_routes<'a>(
     sites: &'a [Site],
     site: &'a Site,

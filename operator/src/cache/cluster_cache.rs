@@ -32,10 +32,12 @@ pub struct ClusterCache {
     /// The StatefulSets of key servers.
     pub stateful_sets: WatchStore<StatefulSet>,
     pub owned: OwnedObjects,
-    /// All Services. Members need them to perform Service DNAT in place of kube-proxy.
+    /// All Services. kube-proxy cannot see inside encrypted packets, so members translate Service
+    /// IPs to pod IPs (DNAT) themselves.
     pub services: WatchStore<Service>,
     pub endpoint_slices: WatchStore<EndpointSlice>,
-    /// All NetworkPolicies, which members enforce on the traffic inside ESP.
+    /// All NetworkPolicies. The CNI plugin cannot see inside ESP packets, so members enforce the
+    /// policies themselves.
     pub network_policies: WatchStore<NetworkPolicy>,
     /// All ResourceQuotas. The operator reads quotas and LimitRanges only to explain why a pod was
     /// rejected. Its readiness does not depend on these watches.

@@ -33,8 +33,8 @@ pub struct NamespaceResources {
     pub groups: Vec<Arc<GetVpnGroup>>,
     pub associations: Vec<Arc<SecurityAssociation>>,
     pub members: Vec<Arc<GroupMember>>,
-    /// Groups from other namespaces that local GroupMembers reference. Omits groups whose
-    /// `allowedNamespaces` excludes this namespace.
+    /// Groups in other namespaces that this namespace's GroupMembers reference. A group is listed
+    /// only if its `allowedNamespaces` includes this namespace.
     pub shared_groups: Vec<Arc<GetVpnGroup>>,
     /// The SecurityAssociations of the referenced groups in other namespaces.
     pub shared_associations: Vec<Arc<SecurityAssociation>>,
@@ -56,8 +56,8 @@ impl NamespaceResources {
         local.with_shared_groups(cache, namespace)
     }
 
-    /// Adds the referenced groups from other namespaces, along with their SecurityAssociations.
-    /// Reads from the watch cache.
+    /// Adds each group from another namespace that a GroupMember in `namespace` references. Also
+    /// adds those groups' SecurityAssociations. Reads from the watch cache.
     pub fn with_shared_groups(mut self, cache: &ClusterCache, namespace: &str) -> Self {
         self.shared_groups =
             sharing::resolve_cross_namespace_groups(cache, namespace, &self.members);

@@ -80,9 +80,8 @@ pub(crate) fn members_in_allowed_namespaces(
     members
 }
 
-/// Returns the namespaces that participate in a group, always including the group's own namespace.
-/// Any other namespace participates if it is in `allowedNamespaces` and has a GroupMember for the
-/// group.
+/// Returns the group's own namespace, plus every namespace in `allowedNamespaces` that has a
+/// GroupMember for the group.
 pub(crate) fn group_namespaces(cache: &ClusterCache, group: &GetVpnGroup) -> BTreeSet<String> {
     let key = GroupKey::from_group(group);
     let mut namespaces = BTreeSet::new();

@@ -18,8 +18,8 @@ use crate::error::{Error, KubeResultExt as _};
 /// Lifetime of a cached pod list. A change to one group can trigger a thousand GroupMember
 /// reconciles. The cache lets them share one API request.
 const CACHE_TTL: Duration = Duration::from_secs(2);
-/// Cache TTL for a pod list with no active pods. Applies only while a watch invalidates the cache
-/// whenever a pod is created.
+/// Longer cache TTL for a namespace with no running or pending non-member pods. It is used only if
+/// a watch clears the cache when a pod is created.
 const EMPTY_POD_LIST_TTL: Duration = Duration::from_secs(120);
 
 /// Field selector that matches pods that have not finished ([`PodListing::active`]).
@@ -83,7 +83,7 @@ impl UnwatchedPods {
     }
 }
 
-/// Lists the running pods that have no role label and do not use the host network.
+/// Lists the running pods that lack the `getvpn.dev/role` label. Skips host-network pods.
 pub(crate) async fn list_running_non_member_pods(
     client: &Client,
     namespace: &str,

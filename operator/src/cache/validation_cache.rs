@@ -31,8 +31,8 @@ pub struct ValidationResults<'a> {
 self_cell! {
     /// A cached copy of a namespace's resources and their validation results.
     ///
-    /// The cached `status` fields may be stale. A status change invalidates the cache only if
-    /// [`ValidationDependencies`] tracks the changed field.
+    /// The resources' `status` may be stale, because most status updates do not refresh this copy.
+    /// [`ValidationDependencies`] lists the exceptions.
     pub struct ValidatedNamespace {
         owner: NamespaceResources,
         #[covariant]
@@ -85,16 +85,17 @@ struct CacheEntry {
     validated: Arc<ValidatedNamespace>,
 }
 
-/// The part of the validation cache key that a namespace's change counters do not cover: status
-/// fields, and groups in other namespaces.
+/// The status fields and cross-namespace groups that affect validation. A cached validation result
+/// is discarded when any of them changes.
 #[derive(PartialEq, Eq)]
 struct ValidationDependencies {
-    /// Number of times that key servers lost their state and formed a new Raft cluster, summed over
-    /// the namespace's groups.
+    /// Total number of times that this namespace's key servers lost their data and had to form a
+    /// new Raft cluster.
     state_losses: i64,
     /// Number of GroupMembers that represent gateways.
     gateways: usize,
-    /// Migration progress as `(current step, starting step)`, keyed by GroupMember name.
+    /// Each GroupMember's progress in migrating between plaintext and encryption, as
+    /// `(current step, starting step)`. The key is the GroupMember's name.
     steps: BTreeMap<Option<String>, (MigrationStep, Option<MigrationStep>)>,
     /// The referenced groups from other namespaces, as `(NAMESPACE/NAME, revision)`. The revision
     /// increases whenever a GetVpnGroup or SecurityAssociation changes in that namespace.

@@ -18,8 +18,8 @@ use crate::status::{self, now};
 /// Interval between periodic reconciles. A stale watch cache can cause a missed status update,
 /// which the next periodic reconcile repairs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-/// Requeue interval while some member pods are too old to support the SecurityAssociation's rules.
-/// Restarting those pods upgrades them.
+/// Requeue interval while some pods run a getvpn version that does not support the
+/// SecurityAssociation's rules. Restarting those pods upgrades them.
 const POD_RESTART_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) async fn reconcile(

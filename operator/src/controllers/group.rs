@@ -129,8 +129,8 @@ struct Reconciliation<'a> {
     failure: Option<PermanentFailure>,
     /// Message of a transient error that will be retried.
     transient_error: Option<String>,
-    /// The group's migration status. The policy sent to the key servers is adjusted to the current
-    /// migration step.
+    /// The group's progress in migrating between plaintext and encryption. The policy sent to the
+    /// key servers depends on the current step.
     migration: Option<MigrationStatus>,
 }
 
@@ -158,8 +158,8 @@ impl Reconciliation<'_> {
         self.migration = migration::current_migration_status(self.group, policy.as_deref());
         if let (Some(policy), Some(migration)) = (&mut policy, &self.migration) {
             networks::apply_step_to_policy(policy.to_mut(), migration.step);
-            // Invalidate the cached member list during a migration. The migration needs to know
-            // which members have acknowledged the latest rekey.
+            // Refetch the member list while the group migrates between plaintext and encryption.
+            // The next step depends on which members have acknowledged the latest rekey.
             group_state
                 .last_member_listing
                 .take_if(|_| migration.from.is_some());
@@ -255,8 +255,8 @@ impl Reconciliation<'_> {
             .map_err(KeyServerSetError::Failed)
         } else {
             let (guests, _) = find_groups_sharing_key_servers(host, &objects.groups);
-            // Rely only on the `spec` of the other groups that share these key servers. Their
-            // cached `status` may be stale.
+            // `guests` are the other groups that use these key servers. They come from a cache in
+            // which `status` may be stale, so rely only on their `spec`.
             let (state, group) = (self.state, self.group);
             key_server_set::reconcile(state, group, &guests, self.paused, &mut set, group_state)
                 .await
@@ -272,8 +272,8 @@ impl Reconciliation<'_> {
         set
     }
 
-    /// Marks the group `Stalled` if an unrelated ConfigMap has the name of the enrolment ConfigMap.
-    /// The enrolment ConfigMap tells sidecars how to reach the operator.
+    /// Marks the group `Stalled` if the ConfigMap with the operator's address for sidecars cannot
+    /// be created because its name is taken.
     fn check_enrolment_config_map(&mut self) {
         let (applier, namespace) = (&self.state.applier, self.namespace);
         let injected = || ca_bundle::namespaces_needing_config_map(&self.state.context);

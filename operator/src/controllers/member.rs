@@ -83,9 +83,9 @@ pub(super) async fn reconcile(
         .iter()
         .filter_map(|pod| {
             let mut view = MemberPod::new(pod)?;
-            // Without the key servers' member list, count a pod as ready only if it has this
-            // GroupMember's label. The label shows that the pod joined the group at creation. The
-            // pod's readiness probe does not check groups that it joined later.
+            // If the key servers did not list their members, fall back to the pod's readiness. The
+            // readiness probe covers only the groups that the pod joined at creation, so check the
+            // pod's labels for this GroupMember.
             view.ready &= registered.is_some() || has_membership_label(pod, &name);
             if view.on_node
                 && view
@@ -158,8 +158,8 @@ pub(super) async fn reconcile(
         Some(accepted) => accepted.compute_migration_status(&without_sidecar).await?,
         None => object.migration().cloned(),
     };
-    // Do not add running pods to the group until the key servers can provide keys. During a
-    // migration, also wait until the first migration step is in the GroupMember's status.
+    // Add running pods to the group only once the key servers can provide keys. If encryption is
+    // being enabled in steps, also wait until the GroupMember's status records the current step.
     let has_step = migration.is_none() || object.migration().is_some();
     let is_served = accepted.is_some() && registered.is_some() && has_step;
     if has_node_placement(&object) && is_served && can_inject_pods(&injection) {

@@ -209,12 +209,12 @@ async fn create_resource<K: NamespacedResource + Serialize>(
     Ok(())
 }
 
-/// Allows encrypted traffic through the NetworkPolicies of protected namespaces. Each policy gets a
-/// companion NetworkPolicy with the name prefix `getvpn-`.
+/// Creates NetworkPolicies that allow ESP in namespaces labelled `getvpn.dev/injection=protect`.
+/// There is one for each of the user's NetworkPolicies, with the name prefix `getvpn-`.
 pub(super) async fn reconcile_companion_network_policies(context: Context, applier: Applier) {
     let cache = &context.cache;
-    // Add NetworkPolicies that admit ESP only if getvpn enforces the user's NetworkPolicies itself.
-    // Otherwise all encrypted traffic would bypass the user's policies.
+    // The CNI plugin cannot see inside ESP, so allowing ESP bypasses the user's NetworkPolicies.
+    // Allow it only where getvpn enforces those policies itself.
     let needs_policies = |member: &GroupMember| {
         namespace_protection::is_created_by_namespace_protection(&member.metadata)
             && member.spec.network_policies == NetworkPolicyMode::Enforce

@@ -66,9 +66,8 @@ impl<K: StaticResource> WorkQueue<K> {
 /// batched.
 const MIN_RECOUNT_DELAY: Duration = Duration::from_millis(500);
 
-/// Delay before member counts are updated, per watched pod.
-///
-/// Counting visits every watched pod, so larger clusters wait longer: 20 seconds with 5,000 pods.
+/// Time that each watched pod adds to the delay before members are recounted. A recount visits
+/// every pod, so larger clusters wait longer: 20 seconds with 5,000 pods.
 const RECOUNT_DELAY_PER_POD: Duration = Duration::from_millis(4);
 
 /// The namespaces and names of objects.

@@ -50,10 +50,9 @@ pub(super) struct CachedGroupState {
     pub(super) leaderless_since: Option<Instant>,
     /// Revision number and fingerprint of the key servers' active policy.
     pub(super) active_policy: Option<(u64, String)>,
-    /// Time at which the member list was last fetched, with the member count and key generation at
-    /// that time.
+    /// The last fetch of the member list, as `(time, member count, version of the group keys)`.
     pub(super) last_member_listing: Option<(Instant, u32, u64)>,
-    /// The evicted members, as last listed by the key servers.
+    /// The evicted (banned) members, as last listed by the key servers.
     pub(super) evicted: Option<EvictedStatus>,
     /// Number of members registered with each key server, as of the last listing.
     pub(super) members_by_key_server: BTreeMap<String, usize>,

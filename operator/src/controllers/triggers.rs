@@ -118,8 +118,8 @@ fn enqueue_members_in_namespace<K: StaticResource>(
         .push_all(cache.members.in_namespace(&namespace));
 }
 
-/// Enqueues the SecurityAssociations and GroupMembers that reference a matching group. A group
-/// matches if it is in `namespace` and `matches_group` accepts its name.
+/// Enqueues the SecurityAssociations and GroupMembers of groups in `namespace`. `matches_group`
+/// selects the groups by name.
 fn enqueue_dependents(
     queues: &WorkQueues,
     cache: &ClusterCache,

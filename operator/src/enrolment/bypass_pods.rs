@@ -47,11 +47,11 @@ impl BypassPodWatches {
         bypass_pods
     }
 
-    /// Resolves a GroupMember's `bypassPods` entries to IP addresses, one list per entry, in order.
-    /// Returns `None` until all pod watches have synced.
+    /// Returns the IP addresses of the pods that a GroupMember exempts from encryption. There is
+    /// one list per `bypassPods` entry, in order. Returns `None` until all pod watches have synced.
     ///
-    /// A host-network pod also contributes its node's addresses. The `node_addresses` callback
-    /// looks them up.
+    /// For a host-network pod, the list includes the node's addresses, as returned by
+    /// `node_addresses`.
     pub(super) fn resolve_pod_addresses(
         &self,
         context: &Context,
@@ -132,8 +132,8 @@ impl SelectorWatch {
     }
 }
 
-/// Wakes members' configuration long polls after the initial sync and whenever a watched pod
-/// changes. `subscribers` lists the namespaces to notify.
+/// Notifies the members in the `subscribers` namespaces that their configuration may have changed.
+/// Does so after the pod watch has synced, and then whenever a pod changes.
 async fn notify_on_pod_changes(
     pods: WatchStore<Pod>,
     subscribers: Arc<Mutex<BTreeSet<String>>>,

@@ -58,8 +58,8 @@ impl AuthenticatedPod {
                 let key = pod_from_token_claims(&user)
                     .ok_or_else(|| invalid_token_error("the token is not bound to a pod"))?;
                 let pod = find_pod(context, &key).await?;
-                // Allow only pods with a sidecar to enrol directly. A valid token is not enough to
-                // get the group's keys, because any pod can obtain a token.
+                // Reject pods without a getvpn sidecar. Any pod can obtain a valid token, so a
+                // token alone must not give access to the group's keys.
                 if uses_node_agent(&pod) {
                     return Err(not_node_agent_error());
                 }
@@ -156,8 +156,8 @@ fn not_node_agent_error() -> EnrolmentError {
     EnrolmentError::forbidden("NotItsNode", message)
 }
 
-/// Looks up the pod named in a node agent's request header. Fails unless that agent encrypts the
-/// pod's traffic.
+/// Returns the pod on whose behalf a node agent sent the request. A header names the pod. Fails
+/// unless this agent encrypts the pod's traffic.
 async fn resolve_pod_for_agent(
     context: &Context,
     user: &UserInfo,

@@ -1,4 +1,5 @@
-//! Wakes long-poll requests when an object that their configuration depends on changes.
+//! Wakes a member's long-poll request when a Kubernetes object that affects the member's
+//! configuration changes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -57,16 +58,16 @@ struct NotifierState {
     /// Total number of changes in all scopes, used as a sequence number.
     sequence: u64,
     scopes: HashMap<ChangeScope, ScopeState>,
-    /// Channel that reports every change to the feed task. That task streams pod and Service
-    /// updates to members.
+    /// Channel that forwards every change to the task that streams pod and Service updates to
+    /// members.
     feed_sender: Option<broadcast::Sender<Option<String>>>,
 }
 
 struct ScopeState {
     /// Sequence number of the latest change in this `ChangeScope`.
     last_change: watch::Sender<u64>,
-    /// The cached Services that may need DNAT, and the value of `last_change` when they were
-    /// cached.
+    /// Cached list of the Services whose IPs members may have to translate (DNAT). The number is
+    /// the value of `last_change` when the list was built.
     services: Option<(u64, Arc<[DnatCandidateService]>)>,
 }
 
@@ -150,11 +151,11 @@ impl ChangeNotifier {
         }
     }
 
-    /// Returns the Services in `namespace` that may need DNAT before encryption. Calls `find` on a
-    /// cache miss.
+    /// Returns the Services in `namespace` whose IPs members may have to translate (DNAT) before
+    /// encrypting. Calls `find` on a cache miss.
     ///
-    /// The list is cached only while the namespace has a subscriber. Any change in the namespace
-    /// invalidates the cache.
+    /// The list is cached only while a long poll is watching the namespace. Any change in the
+    /// namespace invalidates the cache.
     pub(super) fn cached_services(
         &self,
         namespace: &str,
@@ -182,7 +183,8 @@ impl ChangeNotifier {
         found
     }
 
-    /// Signals a settings change in `namespace`, or in all namespaces if it is `None`.
+    /// Wakes the long polls that depend on the settings of `namespace`, such as its getvpn
+    /// resources. `None` means all namespaces.
     pub(super) fn notify_settings_changed(&self, namespace: Option<&str>) {
         self.notify(
             namespace,
@@ -334,10 +336,10 @@ fn settings_scope_for_object<K: StaticResource>(object: &K) -> Vec<ChangeScope> 
     Vec::from_iter(object.meta().namespace.clone().map(ChangeScope::Settings))
 }
 
-/// Returns the `ChangeScope`s affected by a change to `pod`.
+/// Returns the `ChangeScope`s whose subscribers must be woken when `pod` changes.
 ///
-/// A change to a key server pod counts as a settings change, because member configurations list the
-/// key server addresses.
+/// For a key server pod, this includes `ChangeScope::Settings`, because member configurations list
+/// the key server addresses.
 fn scopes_affected_by_pod(pod: &Pod) -> Vec<ChangeScope> {
     if labels::role(&pod.metadata) == Some(labels::ROLE_KEY_SERVER) {
         return settings_scope_for_object(pod);
@@ -434,8 +436,8 @@ fn spawn_namespace_notifier<K: StaticResource>(
     ));
 }
 
-/// Returns the object's namespace and all dependent namespaces. A dependent namespace has a
-/// GroupMember whose group is in the object's namespace.
+/// Returns the object's namespace, plus every namespace with a GroupMember that references a group
+/// there.
 fn list_own_and_dependent_namespaces<K: StaticResource>(
     cache: &ClusterCache,
     object: &K,

@@ -339,8 +339,9 @@ impl FeedServer {
     }
 
     async fn refresh_service_cidrs(&mut self) {
-        // Do not send Service CIDRs to members if `watchNamespaces` is set. Members drop packets to
-        // unknown Service IPs, so Services in unwatched namespaces would become unreachable.
+        // Members drop packets to any IP in a Service CIDR that matches no known Service. With
+        // `watchNamespaces`, some Services are unknown and would become unreachable, so do not send
+        // the CIDRs.
         if !self.context.arguments.watch_namespaces.is_empty() {
             return;
         }

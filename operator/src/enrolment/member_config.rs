@@ -125,8 +125,8 @@ pub(super) fn build_config_and_subscribe(
             subscription.subscribe(ChangeScope::Namespace(name.clone()));
         }
     }
-    // Rebuild the configuration if a member pod acquires any address that is looked up here. Node
-    // addresses may bypass encryption, but the address of a member pod must not.
+    // Traffic with a node address may be exempt from encryption, but traffic with a member pod must
+    // not be. Watch each address, to rebuild the configuration if a member pod acquires it.
     let shared = RefCell::new(&mut *subscription);
     let is_pod_ip = |address| {
         shared.borrow_mut().subscribe(ChangeScope::Address(address));
@@ -142,8 +142,8 @@ pub(super) fn build_config_and_subscribe(
         })
         .collect::<Result<Vec<_>, _>>()?;
     let networks = networks_matched_by_rules(&validated);
-    // Look up the DNS pods only if there are CIDR-based rules. DNS pods are not group members, so
-    // no other rule can match them.
+    // Look up the DNS pods only if an encryption rule selects traffic by CIDR. All other rules
+    // match only group members, and DNS pods are not members.
     if !networks.is_empty() {
         for name in DNS_NAMESPACES {
             shared
@@ -237,7 +237,8 @@ pub(super) fn build_config_and_subscribe(
     })
 }
 
-/// Returns the Services in `namespace` that may need DNAT before encryption.
+/// Returns the Services in `namespace` whose IPs a member may have to translate to pod IPs (DNAT)
+/// before encrypting.
 pub(super) fn list_dnat_service_candidates(
     context: &Context,
     namespace: &str,
@@ -273,8 +274,8 @@ fn networks_matched_by_rules(validated: &ValidatedNamespace) -> Vec<IpNet> {
     let mut networks = rule_networks(validated.borrow_dependent().catalog.associations());
     let mut groups = validated.borrow_owner().groups.iter();
     if groups.any(|group| group.spec.external_key_servers.is_some()) {
-        // Include all networks, because the operator does not know the policy of external key
-        // servers.
+        // Assume that any network may be encrypted. The group uses external key servers, whose
+        // policy the operator does not know.
         networks.extend(ALL_NETWORKS);
     }
     networks
@@ -406,8 +407,8 @@ fn replicates_multicast(group: &GetVpnGroup) -> bool {
     group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication
 }
 
-/// Returns the GroupMember with its `bypassPods` resolved to addresses. Pods in the same group are
-/// excluded, because traffic to them is encrypted.
+/// Returns the GroupMember with its `bypassPods` selectors (pods exempt from encryption) resolved
+/// to IP addresses. Pods in the same group are never exempt.
 fn resolve_bypass_pods<'a>(
     enrolment: &EnrolmentState,
     member: &'a GroupMember,

@@ -42,7 +42,7 @@ pub(super) fn resolve_policies_for_pod<'a>(
         .is_some_and(|namespace_store| namespace_store.get_cluster_scoped(namespace).is_none())
     {
         return Err(EnrolmentError::service_unavailable(
-            "the labels of the namespace have not been synced yet; the member will retry",
+            "cannot evaluate NetworkPolicies: the operator has not loaded the labels of the pod's namespace yet; the member will retry",
         ));
     }
     let policies = cache.network_policies.in_namespace(namespace);

@@ -113,10 +113,10 @@ fn is_member_on_node(pod: &Pod, node: &str) -> bool {
     is_on_node(pod, node) && uses_node_agent(pod)
 }
 
-/// Returns whether a pod is still on `node` but no longer uses the node agent.
+/// Returns whether the node agent must stop encrypting for `pod`: the pod is still on `node`, but
+/// has left its groups.
 ///
-/// `current` is the latest Pod object. Returns `false` if that object has a different name or UID
-/// than `pod`.
+/// `current` is the latest Pod object. Returns `false` if its name or UID differs from `pod`.
 fn should_stop_encrypting(current: &Pod, pod: &PodName, node: &str) -> bool {
     pod_name(current) == *pod && is_on_node(current, node) && !is_member_on_node(current, node)
 }

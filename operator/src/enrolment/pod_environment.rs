@@ -93,8 +93,8 @@ pub(super) fn resolve_pod_environment(
         dns_servers: name_servers(pod, &context.cluster_addresses.name_servers),
         dns_endpoints: Vec::new(),
         api_servers: sorted_unique(api_servers),
-        // List no key servers for a pod. Only a gateway needs this list, to forward registrations
-        // from other members.
+        // Only gateways need the key server addresses here, because they forward other members'
+        // registration traffic. Pods do not.
         key_servers: Vec::new(),
         node_port_flows: Vec::new(),
         network_policies: None,
@@ -119,8 +119,8 @@ pub(super) fn source_addresses_of_node(
         return Vec::new();
     };
     let mut sources = node_source_addresses(&node, is_pod_ip);
-    // Some CNI plugins assign the first addresses of each pod CIDR to the node. Keep those
-    // addresses only if the pod's next hop shows that the cluster uses such a plugin.
+    // With some CNI plugins, a node sends from one of the first addresses of its pod CIDR. Such an
+    // address is then also the pod's next hop. If it is not, discard these addresses.
     if !first_pod_cidr_addresses(&own_node).any(|it| next_hops.contains(&it)) {
         sources.retain(|it| first_pod_cidr_addresses(&node).all(|first| first != *it));
     }

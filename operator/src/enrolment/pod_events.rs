@@ -21,7 +21,7 @@ const MIN_PROBLEM_DURATION: Duration = Duration::from_secs(4);
 /// Minimum interval between identical Events for one pod. Pods retry every few seconds, which would
 /// otherwise repeat the Event each time.
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// The reason that a member reports during its first registration attempt.
+/// The `reason` in a member's status report while it first registers with a key server.
 const REGISTERING_REASON: &str = "Registering";
 /// Maximum number of tracked pods. Beyond this limit the oldest entry is evicted, so its Event may
 /// be repeated early.

@@ -93,7 +93,7 @@ pub(super) fn precheck_token_claims(token: &str, now: Duration) -> Result<(), St
     }
     let expiry = claims["exp"]
         .as_f64()
-        .ok_or("the token has no `exp` claim")?;
+        .ok_or("the service account token has no expiry time (`exp` claim)")?;
     if expiry + CLOCK_SKEW_LEEWAY.as_secs_f64() < now.as_secs_f64() {
         return Err("the token has expired".to_owned());
     }

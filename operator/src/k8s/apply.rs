@@ -174,9 +174,9 @@ impl Applier {
                 Err(kube::Error::Api(status)) if status.code == 409 => {
                     existing = fetch_metadata(&api, key).await.api_context(operation)?;
                 }
-                // On a 403, retry without changing the owner references. Some clusters require
-                // delete permission for that change. The object still works if its owner references
-                // are stale, for example after a restore from backup.
+                // On a 403, retry but keep the existing owner references. Some clusters allow only
+                // clients with `delete` permission to change them. Stale references, as after a
+                // restore from backup, do not stop the object from working.
                 Err(kube::Error::Api(status))
                     if status.code == 403
                         && !keep_owners
@@ -197,7 +197,7 @@ impl Applier {
             }
         }
         Err(Error::Transient(format!(
-            "{}: another client keeps changing the object",
+            "{}: every attempt conflicted with another client's change to the object",
             operation()
         )))
     }
@@ -264,8 +264,8 @@ async fn fetch_metadata<K: NamespacedResource>(
     Ok(found.map(|found| found.metadata))
 }
 
-/// Returns a version string for detecting that an object was modified or recreated. Status updates
-/// do not affect it.
+/// Returns a string that changes when an object is modified or recreated, but not when only its
+/// status changes.
 ///
 /// The string is a hash of the UID, generation, labels, annotations and owner references. For kinds
 /// without a generation, it is the resource version.

@@ -102,8 +102,9 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// Change counters of a watch cache: one per namespace, and one for full relists. Status-only
-/// updates are not counted.
+/// Counters that let callers detect whether cached objects have changed. There is one per
+/// namespace, and one that counts how often the watch relisted all objects. Status-only updates are
+/// not counted.
 #[derive(Default)]
 struct ChangeCounters {
     by_namespace: HashMap<String, u64>,
@@ -379,8 +380,8 @@ async fn run_reflector<K: StaticResource>(
 }
 
 impl ChangeCounters {
-    /// Increments the change counter for a watch event. Ignores status-only updates. `previous` is
-    /// the object's state before the event.
+    /// Counts a watch event in `ChangeCounters`, unless only the object's status changed.
+    /// `previous` is the object before the event.
     fn record_watch_event<K: Resource<DynamicType = ()>>(
         &mut self,
         event: &Event<K>,

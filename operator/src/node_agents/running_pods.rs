@@ -31,8 +31,8 @@ pub(crate) async fn add_pods_to_groups(
     if names.is_empty() {
         return Ok(names);
     }
-    // Omit the operator's TLS identity from the template. The node agent reads that identity from
-    // local files.
+    // Pass an empty operator identity (DNS name and CA fingerprints). The node agent reads it from
+    // local files, so the pod does not need it.
     let template =
         crate::webhook::build_injection_template(&context.arguments, OperatorIdentity::default());
     let nodes = nodes_with_ready_agent(context);
@@ -53,12 +53,12 @@ pub(crate) async fn add_pods_to_groups(
     Ok(not_joined)
 }
 
-/// Ends the membership of all pods that have opted out.
+/// Removes the pods labelled `getvpn.dev/inject=disabled` from their groups.
 pub(super) async fn remove_opted_out_pods(context: &Context) -> Result<(), Error> {
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
-        // Remove a pod from its groups only after its readiness gate passes. After removal, the
-        // operator stops watching the pod and would never update the gate.
+        // Wait until the pod's readiness gate condition is true. The operator watches only member
+        // pods, so a pod that left its groups earlier would stay unready forever.
         if let Some(patch) = injection::build_group_leave_patch(&pod)
             .filter(|_| !readiness_gate::is_blocking_readiness(&pod))
         {

@@ -27,8 +27,8 @@ use crate::pki::serving_certificates::ServingTls;
 
 /// Interval at which the CA bundle is reconciled even if nothing changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Shorter resync interval, used while a namespace is unsynced or a ConfigMap name is taken. No
-/// watch event signals the end of either problem.
+/// Shorter resync interval, used while a namespace's watch cache has not synced, or an unrelated
+/// ConfigMap has the name that the operator needs. No watch event reports when either is resolved.
 const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Field manager for `caBundle`, the only field of the webhook configuration that the operator
 /// writes.
@@ -41,8 +41,8 @@ pub async fn run_ca_bundle_publisher(context: Context, serving: ServingTls, appl
     let backoff = Backoff::default();
     loop {
         let pem = ca_bundle.borrow_and_update().clone();
-        // Check for unsynced namespaces before publishing the CA bundle. A namespace that syncs
-        // during publishing may have been skipped, and still needs a fast retry.
+        // Publishing skips namespaces whose watch cache has not synced. Check for them first, so
+        // that a namespace that syncs in the meantime is still retried soon.
         let pending = has_unsynced_namespaces(&context);
         let errors = publish_ca_bundle(&context, &applier, &pem).await;
         for error in &errors {

@@ -154,11 +154,8 @@ impl SecretReconciler {
         let existing = secret.as_ref().map(|secret| &secret.metadata);
         let keys = pre_shared_keys.as_ref().map(|keys| keys.as_str());
         let object = if let Some(certificate) = &inputs.certificate {
-            // Build the trust bundle for verifying members. The groups' CAs cover pods, and
-            // user-provided CAs cover all other members.
-            //
-            // Then issue a key server certificate, even if the user provides one. Running key
-            // servers may still use the operator-issued certificate.
+            // Build the CA bundle that key servers use to verify members: the groups' CAs for pods,
+            // and user-provided CAs for all other members.
             let mut trust = match certificate {
                 IkeCertificateSource::Internal => String::new(),
                 IkeCertificateSource::Secret(user_secret) => {
@@ -179,6 +176,8 @@ impl SecretReconciler {
                     read_secret_entry(secret, IKE_KEY_FILE)?,
                 ))
             });
+            // Issue a key server certificate even if the user provides one. Running key servers
+            // may still use the operator-issued certificate.
             let desired = certificates::desired_ike_certificate(inputs);
             let issued = self.reuse_or_issue_certificate(
                 ca,
@@ -296,10 +295,8 @@ impl SecretReconciler {
         created.api_context(|| format!("create Secret {namespace}/{name}"))
     }
 
-    /// Applies the volume retention policy to the Secret with the volume encryption key, by
-    /// updating its owner references.
-    ///
-    /// If the volumes are retained, the key must be retained too.
+    /// Updates the owner references of the Secret with the volume encryption key. If the key
+    /// servers' volumes are retained after the group is deleted, the Secret must be retained too.
     async fn sync_sealing_key_owner(
         &self,
         inputs: &KeyServerInputs,

@@ -172,7 +172,7 @@ fn compute_certificate_fingerprint(certificate: &str) -> anyhow::Result<String> 
     let found = pem::parse_certificates(certificate.as_bytes(), "tls.crt")?;
     let first = found
         .first()
-        .context("the CA bundle contains no certificate")?;
+        .context("cannot compute the CA fingerprint: the CA bundle contains no certificate")?;
     Ok(runtime::tls::fingerprint(first))
 }
 

@@ -66,10 +66,10 @@ impl UncachedNamespaceReader {
         Ok(remaining.map(|remaining| listed.items.len() + remaining))
     }
 
-    /// Fetches a namespace's getvpn resources from the API server. Concurrent callers may share a
-    /// request, but the result is never older than the call.
+    /// Fetches a namespace's getvpn resources from the API server.
     ///
-    /// The `add_shared` callback adds shared groups from other namespaces.
+    /// Concurrent callers may share a request, but only one that started after their call.
+    /// `add_shared` adds the groups that the resources reference in other namespaces.
     pub(super) async fn fetch_resources(
         &self,
         namespace: &str,

@@ -60,8 +60,8 @@ pub(super) fn parse_blocks(text: &str) -> Result<Vec<PemBlock<'_>>, PemError> {
     open.map_or(Ok(blocks), |block| Err(block.missing_end_marker_error()))
 }
 
-/// Returns whether `text` is short and uppercase, like a PEM label. Error messages quote only such
-/// text, to avoid leaking secrets.
+/// Returns whether `text` is short and uppercase, like a PEM label. Other text could be a secret,
+/// so error messages must not quote it.
 fn is_pem_label(text: &str) -> bool {
     let allowed = |byte: u8| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'.' | b' ');
     text.len() <= 40 && text.bytes().all(allowed)
@@ -131,8 +131,8 @@ impl PemBlock<'_> {
 
     /// Decodes the block's base64 content to DER.
     pub(super) fn decode_der(&self) -> Result<Zeroizing<Vec<u8>>, PemError> {
-        // Wrap the base64 data in a `PRIVATE KEY` block to reuse the constant-time decoder in
-        // `rustls_pki_types`. That decoder accepts only certain PEM labels.
+        // Reuse the constant-time base64 decoder of `rustls_pki_types`. It accepts only PEM blocks
+        // with a known label, so label the data `PRIVATE KEY`, whatever it contains.
         let (begin, end) = (
             "-----BEGIN PRIVATE KEY-----\n",
             "\n-----END PRIVATE KEY-----",

@@ -1,5 +1,5 @@
-//! Limits an endpoint's connections and buffered bytes. Eviction is based on usage per source
-//! address, so that one host cannot starve other clients.
+//! Limits a server's connections and buffered bytes. At a limit, it closes a connection of the
+//! client address that uses the most, so that one host cannot starve other clients.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,15 +12,15 @@ use tokio::task::AbortHandle;
 /// buffers, especially during a TLS handshake.
 const MAX_PENDING_CONNECTIONS: usize = 1024;
 
-/// A limiter for an endpoint's connection count and buffer memory. It also allows at most 1024
-/// connections without a complete request.
+/// A limiter for a server's connection count and buffer memory. At most 1024 of the connections may
+/// be idle or still sending a request.
 pub struct ConnectionLimiter {
     max_connections: usize,
     max_bytes: usize,
     buffered_bytes: AtomicUsize,
     connections: Mutex<Vec<TrackedConnection>>,
-    /// Connection count at which closed connections are pruned and the limits are rechecked. Below
-    /// this count, new connections are admitted immediately.
+    /// Number of tracked connections that triggers the next scan. A scan removes closed connections
+    /// and checks the limits. Until then, new connections are always admitted.
     rescan_threshold: AtomicUsize,
 }
 
@@ -90,8 +90,8 @@ impl ConnectionLimiter {
         let limit = self
             .max_connections
             .min(connections.len() + MAX_PENDING_CONNECTIONS.saturating_sub(pending));
-        // Prune closed connections again once the connection count has grown by 1/16. They use
-        // memory until then.
+        // Schedule the next scan for when the list has grown by 1/16. Closed connections use memory
+        // until a scan removes them.
         self.rescan_threshold.store(
             limit.min(connections.len() + connections.len() / 16),
             Ordering::Relaxed,
@@ -99,8 +99,8 @@ impl ConnectionLimiter {
         if connections.len() < limit {
             return AdmitOutcome::Admitted;
         }
-        // Prefer to evict a connection that has no complete request. Choose the client with the
-        // most such connections, then that client's oldest connection.
+        // Prefer to close a connection that is idle or still sending its request. Pick the client
+        // with the most such connections, and close its oldest.
         let victim =
             pick_eviction_candidate(&connections, |entry| usize::from(!entry.usage.is_busy()))
                 .or_else(|| {
@@ -143,9 +143,8 @@ impl ConnectionLimiter {
 
     /// Reserves buffer space for incoming request data.
     ///
-    /// If the buffer limit is exceeded, the client with the most buffered bytes loses its largest
-    /// request. Returns `false` if that is the current request. The caller must then abort the
-    /// request.
+    /// If the buffer is full, aborts the largest request of the client that uses the most space.
+    /// Returns `false` if that is the caller's own request, which the caller must then abort.
     pub fn reserve_bytes(&self, usage: &Arc<ConnectionUsage>, bytes: usize) -> bool {
         usage.bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut total = self.buffered_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;

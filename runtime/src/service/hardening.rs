@@ -32,9 +32,9 @@ pub fn apply() -> HardeningStatus {
 /// Locks all current and future memory mappings, so that keys are never swapped out. Returns
 /// whether locking succeeded.
 ///
-/// Requires that `RLIMIT_MEMLOCK` can be set to unlimited. Each mapping counts in full against a
-/// finite limit, so later allocations could fail. `CAP_IPC_LOCK` is no substitute, because group
-/// members later drop their capabilities.
+/// Locks memory only if `RLIMIT_MEMLOCK` can be raised to unlimited. With a finite limit, later
+/// allocations could fail, because even untouched pages count. `CAP_IPC_LOCK` would lift the limit,
+/// but a group member drops its capabilities after startup.
 fn lock_memory() -> bool {
     // Lock pages on first access (`MCL_ONFAULT`). Otherwise unused stack and heap pages would
     // become resident.

@@ -59,9 +59,9 @@ pub struct EndpointLimits {
     pub name: &'static str,
     /// Maximum number of concurrent connections.
     ///
-    /// At the limit, the server first tries to evict a connection that has no complete request.
-    /// Next it tries to evict from a client with more connections than the new client. If neither
-    /// works, it closes the new connection.
+    /// At the limit, the server makes room by closing a connection that is idle or still sending
+    /// its request. If there is none, it closes one from a client that has more connections than
+    /// the new client. If that fails too, it rejects the new connection.
     pub max_connections: usize,
     /// Idle timeout of a connection. Clients must use a shorter timeout for pooled connections.
     /// Otherwise a request can race with the server's close and be lost.

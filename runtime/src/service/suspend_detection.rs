@@ -38,9 +38,10 @@ impl ClockSnapshot {
 
     /// Estimates how long the machine was suspended since the clock reading `earlier`.
     ///
-    /// The monotonic clock stops during suspension. It falls behind the boot clock after system
-    /// sleep. It falls behind the wall clock once a saved or migrated VM corrects its time. The
-    /// estimate is the larger of these two gaps.
+    /// The monotonic clock stops during a suspension, so the estimate is how far it has fallen
+    /// behind the boot clock or the wall clock, whichever is more. The boot clock reveals system
+    /// sleep. The wall clock reveals that a VM was saved or migrated, once the VM corrects its
+    /// time.
     ///
     /// Setting the wall clock forward also counts as a suspension.
     pub fn estimate_suspend_duration(&self, earlier: &Self) -> Duration {

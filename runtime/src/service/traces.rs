@@ -1,10 +1,10 @@
 //! Optional OpenTelemetry tracing, exported with OTLP over HTTP.
 //!
-//! A span is created only when its operation finishes, using the start time kept for metrics. An
-//! abandoned operation never has a span to leak.
+//! Callers record a span after the operation has finished, and pass its start time. An abandoned
+//! operation therefore cannot leak a span.
 //!
-//! The exporter thread starts with the first span, so that it does not inherit the process's
-//! startup privileges. One-shot commands never start the thread.
+//! The exporter thread starts with the first span, so that it does not inherit privileges that the
+//! process drops after startup. One-shot commands never start the thread.
 
 mod collector;
 

@@ -38,7 +38,7 @@ pub enum Error {
     /// The command was killed before it finished.
     #[error("`{command}` was stopped: {reason}")]
     Stopped { command: String, reason: String },
-    #[error("process {pid} is still running after {} s", after.as_secs())]
+    #[error("process {pid} did not exit within {} s", after.as_secs())]
     StillRunning { pid: i32, after: Duration },
     #[error("cannot send {signal} to process {pid}: {source}")]
     Signal {

@@ -51,8 +51,8 @@ impl ProcStat {
         })
     }
 
-    /// Returns whether all threads have exited. A zombie main thread is not enough, because other
-    /// threads may still hold sockets open.
+    /// Returns whether all threads of the process have exited. The main thread can be a zombie
+    /// while other threads still hold sockets open.
     pub(crate) fn is_dead(&self) -> bool {
         matches!(self.state, 'Z' | 'X' | 'x') && self.threads <= 1
     }

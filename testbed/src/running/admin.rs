@@ -81,8 +81,8 @@ impl LabAdminClient {
             })
     }
 
-    /// Sends a request like [`Self::send_request`], but does not convert a `ClientError`. The outer
-    /// `Result` reports local setup failures.
+    /// Sends a request like [`Self::send_request`], but returns the admin API's `ClientError`
+    /// unchanged in the inner `Result`. The outer `Result` reports local setup failures.
     pub fn try_send_request<T: Send>(
         &self,
         key_servers: &[&Node],

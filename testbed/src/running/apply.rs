@@ -142,7 +142,7 @@ fn has_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool {
 fn check_topology_unchanged(lab: &Lab, plan: &LabPlan) -> Result<(), LabError> {
     let reject = |reason: String| {
         Err(LabError::Usage(format!(
-            "{reason}: remove the lab with `kubectl getvpn lab down --name {}` and start it again",
+            "cannot apply the manifests to the running lab: {reason}: remove the lab with `kubectl getvpn lab down --name {}` and start it again",
             lab.name
         )))
     };
@@ -152,8 +152,8 @@ fn check_topology_unchanged(lab: &Lab, plan: &LabPlan) -> Result<(), LabError> {
     let members = plan.members.iter().map(|it| (&it.name, it.addresses, 0));
     let planned: Vec<_> = key_servers.chain(members).collect();
     for (name, _, priority) in &planned {
-        // Reject new nodes, except members that connect directly to the core router. A non-zero
-        // priority identifies a key server.
+        // A running lab can gain only members that connect directly to its core router. Reject a
+        // new key server (`priority > 0`) or a new node behind a gateway.
         if lab.node(name).is_err()
             && (*priority > 0 || !plan.gateway_names_for_node(name).is_empty())
         {

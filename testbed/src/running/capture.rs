@@ -1,6 +1,7 @@
-//! Packet capture and leak auditing on the lab's core router.
+//! Captures packets and checks them for plaintext leaks.
 //!
-//! Each packet is captured once, as it enters the router from the sending node.
+//! The capture runs on the core router, which connects all lab nodes. Each packet is captured once,
+//! as it enters the router.
 
 mod audit;
 mod classify;

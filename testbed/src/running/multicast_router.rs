@@ -126,8 +126,8 @@ impl AddressFamily {
         value
     }
 
-    /// Encodes a `struct mfcctl` (IPv4) or `struct mf6cctl` (IPv6) that forwards from the upcall's
-    /// interface to all other interfaces.
+    /// Encodes a multicast route as a `struct mfcctl` (IPv4) or `struct mf6cctl` (IPv6). The route
+    /// forwards to every interface except the one on which the packet arrived.
     fn encode_route(self, upcall: &Upcall, interfaces: u8) -> Vec<u8> {
         let mut value = Vec::with_capacity(92);
         match self {
@@ -174,7 +174,7 @@ impl AddressFamily {
     }
 }
 
-/// A kernel upcall about a multicast packet that has no route.
+/// A notification from the kernel that a multicast packet has no route.
 #[derive(Debug, PartialEq, Eq)]
 struct Upcall {
     interface: u16,
@@ -188,8 +188,9 @@ impl Upcall {
         match family {
             AddressFamily::Ipv4 => {
                 let kind = *message.get(8)?;
-                // Read `im_mbz` (byte 9), which is zero in a kernel upcall. A real IGMP packet has
-                // its IP protocol number there.
+                // The socket receives both kernel notifications and IGMP packets. Byte 9
+                // distinguishes them: it is zero (`im_mbz`) in a notification, and the IP protocol
+                // number in a packet.
                 let must_be_zero = *message.get(9)?;
                 let interface = u16::from_le_bytes([*message.get(10)?, *message.get(11)?]);
                 (kind == UPCALL_NOCACHE && must_be_zero == 0).then_some(Self {

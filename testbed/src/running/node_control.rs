@@ -74,7 +74,8 @@ pub fn recover_all_nodes(lab: &mut Lab) -> Result<(), LabError> {
     nodes.try_for_each(|node| wait_ready_unless_evicted(lab, &node.name))
 }
 
-/// Waits until a node is ready. Skips evicted members, which can never become ready.
+/// Waits until a node is ready. Skips an evicted member, which is banned from registering and so
+/// never becomes ready.
 fn wait_ready_unless_evicted(lab: &Lab, name: &str) -> Result<(), LabError> {
     let node = lab.node(name)?;
     if node.role == NodeRole::Member
@@ -86,7 +87,8 @@ fn wait_ready_unless_evicted(lab: &Lab, name: &str) -> Result<(), LabError> {
     wait_ready(lab, name, READY_TIMEOUT)
 }
 
-/// Returns whether a key server lists the member as evicted from one of its groups.
+/// Returns whether the member was evicted (banned) from one of its groups, according to a key
+/// server.
 fn is_evicted(lab: &Lab, member: &Node) -> Result<bool, LabError> {
     let admin = LabAdminClient::new(lab.lab_name())?;
     Ok(member.groups.iter().any(|group| {

@@ -36,8 +36,8 @@ const KEY_SERVER_DOMAIN: &str = "keyserver.getvpn";
 const MEMBER_DOMAIN: &str = "member.getvpn";
 /// Common Name (CN) in the client certificate for read-only access to the admin API.
 const READER_COMMON_NAME: &str = "reader";
-/// Subdirectory with the CAs and pre-shared key for adding members to a running lab. The name
-/// cannot clash with a node name.
+/// Subdirectory that stores the lab's CAs and pre-shared key, so that members can be added later.
+/// Each node also has a subdirectory, but no node has this name.
 const SAVED_SECRETS_DIRECTORY: &str = "kept";
 
 /// The IKE identity of a node.

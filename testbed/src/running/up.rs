@@ -29,8 +29,8 @@ use super::wait::{self, PollOutcome};
 
 /// Time allowed for the key servers to respond, and to elect a primary.
 const KEY_SERVER_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Total timeout for the key servers to accept a policy. It includes time to generate the rekey
-/// signing key for a new group.
+/// Total timeout for the key servers to accept a policy. For a new group, they must first generate
+/// the key that signs rekey messages.
 const POLICY_ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of one attempt to push a policy.
 const POLICY_PUSH_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);

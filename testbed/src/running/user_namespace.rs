@@ -24,8 +24,7 @@ use super::down;
 use super::error::LabError;
 use super::wait::{self, PollOutcome};
 
-/// Timeout for starting or stopping the holder: a `sleep` process that keeps the user namespace
-/// alive.
+/// Timeout for starting or stopping the `sleep` process that keeps the user namespace alive.
 const NAMESPACE_HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
 /// File whose existence signals that the namespaces for rootless labs are set up.
 const READY_FILE: &str = "/run/getvpn-lab.ready";
@@ -34,7 +33,8 @@ static JOINED_NAMESPACES: OnceLock<JoinedNamespaces> = OnceLock::new();
 
 struct JoinedNamespaces {
     directory: PathBuf,
-    /// A shared `flock` on `directory`. Every running `lab` command holds such a lock.
+    /// A shared `flock` on `directory`, which shows other `lab` commands that the namespaces are in
+    /// use.
     lock: File,
     holder: ProcessRecord,
 }

@@ -51,12 +51,13 @@ pub(super) struct SyncOutcome {
     pub(super) policy_rejection: Option<String>,
     /// The registered members, keyed by lowercase host name.
     pub(super) rows: Option<Arc<RegisteredMembersByName>>,
-    /// The handled value of the `getvpn.dev/rekey-requested-at` annotation, to be recorded in the
-    /// group's status.
+    /// Users request a rekey by setting the `getvpn.dev/rekey-requested-at` annotation. This field
+    /// holds its value once the rekey was triggered, for the group's status.
     pub(super) handled_rekey_request: Option<String>,
     /// Condition reason and message if the signing key could not be imported from its Secret.
     pub(super) signing_key_error: Option<(&'static str, String)>,
-    /// The evicted members; `None` if the key servers could not list them.
+    /// The evicted members, which are banned from registering again. `None` if the key servers
+    /// could not list them.
     pub(super) evicted: Option<EvictedStatus>,
 }
 
@@ -102,7 +103,8 @@ pub(super) async fn sync_group(
     };
     let server = observed.servers.get(&ordinal);
     let cluster_id = server.and_then(|server| server.formation.clone());
-    // Restore any lost evictions first, so that evicted members cannot register again.
+    // Key servers that lose their state also lose the list of evicted (banned) members. Restore
+    // that list first, so that those members cannot register again.
     primary
         .restore_evictions(cluster_id.as_deref(), &view)
         .await?;
@@ -225,8 +227,8 @@ impl PrimaryAdminSession<'_> {
             return Ok(Some(("SecretNotFound", message)));
         };
         let version = secret.resource_version();
-        // During a signing key rotation, compare against the next key. The key servers have already
-        // imported that key, even if some members still lack it.
+        // During a rotation, the key servers hold both an old and a new signing key. Use the new
+        // key to check whether the Secret has already been imported.
         let current = view.next_signing_key.as_ref().or(view.signing_key.as_ref());
         let fingerprint = current.map(|key| key.fingerprint.clone());
         let seen = Some((version, fingerprint));
@@ -395,11 +397,11 @@ pub(super) async fn remove_stale_groups(
     server.groups.retain(|group| !removed.contains(&group.name));
 }
 
-/// Returns whether a group stored on the key servers corresponds to the GetVpnGroup `object`.
+/// Returns whether a group stored on the key servers belongs to the GetVpnGroup `object`.
 /// `group_id` is the stored group's ID. `host` names the GetVpnGroup that owns the key servers.
 ///
-/// A GetVpnGroup cannot change its ID. A different ID means that a deleted GetVpnGroup left the
-/// stored group on retained volumes.
+/// Comparing names is not enough, because retained volumes may still hold a deleted group with the
+/// same name. Group IDs are immutable, so a different ID means a different group.
 fn matches_stored_group(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
     let from = object.spec.key_servers_from.as_ref();
     object.metadata.deletion_timestamp.is_none()

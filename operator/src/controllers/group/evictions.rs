@@ -1,7 +1,7 @@
-//! Keeps a copy of the eviction list in the group's status.
+//! Backs up the list of evicted members, which are banned from registering again.
 //!
-//! The operator reapplies the list if all key servers lose their state or are restored from
-//! snapshots.
+//! The backup is in the group's status. The operator reapplies it if all key servers lose their
+//! state or are restored from snapshots.
 
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
@@ -12,15 +12,16 @@ use crds::v1alpha1::EvictedStatus;
 use super::admin_sync::PrimaryAdminSession;
 use crate::error::{AdminResultExt as _, Error};
 
-/// Maximum number of evicted members in a group's status. `MAX_IDENTITY_LEN` limits each member's
-/// identity, in bytes.
+/// Maximum number of evicted (banned) members that a group's status lists.
 const MAX_EVICTED_IDENTITIES: usize = 1_000;
+/// Maximum length of a member identity in a group's status, in bytes.
 const MAX_IDENTITY_LEN: usize = 1_024;
 
-/// Returns whether the key servers may have lost their list of evicted members. `recorded` is the
-/// backup of that list in the group's status.
+/// Returns whether the key servers may have lost their list of evicted (banned) members. `recorded`
+/// is the backup of that list in the group's status.
 ///
-/// If nothing was lost, a member that appears only in the backup was readmitted on purpose.
+/// Restore the backup only in that case. Otherwise it would ban members that were readmitted on
+/// purpose.
 fn may_have_lost_evictions(
     recorded: &EvictedStatus,
     cluster_id: &str,
@@ -63,8 +64,8 @@ impl PrimaryAdminSession<'_> {
         Ok(())
     }
 
-    /// Returns the identities currently evicted in the Raft cluster `cluster_id`, or `None` if the
-    /// key server version cannot list them.
+    /// Fetches the list of evicted (banned) members from the key servers. `cluster_id` identifies
+    /// their Raft cluster. Returns `None` if their version does not support the request.
     pub(super) async fn list_evicted_members(
         &mut self,
         cluster_id: Option<String>,

@@ -118,8 +118,8 @@ pub(super) async fn reconcile(
         .iter()
         .all(ConflictingObject::affects_only_optional_object)
     {
-        // Do not apply the StatefulSet during a name conflict, because new pods would use the
-        // unrelated object. Running key servers are unaffected.
+        // Do not apply the StatefulSet if an unrelated object has taken a name that the key servers
+        // need. New pods would use that object. Running key servers are unaffected.
         return Err(Error::NameConflict(conflicts).into());
     }
     let mut goal = build_rollout_goal(owner, &inputs, &set_state.observed, group_state);
@@ -158,8 +158,8 @@ pub(super) async fn reconcile(
                 .await
                 .map_err(KeyServerSetError::Failed);
         }
-        // Postpone recreating the StatefulSet until the scale-down has finished. A new
-        // StatefulSet would stop all surplus key servers at once.
+        // Resizing the volumes requires recreating the StatefulSet. Wait for the scale-down to
+        // finish first, or all surplus key servers would stop at once.
         VolumeExpansionStep::Recreate => Ok(()),
     };
     let applied = apply_stateful_set(state, &inputs, objects.stateful_set, &next).await;
@@ -209,8 +209,8 @@ async fn reconcile_secrets(
         .secrets
         .reconcile_key_server_secrets(inputs, supports_readers)
         .await?;
-    // Clear the timestamp after a name conflict, so that the next reconcile checks the Secrets
-    // again. No watch event reports the end of a conflict.
+    // If an unrelated Secret has taken a required name, check again in the next reconcile. No watch
+    // event reports when the name becomes free.
     group_state.secrets_checked_at = conflicts.is_empty().then_some(now);
     group_state.secrets_fingerprint = inputs_fingerprint;
     Ok(conflicts)
@@ -264,11 +264,11 @@ fn build_rollout_goal(
     }
 }
 
-/// Infers the previous number of key servers from their PVCs, for
+/// Infers the previous number of key servers from the PVCs that they left behind. See
 /// [`RolloutGoal::retained_replicas`].
 ///
-/// Returns 0 without reading the PVCs if the Raft cluster cannot shrink or its size is already
-/// known.
+/// Returns 0 if the number is not needed: the Raft cluster's size is known, or there is no
+/// scale-down.
 async fn count_retained_volumes(
     state: &ControllerState,
     host: &GetVpnGroup,

@@ -41,8 +41,8 @@ pub(super) fn count_members(
                 .iter()
                 .any(belongs_to_group)
             {
-                // Record the pod as orphaned if it has no GroupMember but is still registered with
-                // the key servers.
+                // Report a pod that has lost its GroupMember but is still registered with the key
+                // servers.
                 if listed == Some(true) && is_orphaned(&pod, group_members) {
                     counts.orphaned_pods.push(name);
                 }

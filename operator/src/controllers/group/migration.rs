@@ -1,4 +1,5 @@
-//! Migrates a group's traffic between plaintext and encryption. Applies to CIDR-based rules.
+//! Switches a group's traffic between plaintext and encryption in steps. This module handles the
+//! rules that select traffic by CIDR.
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};

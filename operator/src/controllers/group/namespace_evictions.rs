@@ -16,8 +16,9 @@ use crate::error::{AdminResultExt as _, Error};
 impl PrimaryAdminSession<'_> {
     /// Evicts the members outside `allowed_namespaces` and returns the remaining members.
     ///
-    /// If the active policy already denies their namespaces, the members are not kept on the
-    /// eviction list. They can then register again when their namespace is allowed.
+    /// Eviction normally also bans a member from registering again. No ban is needed if the key
+    /// servers' policy already denies the namespace (`policy_active`). Such members can rejoin as
+    /// soon as their namespace is allowed again.
     pub(super) async fn evict_disallowed_members(
         &mut self,
         mut rows: Arc<RegisteredMembersByName>,

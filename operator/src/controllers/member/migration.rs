@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::status::now;
 
-/// A GroupMember that its group has accepted.
+/// A GroupMember that passed validation against its group.
 pub(super) struct AcceptedMember<'a> {
     pub(super) context: &'a Context,
     pub(super) member: &'a GroupMember,
@@ -84,8 +84,8 @@ impl AcceptedMember<'_> {
             now: &now(),
         };
         let Some(status) = member.migration() else {
-            // Skip the gradual migration if any pod already encrypts, because that pod must keep
-            // encrypting. This happens, for example, when a GroupMember is recreated.
+            // A gradual migration starts with all pods sending plaintext. Skip it if any pod
+            // already encrypts, as happens when a GroupMember is recreated.
             let has_members = self.pods.iter().any(|it| is_active_and_has_ip(it));
             return Ok(Some(
                 planner.initial_status(!not_joined.is_empty() && !has_members),

@@ -1,4 +1,5 @@
-//! Manages the Secrets with the current and the next CA of the operator's endpoints.
+//! Manages the Secrets of two CAs for the operator's HTTPS endpoints: the current CA, and a standby
+//! CA that replaces it at the next rotation.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,12 @@ use zeroize::Zeroizing;
 use crate::ca::Ca;
 use crate::k8s::kube_requests;
 
-/// Name of the Secret that stores the next CA.
+/// Name of the Secret with the standby CA, which replaces the current CA at the next rotation.
 const NEXT_CA_SECRET: &str = "getvpn-operator-serving-next";
 const CA_CERTIFICATE_FIELD: &str = "ca.crt";
 const CA_PRIVATE_KEY_FIELD: &str = "ca.key";
-/// Annotation that turns on `--restrict-groups` by default. New installations set it on the Secrets
-/// of the current and next CA. Older installations lack it.
+/// Annotation that makes `--restrict-groups` default to enabled. The operator adds it to its CA
+/// Secrets in a new installation. Installations that predate the flag do not have it.
 const RESTRICTED_GROUPS_ANNOTATION: &str = "getvpn.dev/restricted-groups";
 
 type SecretData = BTreeMap<String, ByteString>;
@@ -26,14 +27,14 @@ type SecretData = BTreeMap<String, ByteString>;
 pub(super) struct ServingCas {
     /// The CA that currently issues serving certificates.
     pub(super) current: Ca,
-    /// Certificate of the next CA, in PEM.
+    /// PEM certificate of the standby CA, which replaces the current CA at the next rotation.
     pub(super) next: String,
     /// Default value of `--restrict-groups`. It is `false` for installations that predate the flag.
     pub(super) is_restricted: bool,
 }
 
-/// Loads both CAs, creating any that is missing. If the current CA was deleted, the next CA is
-/// promoted. Fails if an API request fails or a Secret is invalid.
+/// Loads the current CA and the standby CA, creating them if needed. If the current CA was deleted,
+/// the standby CA replaces it. Fails if an API request fails or a Secret is invalid.
 pub(super) async fn load_or_create_cas(secrets: &Api<Secret>) -> anyhow::Result<ServingCas> {
     let name = rbac::SERVING_CERT_SECRET_NAME;
     let current = match secrets.get_opt(name).await? {

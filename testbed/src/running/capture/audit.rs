@@ -36,7 +36,7 @@ pub struct AuditReport {
     pub ike: u64,
     /// Number of plaintext packets that the policy requires to be encrypted.
     pub clear_protected: u64,
-    /// Number of packets that contain the canary string in plaintext.
+    /// Number of packets that contain the canary: a test string that must never appear unencrypted.
     pub canary: u64,
     /// Number of packets that are not ESP, IKE or plaintext leaks. Examples are Raft traffic,
     /// neighbour discovery and flows exempt from encryption.
@@ -156,8 +156,8 @@ pub fn contains_subslice(mut haystack: &[u8], needle: &[u8]) -> bool {
     let Some((first, rest)) = needle.split_first() else {
         return false;
     };
-    // Search with `contains` and `skip_until`. They use precompiled standard library code, which is
-    // fast even in debug builds.
+    // Find the needle's first byte with `contains` and `skip_until`. Both are precompiled in the
+    // standard library, so they are fast even in debug builds.
     while haystack.contains(first) && std::io::BufRead::skip_until(&mut haystack, *first).is_ok() {
         if haystack.starts_with(rest) {
             return true;

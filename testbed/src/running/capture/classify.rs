@@ -77,8 +77,8 @@ impl PacketClassifier {
                     .collect(),
             }
         };
-        // Give each non-member host the policy rules of its first gateway, which encrypts the
-        // host's traffic.
+        // A host without getvpn relies on a gateway to encrypt its traffic. Check its packets
+        // against the rules of its first gateway.
         let hosts = lab.hosts.iter().filter_map(|host| {
             let member = lab.node(host.behind.first()?).ok()?;
             Some(sender(host, member))

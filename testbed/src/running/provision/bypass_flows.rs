@@ -1,5 +1,5 @@
-//! Builds the flows that a gateway forwards without ESP: key server traffic, and registrations from
-//! other members.
+//! Lists the traffic that a gateway must forward unencrypted: key server traffic, and other
+//! members' registrations with the key servers.
 
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};
 use operator_core::member::{MemberEnvironment, expand_all_presets};
@@ -11,10 +11,10 @@ use crate::plan::MemberPlan;
 use crate::site;
 
 impl Provisioner<'_> {
-    /// Returns the flows that a member automatically exempts from one group's encryption.
+    /// Returns the flows that a member leaves unencrypted without the user listing them.
     ///
-    /// The list starts with the GroupMember's predefined bypass flows. It also covers the Raft and
-    /// admin API traffic of any key server behind this member.
+    /// The GroupMember's bypass presets come first. If the member is the gateway of one of the
+    /// group's key servers, that server's Raft and admin API traffic follows.
     pub(super) fn build_automatic_bypass_flows(
         &self,
         member: &MemberPlan,
