@@ -17,8 +17,8 @@ pub struct CertificateDates {
 /// Reads the renewal and expiry times of the first certificate in a PEM file. Returns `None` if the
 /// certificate cannot be read.
 ///
-/// Renewal is due `renew_before` seconds before expiry. It is never due in the first half of the
-/// certificate's lifetime.
+/// Renewal is due `renew_before` seconds before expiry or halfway through the certificate's
+/// lifetime, whichever is later.
 pub fn read_certificate_dates(path: &Path, renew_before: u64) -> Option<CertificateDates> {
     let chain = runtime::pem::read_certificates(path).ok()?;
     let (_, certificate) = X509Certificate::from_der(chain.first()?).ok()?;

@@ -104,10 +104,10 @@ pub fn load_credentials(config: &Config) -> Result<Credentials, IkeError> {
 }
 
 /// Checks whether members would accept this key server's certificate at `unix_time` (seconds).
-/// Returns a warning for each problem that is uncertain or affects only some members.
+/// Returns warnings about problems that may cause some members to reject it.
 ///
-/// Fails with [`IkeError`] if the certificate has expired or is not valid yet. A certificate that
-/// does not match the configured identity is also an error, unless pre-shared keys are configured.
+/// Fails with [`IkeError`] if the certificate is outside its validity period. Also fails if it does
+/// not match the configured identity and there are no pre-shared keys.
 pub fn check_certificate(
     config: &Config,
     credentials: &responder::Credentials,

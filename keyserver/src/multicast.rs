@@ -54,8 +54,8 @@ pub(crate) fn set_multicast_options(
     }
 }
 
-/// Searches this host's interface addresses with the given closure, like `Iterator::find_map`. If
-/// nothing matches, the error message mentions `name_or_address`.
+/// Runs `Iterator::find_map` over this host's interface addresses. `name_or_address` is used only
+/// in the "not found" error.
 fn find_interface<T>(
     name_or_address: &str,
     choose: impl FnMut(InterfaceAddress) -> Option<T>,

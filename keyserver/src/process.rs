@@ -198,8 +198,7 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         role,
         waiting,
     ));
-    // Run the configuration and credential watchers in a separate task set. They never finish, so
-    // shutdown must not wait for them.
+    // The file watchers never finish. Keep them out of the task set that shutdown waits for.
     let mut watchers = JoinSet::new();
     watchers.spawn(reload::watch_config(
         path.to_owned(),
@@ -225,8 +224,8 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
     let outcome = tokio::select! {
         biased;
         () = generation.changed() => {
-            // Abort the event loop immediately, because the restored state may be stale. This key
-            // server must not send anything or transfer leadership.
+            // The VM was restored from a memory snapshot, so its state may be stale. Abort the
+            // event loop before it sends anything, and skip the leadership transfer.
             runner_task.abort();
             log_event!(&messages::MACHINE_RESTORED);
             return Ok(StopReason::MachineRestored);

@@ -14,7 +14,7 @@ const AUDIT_LOG_TARGET: &str = "keyserver::admin::trail";
 
 /// Runs the key server with this process's command-line arguments.
 ///
-/// Keeping this function in the library crate avoids compiling the same code again for the binary.
+/// This function is in the library, so that the binary crate does not compile its code again.
 pub fn main() -> ExitCode {
     let mut arguments = Arguments::parse();
     // Limit openraft's logging to errors, unless the user's log filter configures openraft. It

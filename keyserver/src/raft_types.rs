@@ -79,8 +79,8 @@ pub struct KeyServerNode {
     pub admin_address: String,
     /// Priority from 1 to 100. The key server with the highest priority is preferred as primary.
     pub priority: u8,
-    /// Nodes that an administrator removed from the Raft cluster. The list is kept in the leader's
-    /// `KeyServerNode`.
+    /// Nodes that an administrator removed from the Raft cluster. This list applies to the whole
+    /// cluster, and is normally set only in the leader's metadata.
     #[serde(default)]
     pub retired: Vec<RemovedNode>,
 }

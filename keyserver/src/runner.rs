@@ -77,8 +77,8 @@ pub struct Runner {
     application_status: watch::Sender<StateMachineStatus>,
     /// The Raft term in which this key server last became the primary (Raft leader).
     primary_term: u64,
-    /// Whether the store holds member evictions that must be reapplied. A key server saves its
-    /// evictions to the store when it discards its Raft log.
+    /// Whether the store holds member bans (evictions) that must be proposed to Raft again. A key
+    /// server that has to discard its Raft log saves the bans first, so that they are not lost.
     has_saved_evictions: bool,
 }
 
@@ -297,8 +297,8 @@ impl Runner {
         if self.has_saved_evictions && !self.core.is_restoring_evictions() {
             self.has_saved_evictions = false;
             let store = handle.store.clone();
-            // Delete the saved member evictions in the background. Ignore the result, because the
-            // store reports write errors separately and the process then exits.
+            // Delete the on-disk backup of member bans, which is no longer needed. Ignore the
+            // result: the store reports write errors separately, and the process then exits.
             tokio::spawn(async move { store.clear_saved_evictions().await });
         }
         while let Some(proposal) = self.core.poll_proposal() {

@@ -1,8 +1,8 @@
 //! Persistent storage of a key server. All records are encrypted and kept in one crash-safe file.
 //!
-//! The process exits if the disk fails, a record fails authentication, the file is unrecognized or
-//! the encryption key is wrong. The error message and exit code indicate the cause. The key server
-//! never falls back to an empty state.
+//! Storage errors are fatal: a disk failure, a record that fails authentication, an unrecognized
+//! file or a wrong encryption key. The error message and exit code indicate the cause. The key
+//! server never falls back to an empty state.
 
 mod database;
 mod db_error;

@@ -106,8 +106,8 @@ impl Sockets {
         })
     }
 
-    /// Returns the addresses that datagrams can be sent from. Wildcard addresses come first.
-    /// [`Self::send`] replaces a wildcard with a real address by a route lookup.
+    /// Returns the local addresses that can be passed to [`Self::send`]. Wildcard addresses come
+    /// first. For those, the routing table determines the actual source address.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let mut addresses = self.wildcards.clone();
         addresses.extend(self.sockets.iter().map(|(own, _)| own.ip()));

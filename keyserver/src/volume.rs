@@ -6,10 +6,10 @@ use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
 
-/// Divisor that sets the low disk space threshold to a tenth of the volume size.
+/// Disk space is low if less than 1/N of the volume is free, where N is this value.
 const LOW_SPACE_DIVISOR: u64 = 10;
-/// Free disk space, in bytes, that always counts as sufficient. Even the largest group needs far
-/// less.
+/// Free bytes above which there is no low disk space warning, however large the volume is. Even the
+/// largest group needs far less.
 const SUFFICIENT_FREE_DISK_BYTES: u64 = 1 << 30;
 
 /// Free and total space of a volume, in bytes.

@@ -1,7 +1,7 @@
 //! Explains whether a packet would be encrypted, based on local manifest files.
 //!
-//! The member's bypass lists are checked first, then the group rules, and finally the `direction`
-//! setting.
+//! Three things are checked, in order: the member's exemptions (`bypass`), the group's rules, and
+//! whether the member encrypts outbound traffic at all (`direction`).
 
 mod pods;
 mod query;
@@ -71,10 +71,10 @@ pub(crate) fn explain(
     Ok(lines)
 }
 
-/// Returns the distinct group lists of all members that belong to several groups. Each list keeps
-/// the member's configured order.
+/// Returns each distinct combination of two or more groups that some member has joined. The groups
+/// are in that member's configured order.
 ///
-/// If no member belongs to several groups, returns a single list of all groups.
+/// If no member has joined several groups, returns the combination of all groups.
 fn find_group_combinations<'a>(
     resources: &ValidatedManifests,
     policies: &'a [GroupPolicy],
@@ -139,11 +139,10 @@ fn explain_outbound_packet(
     }
 }
 
-/// Describes which bypass entry or group rule applies to a packet. Bypass entries are searched
-/// first.
+/// Describes which bypass entry or group rule applies to a packet. Bypass entries take precedence.
 ///
-/// A match can depend on unknown details, such as the packet's ports. The description then states
-/// the condition and continues with the next match.
+/// If the user omitted details such as the ports, several rules may apply. The description then
+/// lists each of them with its condition.
 fn describe_packet_verdict(
     policies: &[&GroupPolicy],
     members: &[&GroupMember],

@@ -24,8 +24,8 @@ pub fn build_data_sa_transforms(encryption: EspEncryption) -> [Transform; 2] {
         EspEncryption::ChaCha20Poly1305 => {
             Transform::new_encryption(EncryptionId::CHACHA20_POLY1305, None)
         }
-        // Map the CBC ciphers only to make the match exhaustive. These transforms are never sent,
-        // because CBC groups are GDOI-only. G-IKEv2 members would reject them.
+        // CBC ciphers are allowed only in GDOI-only groups, so this G-IKEv2 transform is never
+        // sent. A G-IKEv2 member would reject it.
         EspEncryption::Aes256CbcSha256 | EspEncryption::Aes256CbcSha1 => {
             Transform::new_encryption(EncryptionId::AES_CBC, Some(256))
         }
@@ -64,11 +64,11 @@ pub fn build_traffic_selectors(
     )
 }
 
-/// Returns whether an SA's traffic selectors match its Permit rules exactly. See
-/// [`build_traffic_selectors`].
+/// Returns whether an SA's traffic selectors cover only the traffic that its Permit rules match.
 ///
-/// Wider selectors cause packet loss. A sender that lacks the access list encrypts everything that
-/// the selectors cover. A receiver that has the list then drops the packets that match no rule.
+/// [`build_traffic_selectors`] merges the rules into one range, which can cover extra traffic. That
+/// traffic may be lost: members that know only the selectors encrypt it, and members that know the
+/// rules drop it.
 pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
     [4, 6].into_iter().all(|family| {
         let mut permits = permit_rules(policy, family);
@@ -172,8 +172,8 @@ pub fn unspecified_address(family: u8) -> IpAddr {
     }
 }
 
-/// Returns the maximum age of a retransmitted rekey, in milliseconds. This is twice the total
-/// retransmission time, because delivery restarts after a key server failover.
+/// Returns how long a rekey may keep being retransmitted, in milliseconds. Allows for two full
+/// rounds of retransmissions, because a key server failover restarts them.
 pub fn max_rekey_age_ms(policy: &RekeyPolicy, transport: &RekeyTransport) -> u32 {
     let retransmissions = u32::from(policy.retransmit_attempts);
     let delivery_ms = match transport {

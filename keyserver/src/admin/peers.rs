@@ -10,7 +10,7 @@ use super::response::{ApiError, ApiResult, JsonBody, build_api_error, extract_bo
 use crate::raft::{RemovalError, Role};
 use crate::runner::RunnerHandle;
 
-/// Maximum time to wait for a newly elected leader to confirm its leadership.
+/// Maximum time to wait for a quorum to confirm a newly elected Raft leader.
 const LEADERSHIP_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> ApiResult<()> {

@@ -2,8 +2,8 @@
 
 use crds::identity::{IdentityKind, IdentityPattern};
 
-/// Certificate subject attribute that marks an admin API client as read-only, unless
-/// `admin.administrators` lists the client.
+/// The organizational unit that makes an admin API client read-only if it appears in the client's
+/// certificate subject. `admin.administrators` overrides it.
 const READERS_OU: &str = "ou=readers";
 
 /// Access rules of the admin API. Each rule is a certificate subject pattern in RFC 4514 format.

@@ -61,8 +61,8 @@ fn check_tls_files(config: &Config) -> Result<Option<String>, ProcessError> {
         tls::check_own_certificate(files, extract_host_name(address))
             .map_err(|source| ProcessError::Tls { field, source })
     };
-    // Check the admin API's server certificate, but ignore a warning that clients would reject it.
-    // The check uses the client CA bundle, and real clients may trust a different CA.
+    // Discard the warning about an untrusted admin API certificate. This key server knows only the
+    // CAs that it trusts for clients, not the CAs that clients trust for servers.
     verify("admin.tls", &config.admin.tls, &config.admin.address)?;
     let (files, address) = (
         &config.cooperative.tls,

@@ -54,8 +54,7 @@ fn load_admin_tls(config: &Config) -> Result<rustls::ServerConfig, ProcessError>
     })
 }
 
-/// The metrics and the renewal setting that are needed to report certificate expiry and renewal
-/// times.
+/// Context for exporting certificate expiry and renewal times as Prometheus metrics.
 pub(super) struct CertificateMetrics {
     pub(super) metrics: Metrics,
     /// Current value of [`Config::certificate_renew_before_seconds`].
@@ -64,8 +63,8 @@ pub(super) struct CertificateMetrics {
 
 /// A set of credential files that is watched for changes.
 struct CredentialWatcher {
-    /// Purpose of the credentials: `cooperative` (Raft), `admin` or `ike`. Reported as `use` in
-    /// metrics and logs.
+    /// What the credentials are for: `cooperative` (Raft), `admin` or `ike`. This is the value of
+    /// the `use` label in metrics and logs.
     purpose: &'static str,
     certificate: Option<PathBuf>,
     watched: FileWatcher,

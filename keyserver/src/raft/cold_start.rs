@@ -99,11 +99,11 @@ async fn collect_pre_votes<A: Application>(
     survey
 }
 
-/// Raises the Raft term to the current Unix time in seconds.
+/// Raises the Raft term to the current Unix time in seconds, which exceeds all earlier terms.
 ///
-/// Restoring a disk snapshot may have rolled back this node's term. The new term exceeds all
-/// earlier terms, so new entries never reuse an existing term and index. Raft can then still detect
-/// conflicting logs.
+/// A node restored from a disk snapshot may have forgotten terms that were already used. Reusing
+/// one could give two different log entries the same term and index. Raft cannot detect such a
+/// conflict.
 async fn raise_term<A: Application>(handle: &RaftHandle<A>, last_log_id: Option<LogId>) -> bool {
     let current = handle.raft.metrics().borrow_watched().current_term;
     let term = runtime::clock::since_epoch().as_secs();

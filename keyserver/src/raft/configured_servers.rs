@@ -42,8 +42,8 @@ impl ConfiguredKeyServers {
 
     /// Returns whether a key server with this name and Raft address may join the cluster.
     ///
-    /// Configured key servers may join. Other pods of this node's StatefulSet may also join,
-    /// because a scale-up starts them before the new configuration reaches every key server.
+    /// It must be listed in the configuration or be a pod of this node's StatefulSet. During a
+    /// scale-up, new pods start before every key server has reloaded its configuration.
     pub fn allows_peer(&self, name: &str, address: &str) -> bool {
         self.contains(name)
             || name == self.local_node.name

@@ -74,7 +74,7 @@ pub enum ConsensusError {
     #[error("timing: {0}")]
     Timing(String),
     /// The stored state could not be restored.
-    #[error("the stored state cannot be restored: {0}")]
+    #[error("the Raft state in the data directory cannot be restored: {0}")]
     Start(String),
 }
 
@@ -207,9 +207,9 @@ fn build_openraft_config(timing: &RaftTiming) -> Result<Config, ConsensusError> 
         // Pause the leader's heartbeats when it loses its quorum. A majority that is still
         // connected can then elect a new leader.
         quorum_loss_probe_interval: Some(election_maximum.saturating_mul(2)),
-        // Allow a follower's log to shrink, which happens when its disk is restored from a
-        // snapshot. The leader resends the missing entries. The follower counts as stale until it
-        // has caught up.
+        // Tolerate a follower that loses log entries because its disk was restored from a snapshot.
+        // The leader resends the entries. The follower's state is not trusted until it has caught
+        // up.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

@@ -1,5 +1,7 @@
-//! Records which voters in the last Raft election could confirm that their state was not rolled
-//! back (ADR 16). The code calls these voters witnesses.
+//! Records the vote responses of the last Raft election.
+//!
+//! The new leader uses them to check whether restoring a disk snapshot may have lost committed
+//! entries. See [`super::rollback_check`] and ADR 16.
 
 use std::collections::BTreeMap;
 

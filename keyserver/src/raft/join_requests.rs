@@ -13,8 +13,8 @@ use crate::raft_types::{KeyServerNode, RaftClusterId};
 
 /// How long a join request is kept. A joining key server repeats its request about twice a second.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(10);
-/// How long this key server remembers an existing Raft cluster after that cluster's last message. A
-/// running leader sends messages continuously.
+/// How long a message from an existing Raft cluster keeps this key server from bootstrapping a new
+/// cluster. A running leader sends messages continuously.
 const EXISTING_CLUSTER_TTL: Duration = Duration::from_secs(300);
 /// Maximum number of join requests kept. A cluster has at most eight key servers.
 const MAX_JOIN_REQUESTS: usize = 16;
@@ -65,8 +65,8 @@ impl JoinRequests {
 
     /// Returns the ID of the Raft cluster that recently contacted this key server, if any.
     ///
-    /// Contacts expire, so that a new cluster can be bootstrapped after the old cluster's volumes
-    /// are deleted.
+    /// A known cluster blocks bootstrapping. The record expires, so that an administrator can
+    /// delete all volumes and start a new cluster.
     pub(crate) fn recently_seen_cluster_id(&self, now: Instant) -> Option<RaftClusterId> {
         let (at, incarnation) = lock(&self.inner).existing_cluster?;
         (now.saturating_duration_since(at) < EXISTING_CLUSTER_TTL).then_some(incarnation)

@@ -15,8 +15,8 @@ use crate::raft_types::{KeyServerNode, Metrics, has_recent_heartbeat_ack, replic
 
 /// Maximum replication lag for a node to take over leadership, in log entries.
 const MAX_CANDIDATE_REPLICATION_LAG: u64 = 10;
-/// Time that the first Raft leader waits for a higher-priority key server, as a multiple of the
-/// maximum election timeout. Key servers that start together may come up seconds apart.
+/// How long a leader elected at startup waits for a higher-priority key server to come online. The
+/// unit is the maximum election timeout.
 const STARTUP_GRACE_PERIOD_IN_ELECTION_TIMEOUTS: u32 = 5;
 
 /// Lists the candidates for a leadership transfer, based on the Raft metrics. A node counts as
@@ -76,8 +76,8 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
     let last_contact = *handle.leader_contact.borrow();
     let elected_at = runtime::clock::now();
     let grace_period = match last_contact {
-        // Stay leader if the previous leader was still sending messages just before the election.
-        // That indicates a deliberate leadership transfer.
+        // The previous leader was alive just before the election, so it handed over leadership on
+        // purpose. Do not override its choice.
         Some(contact) if elected_at.duration_since(contact.at) < timing.election_maximum => return,
         Some(_) => timing.election_maximum,
         None => timing.election_maximum * STARTUP_GRACE_PERIOD_IN_ELECTION_TIMEOUTS,

@@ -23,8 +23,8 @@ use crate::{certificates, messages};
 
 /// Maximum number of authenticated Raft connections.
 ///
-/// At the limit, the listener makes room by closing a connection from another IP address. That
-/// address must have more connections than the new client's address.
+/// At the limit, a new connection is accepted only if some other IP address has more connections
+/// than the new client's address. One of those connections is then closed.
 const MAX_CONNECTIONS: usize = 128;
 /// Maximum number of concurrent TLS handshakes.
 ///
@@ -160,8 +160,9 @@ async fn accept_tls_connection<A: Application>(
     let acceptor = TlsAcceptor::from(tls.borrow_and_update().clone());
     configure_socket(&stream);
     let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        // Reject administrator certificates, which lack the `serverAuth` key usage. Administrators
-        // must not know the group's keys, but Raft access would let them set these keys.
+        // Accept only key server certificates, which have the `serverAuth` key usage. Admin API
+        // clients use the same CA. With Raft access, they could choose the group's keys, which must
+        // stay secret from them.
         Ok(Ok(stream))
             if certificates::allows_server_auth(stream.get_ref().1.peer_certificates()) =>
         {
@@ -254,11 +255,12 @@ async fn serve_connection<A: Application>(
     }
 }
 
-/// Waits until a connection must be closed. This happens when `lifetime` ends or the peer's
-/// certificate expires. It also happens `grace_period` after the local credentials change.
+/// Waits until a connection must be closed. That is the earliest of three times: the end of
+/// `lifetime`, the expiry of the peer's certificate, and `grace_period` after the local credentials
+/// change.
 ///
-/// `request_renewal` asks the peer to reconnect. It runs well before `lifetime` ends, or as soon as
-/// the local credentials change. A peer with a new certificate reconnects without being asked.
+/// Calls `request_renewal` in advance, so that the peer can open a replacement connection.
+/// Certificate expiry needs no such call, because a peer reconnects when it gets a new certificate.
 async fn wait_for_connection_expiry<T>(
     lifetime: Duration,
     grace_period: Duration,

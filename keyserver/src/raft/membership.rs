@@ -109,8 +109,8 @@ impl<A: Application> MembershipManager<A> {
         false
     }
 
-    /// Updates the node information that this key server includes in its peer probes. If
-    /// `wants_to_join` is set, each probe is also a request to join the Raft cluster.
+    /// Sets what this key server reports about itself when it polls its peers. With
+    /// `wants_to_join`, each poll also requests to join the Raft cluster.
     pub(super) fn update_advertised_node_info(&self, wants_to_join: bool) {
         self.handle
             .peers
@@ -202,9 +202,8 @@ impl<A: Application> MembershipManager<A> {
                 Ok(_) => {}
             }
         }
-        // Report the unresponsive peers as the reason for the missing Raft leader. If all peers
-        // responded, report no reason. An election is then in progress, or this key server is
-        // catching up.
+        // Report unresponsive peers as the reason why there is no leader. If all peers responded,
+        // there is nothing to report: an election is running, or this node is still catching up.
         self.set_no_leader_reason(
             (!silent.is_empty()).then(|| format!("no answer from {}", silent.join(", "))),
         );
@@ -370,8 +369,10 @@ impl<A: Application> MembershipManager<A> {
     }
 }
 
-/// Builds a Raft node metadata update that stores the list of removed nodes in the leader's
-/// metadata. The update clears the list in all other nodes.
+/// Builds the Raft membership update that saves the list of removed key servers.
+///
+/// Every node's metadata has a field for this list. The update sets the field for the leader and
+/// empties it for the other nodes.
 fn build_removed_nodes_update(
     view: &ClusterView,
     retired: Vec<RemovedNode>,

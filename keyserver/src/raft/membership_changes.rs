@@ -46,8 +46,9 @@ impl ClusterView {
 
     /// Returns all nodes that an administrator removed, oldest first.
     fn removed_nodes(&self) -> Vec<RemovedNode> {
-        // Collect the removed nodes from every node's metadata. Start with the local node, whose
-        // list is the most complete and is already ordered.
+        // The list of removed nodes is stored in Raft node metadata, and any node's metadata may
+        // hold a part of it. Read the local node's list first, because it is the most complete and
+        // is already ordered.
         let own = self.nodes.get(&self.own_id).into_iter();
         let others = self.nodes.iter().filter(|(id, _)| **id != self.own_id);
         let mut all: Vec<RemovedNode> = Vec::new();
@@ -103,8 +104,10 @@ pub enum MembershipStep {
     SetVoters(BTreeSet<NodeId>),
     /// Update a node's metadata, such as its addresses and priority.
     UpdateNode(NodeId, KeyServerNode),
-    /// Record which nodes an administrator has removed. The list is stored in the leader's node
-    /// metadata, and all other copies are cleared.
+    /// Save the list of nodes that an administrator has removed, so that they cannot rejoin.
+    ///
+    /// Every node's Raft metadata has a field for this list. This step sets the field for the
+    /// leader and empties it for the other nodes.
     Retire(Vec<RemovedNode>),
 }
 
@@ -208,8 +211,8 @@ fn choose_voters_excluding(
     voters
 }
 
-/// Plans a membership change that moves the list of removed nodes to the leader's node metadata.
-/// Any other node might itself be removed, which would lose the list.
+/// Plans to move the list of removed nodes into the leader's Raft metadata, if it is stored
+/// elsewhere. Removing a node deletes its metadata, and only the leader is safe from removal.
 fn plan_removed_nodes_update(view: &ClusterView) -> Option<MembershipStep> {
     view.nodes
         .iter()

@@ -22,7 +22,7 @@ pub enum ProposeError {
     NoPrimary,
     /// The command may have been committed or may still be committed. Retry only if the command has
     /// a unique ID that makes it idempotent.
-    #[error("the outcome of the command is unknown: {0}")]
+    #[error("the Raft command may or may not have been committed: {0}")]
     Unknown(String),
 }
 

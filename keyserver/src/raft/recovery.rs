@@ -1,7 +1,7 @@
 //! Recovers a Raft cluster after a majority of the voters has lost its data.
 //!
-//! One surviving key server makes itself the only voter and restarts. It replaces all keys, as
-//! after any cold start (ADR 16). It then adds the other key servers as usual.
+//! One surviving key server makes itself the only voter and restarts. Its state may be outdated, so
+//! it replaces all keys (ADR 16). It then adds the other key servers as usual.
 //!
 //! The survivor also raises its Raft term to the current Unix time. If another survivor has a
 //! longer log, the new term lets it detect that the logs conflict.

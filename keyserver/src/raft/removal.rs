@@ -14,7 +14,7 @@ pub enum RemovalError {
     #[error("key server {0:?} is the leader and must transfer leadership before it can be removed")]
     IsLeader(String),
     /// The remaining voters cannot currently commit the removal.
-    #[error("the removal is incomplete: {0}; repeat the request to resume it")]
+    #[error("the key server's removal is incomplete: {0}; repeat the request to resume it")]
     Unfinished(String),
 }
 

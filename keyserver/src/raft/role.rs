@@ -19,8 +19,8 @@ pub enum Role {
         term: u64,
         /// The applied Raft log index at the time this node became primary.
         index: u64,
-        /// Whether enough voters confirmed that this leader has every committed entry. If `false`,
-        /// restoring a disk snapshot may have rolled back the log.
+        /// Whether this leader is known to have every committed log entry. If `false`, its voters
+        /// may have been restored from disk snapshots, and entries may be missing.
         witnessed: bool,
     },
     /// A key server that is not the primary (Raft leader). It serves group members from the

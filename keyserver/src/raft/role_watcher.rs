@@ -54,9 +54,9 @@ pub(super) async fn watch_role<A: Application>(
                     confirmed = Some((term, index, witnessed));
                 }
             }
-            // Stay primary (Raft leader) for two lease periods after a majority last responded. The
-            // margin keeps a busy host from looking like a lost quorum. It is safe, because Raft
-            // rejects proposals once the lease expires.
+            // Give up the primary role only after a majority has been silent for twice the Raft
+            // leader lease. A shorter wait could mistake a busy host for a lost quorum. The extra
+            // time is safe, because Raft rejects proposals once the lease expires.
             let acknowledged = metrics.borrow_watched().last_quorum_acked;
             let has_lease =
                 is_sole_voter || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
@@ -73,11 +73,11 @@ pub(super) async fn watch_role<A: Application>(
             }
         } else {
             confirmed = None;
-            // Wait for Raft to recover after a restart. Until then, the state machine may lack
-            // entries that it had already applied.
+            // After a restart, wait until Raft has reapplied the stored log, unless the log is
+            // empty.
             //
-            // Skip the wait if the log is empty. Do not detect an empty log with `is_initialized`,
-            // which updates the Raft metrics and would make this loop spin.
+            // Do not call `is_initialized` to test for an empty log. It updates the Raft metrics,
+            // which would wake this loop again.
             if !recovered && !empty {
                 recovered = raft.wait_for_recovery(Some(lease)).await.is_ok();
             }

@@ -1,11 +1,12 @@
 //! Checks that a new Raft leader has every committed entry (ADR 16).
 //!
-//! Raft guarantees this only if no voter's disk was rolled back. A witness is a voter that knows
-//! that its own state was not rolled back. The check passes if every possible majority contains a
-//! witness.
+//! Raft assumes that nodes never lose log entries. Restoring a disk snapshot breaks this
+//! assumption, and a node cannot detect that by itself. A node therefore counts as up to date only
+//! once it has synchronised with a working leader since startup. The check passes if every possible
+//! majority contains an up-to-date voter that supports the leader.
 //!
-//! A key server that has just started is not a witness, but it still votes. To show that it is not
-//! a witness, it omits the last log ID from its vote response. Raft does not need that field.
+//! A node that is not up to date still votes. It signals its status by omitting the last log ID
+//! from its vote response. Raft does not need that field.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,8 +22,9 @@ use super::transport::{PeerRequest, PeerResponse, TrafficClass};
 use crate::raft_types::{NodeId, StoredMembership, Vote};
 
 impl<A: Application> RaftHandle<A> {
-    /// Returns whether this node's election in `term` rules out a state rollback. That requires
-    /// enough votes from nodes with up-to-date state. Waits briefly for late votes.
+    /// Returns whether enough up-to-date nodes voted for this node in `term` to prove that it has
+    /// every committed entry. Other voters may have been restored from a disk snapshot. Waits
+    /// briefly for late votes.
     pub(super) async fn is_elected_by_up_to_date_voters(&self, term: u64) -> bool {
         let voters = self.voter_sets();
         let own_id = self.store.node_id();
@@ -45,11 +47,10 @@ impl<A: Application> RaftHandle<A> {
         matches!(decided, Ok(Ok(election)) if enough(&election))
     }
 
-    /// Returns whether enough voters with up-to-date state still accept this node as the leader.
-    /// Called when the leader regains its majority in the same term.
+    /// Returns whether enough up-to-date voters still accept this node as the leader.
     ///
-    /// Another leader may have been elected in the meantime. A voter that was restored from a disk
-    /// snapshot might not remember that election.
+    /// While a leader has no quorum, another leader may be elected. Regaining a majority does not
+    /// rule this out, because voters restored from a disk snapshot may have forgotten the election.
     pub(super) async fn is_followed_by_up_to_date_voters(&self, term: u64) -> bool {
         let own_id = self.store.node_id();
         // Query each peer's current vote by sending a vote request. This has no side effects,

@@ -226,11 +226,11 @@ impl<A: Application> RaftService<A> {
         })
     }
 
-    /// Returns whether an append request conflicts with a locally committed entry. A conflicting
-    /// entry has the same index but a later term. Requests from outdated leaders never count as
-    /// conflicts.
+    /// Returns whether the leader is trying to overwrite an entry that this node has committed.
+    /// That is the case if it sends an entry with the same index and a later term. Requests from
+    /// outdated leaders are ignored.
     ///
-    /// A conflict can occur only if the voters that elected the leader were restored from disk
+    /// Raft normally rules this out. It can happen if the leader's voters were restored from disk
     /// snapshots.
     fn conflicts_with_committed_log(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let Some(committed) = self.handle.store.committed_log_id() else {

@@ -23,7 +23,7 @@ pub type Raft<A> = openraft::Raft<Types, StateMachine<A>>;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StateMachineError {
     /// The task that owns the application state has exited.
-    #[error("the state machine task has exited")]
+    #[error("Raft cannot continue, because the state machine task has exited")]
     Stopped,
     /// A committed command could not be decoded. Skipping it would make this node's state diverge
     /// from its peers.
@@ -32,7 +32,7 @@ pub enum StateMachineError {
     )]
     Command { index: u64, cause: String },
     /// The application cannot read a snapshot.
-    #[error("the snapshot cannot be restored: {0}")]
+    #[error("the Raft snapshot cannot be restored: {0}")]
     Snapshot(String),
 }
 
@@ -46,8 +46,8 @@ pub trait Application: Clone + Send + Sync + 'static {
         command: &CommandBytes,
     ) -> impl Future<Output = Result<OutcomeBytes, StateMachineError>> + Send;
 
-    /// Returns whether the local state is known to be up to date. This requires a synchronisation
-    /// with a working primary (Raft leader) since startup.
+    /// Returns whether this node has synchronised with a working Raft leader since startup. Until
+    /// then, its state may be outdated.
     fn is_current(&self) -> bool;
 
     /// Returns whether this key server is the Raft leader in `term` and accepts commands from

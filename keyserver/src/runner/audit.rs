@@ -345,8 +345,9 @@ impl AuditLog {
             .registrations_proposed
             .finish(remote)
             .map(|(at, ())| at);
-        // Start the trace span at the Raft proposal if the registration has no recorded start time.
-        // There is none when a member reuses its IKE SA for another group.
+        // A member that reuses its IKE SA for another group skips the handshake, so no start time
+        // was recorded. In that case, start the trace span when the registration was proposed to
+        // Raft.
         let started = started.or(proposed).unwrap_or(now);
         traces::record_span("registration", started, |span| {
             span.set_attribute("getvpn.remote", remote.to_string());

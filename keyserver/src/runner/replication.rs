@@ -33,8 +33,8 @@ pub(super) async fn wait_until_replicated(
 }
 
 fn is_replicated(metrics: &Metrics, index: u64) -> bool {
-    // Return `false` if this node is not the Raft leader. Only the leader has replication metrics
-    // and delivers rekeys.
+    // Only the Raft leader tracks replication progress. Followers can return `false`, because they
+    // have no rekeys waiting for it.
     let (Some(replication), Some(_)) = (&metrics.replication, &metrics.heartbeat) else {
         return false;
     };

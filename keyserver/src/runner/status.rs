@@ -138,8 +138,8 @@ impl Runner {
 
 /// Lists recently rejected key servers, and Raft nodes that are missing from the configuration.
 ///
-/// The Raft membership is a parameter because the caller already holds a read lock on the Raft
-/// metrics. Locking them again could deadlock with a concurrent update.
+/// This function must not lock the Raft metrics to get the membership. The caller already holds the
+/// read lock, and taking it twice can deadlock.
 fn list_rejected_peers(
     core: &KeyServer,
     handle: &RaftHandle,

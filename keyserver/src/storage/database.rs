@@ -185,9 +185,9 @@ impl StoreFile {
     fn write(&self, changes: &[StoreChange]) -> Result<(), DbError> {
         let mut transaction = self.database.begin_write()?;
         transaction.set_durability(Durability::Immediate)?;
-        // Enable redb's quick repair, which turns on two-phase commit. A crash then cannot leave a
-        // commit half written, so redb reports any checksum error as corruption. Without two-phase
-        // commit, redb would silently roll back to an older state.
+        // By default, redb treats a checksum error as an interrupted commit and silently rolls
+        // back. Quick repair enables two-phase commit, which makes redb report the error as
+        // corruption.
         transaction.set_quick_repair(true);
         {
             let mut log = transaction.open_table(LOG_TABLE)?;

@@ -7,10 +7,10 @@ use runtime::exit;
 
 use crate::raft_types::RaftClusterId;
 
-/// An error opening, reading or writing the store.
+/// A fatal error opening, reading or writing the store.
 ///
-/// All of these errors are fatal. Falling back to an empty state would be unsafe, because the key
-/// server would reuse Sender-IDs.
+/// Continuing with an empty state would be unsafe. The key server would assign the same Sender-IDs
+/// again, and members would then reuse IVs.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     #[error(

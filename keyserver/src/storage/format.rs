@@ -26,8 +26,8 @@ pub(super) const SEALED_HEADER_RECORD: &str = "sealed";
 pub(super) const VOTE_RECORD: &str = "vote";
 pub(super) const COMMITTED_LOG_ID_RECORD: &str = "committed";
 pub(super) const PURGED_LOG_ID_RECORD: &str = "purged";
-/// Name of the database record that preserves the list of evicted members when the Raft log is
-/// discarded. Older releases ignore this record.
+/// Database key of the backup of banned (evicted) members. The key server writes the backup when it
+/// has to discard its Raft log. Older releases ignore it.
 pub(super) const EVICTIONS_RECORD: &str = "evictions";
 pub(super) const SNAPSHOT_META_RECORD: &str = "meta";
 pub(super) const SNAPSHOT_DATA_RECORD: &str = "data";

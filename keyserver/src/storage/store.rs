@@ -50,8 +50,8 @@ struct CachedState {
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    /// Raft log entries that are not yet on disk, keyed by log index. Each entry is paired with a
-    /// number that identifies the `append` call that added it.
+    /// Raft log entries that are not yet on disk, keyed by log index. Each value is `(ID of the
+    /// append call, entry)`.
     pending: BTreeMap<u64, (u64, Entry)>,
     append_sequence: u64,
     /// The last log ID in the most recently saved snapshot, which may still be queued for writing.
@@ -151,8 +151,9 @@ impl Store {
 
     /// Durably replaces the stored snapshot, unless the stored one is newer.
     ///
-    /// The Raft leader can send a newer snapshot while this node is building one. The log is then
-    /// purged up to the leader's snapshot, so the older local snapshot must not overwrite it.
+    /// The Raft leader can send a newer snapshot while this node is still building its own.
+    /// Overwriting the newer snapshot would lose data, because the log entries that it covers are
+    /// purged.
     pub async fn save_snapshot(
         &self,
         meta: &SnapshotMeta,
@@ -183,13 +184,14 @@ impl Store {
         self.lock_cache().last
     }
 
-    /// Discards the Raft log and the snapshot, but keeps the node identity and the vote. Saves the
-    /// given member evictions in the same transaction.
+    /// Discards the Raft log and the snapshot, but keeps the node identity and the vote. Saves
+    /// `evictions` in the same transaction, so that banned members stay banned.
     ///
     /// Stop Raft before calling this, and reopen the store afterwards.
     pub(crate) async fn discard_log(&self, evictions: &[Eviction]) -> Result<(), StorageError> {
-        // Send an empty write to flush the committed log ID, which the writer thread buffers.
-        // Otherwise the transaction that discards the log would also store that ID.
+        // The writer thread holds back the committed log ID until the next write. Flush it now with
+        // an empty write. Otherwise it would be stored with the next transaction, and refer to a
+        // log that no longer exists.
         self.write(Vec::new()).await?;
         let changes = vec![
             StoreChange::DiscardLog,
@@ -229,13 +231,12 @@ impl Store {
         .await
     }
 
-    /// Returns the member evictions that were saved when the Raft log was discarded. They are read
-    /// once, when the store is opened.
+    /// Returns the member bans that [`Self::discard_log`] saved before the store was last opened.
     pub(crate) fn saved_evictions(&self) -> &[Eviction] {
         &self.shared.evictions
     }
 
-    /// Removes the evictions that [`Self::discard_log`] stored.
+    /// Deletes the backup of member bans that [`Self::discard_log`] saved.
     pub(crate) async fn clear_saved_evictions(&self) -> Result<(), StorageError> {
         self.write(vec![self.encode_evictions_record(&[])?]).await
     }
@@ -361,8 +362,8 @@ impl Store {
 
     /// Reads the log entries with indexes `first..=last`. Indexes outside the log are skipped.
     pub(super) fn read_entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
-        // Read unflushed log entries from memory before reading the file. No entry can be missed,
-        // because entries stay in memory until they are written.
+        // Read the in-memory entries first, then the file. In this order, an entry that is being
+        // flushed concurrently cannot be missed.
         let (first, last, mut recent) = {
             let cache = self.lock_cache();
             let Some(newest) = cache.last.map(|id| id.index()) else {

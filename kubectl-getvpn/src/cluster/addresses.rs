@@ -68,8 +68,8 @@ pub async fn replace_ips_with_pod_names(connection: &Connection, message: &str) 
     parts.join("`")
 }
 
-/// Looks up which pods or nodes sent the packets that members dropped. Adds the result as
-/// `sourceName` to each `lastOffenders` entry in the status JSON.
+/// Adds pod and node names to members' status JSON. Each `lastOffenders` entry holds the source
+/// address of dropped packets, and gets the name of that address's owner as `sourceName`.
 pub async fn resolve_dropped_packet_sources(
     connection: &Connection,
     states: impl IntoIterator<Item = &mut Value>,

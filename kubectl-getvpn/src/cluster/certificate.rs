@@ -53,8 +53,8 @@ pub async fn request_or_renew_certificate(
             "the response must contain both a member certificate and a CA certificate".to_owned(),
         )
     })?;
-    // Write the CA bundle before the certificate chain. A running member can reload both files at
-    // any time, so they must always be usable together.
+    // Write the CA bundle first. A running member can reload the files between the two writes, and
+    // must not combine a new certificate with an old CA bundle.
     write_atomically(&directory.join(GROUP_TRUST_FILE), trust)?;
     write_atomically(&directory.join(CHAIN_FILE), chain)?;
     Ok(message)

@@ -63,11 +63,10 @@ struct ProbeOutcome {
 }
 
 impl ProbeOutcome {
-    /// Combines the results of a UDP probe in both directions. `self` is the forward direction and
-    /// `other` is the reverse.
+    /// Merges this UDP probe's result with that of the probe in the opposite direction.
     ///
-    /// Only the forward direction determines success. The result takes the larger plaintext packet
-    /// count instead of the sum, because both pods can count the same packet.
+    /// Only `self` determines success. Both pods can count the same plaintext packet, so the merged
+    /// count is the maximum rather than the sum.
     fn merge_reverse_probe(self, other: Self) -> Self {
         let error = self.error.map(|error| match other.error {
             Some(other) => format!("{error}; {other}"),
@@ -157,8 +156,8 @@ pub async fn send_probe(
     };
     let forward = exec_probe_in_pod(connection, from, flow);
     let outcome = if flow.protocol == UDP {
-        // Send UDP probes from both pods at the same time. Unlike TCP and ICMP probes, they get no
-        // reply from the kernel.
+        // The target's kernel replies to TCP and ICMP probes, but not to UDP probes. For UDP, both
+        // pods must therefore send at the same time.
         let (outcome, reverse) =
             tokio::join!(forward, exec_probe_in_pod(connection, to, flow.reversed()));
         outcome.merge_reverse_probe(reverse)

@@ -48,8 +48,7 @@ pub fn diagnose(snapshot: &NamespaceSnapshot) -> Vec<Finding> {
 
 /// Diagnoses one group, including its GroupMembers and key servers.
 ///
-/// `row` is the group as JSON. To get it, call [`super::resources::fetch_group_rows`] with the
-/// group's name.
+/// `row` is the JSON that [`super::resources::fetch_group_rows`] returns for a named group.
 pub fn diagnose_group(row: &Value, key_servers: Vec<Value>) -> Vec<Finding> {
     let (group, mut findings) = (Resource::parse(row.clone()), Vec::new());
     conditions::check_group_members(group.name(), row, &mut findings);

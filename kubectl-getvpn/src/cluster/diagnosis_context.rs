@@ -19,11 +19,11 @@ use super::support_bundle::OPERATOR_SELECTOR;
 /// The namespace in which the operator is installed by default.
 const DEFAULT_OPERATOR_NAMESPACE: &str = "getvpn-system";
 
-/// Completes the diagnostic snapshot of each namespace. Adds non-member pods, pod template labels,
-/// pod creation failures and operator problems.
+/// Adds non-member pods, pod template labels, pod creation failures and operator problems to each
+/// namespace's snapshot.
 ///
-/// Returns a message for the user if RBAC hides both the operator's pods and its Leases. Fails on
-/// any other error while listing pods or Leases.
+/// Returns a warning if the user lacks the permissions to check the operator. Fails on any other
+/// error while listing pods or Leases.
 pub async fn collect_pod_and_operator_state(
     connection: &Connection,
     snapshots: &mut BTreeMap<String, NamespaceSnapshot>,
@@ -173,11 +173,10 @@ async fn find_pod_creation_failures(
     found
 }
 
-/// Searches all namespaces for the operator's pods or Leases. If RBAC forbids this, searches only
-/// `getvpn-system`.
+/// Lists the operator's pods or Leases in all namespaces, or only in `getvpn-system` if RBAC
+/// forbids a cluster-wide list.
 ///
-/// Returns `None` if `getvpn-system` is also forbidden or has no match. The operator could then be
-/// in another namespace.
+/// Returns `None` if the result is inconclusive: the fallback was also forbidden, or found nothing.
 async fn list_operator_objects<K: NamespacedResource>(
     connection: &Connection,
     params: &ListParams,

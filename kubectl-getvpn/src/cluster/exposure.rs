@@ -1,5 +1,5 @@
 //! Maps the remote addresses of unencrypted flows to pod, Service and node names. Also generates
-//! bypass entries to allow these flows.
+//! the `bypass` settings that exempt these flows from encryption.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -97,8 +97,8 @@ pub fn build_config(
     })
 }
 
-/// Returns the flows that exempt registration traffic from encryption on a gateway. Other members
-/// can then reach the key servers through the gateway, even before the gateway has registered.
+/// Returns the flows that a gateway must forward unencrypted so that members behind it can reach
+/// the key servers. This works even before the gateway itself has registered.
 fn registration_bypass_flows(member: &GroupMember, key_servers: &[SocketAddr]) -> Vec<Flow> {
     let environment = MemberEnvironment {
         key_servers: key_servers.to_vec(),

@@ -89,8 +89,8 @@ impl KeyServerClients {
         })
     }
 
-    /// Wraps admin clients that connect without a port forward. Each client is paired with its key
-    /// server's name. `owner` takes the place of the group name in error messages.
+    /// Creates the set from `(key server name, client)` pairs that need no port forward. Error
+    /// messages call them "the key servers of `owner`".
     pub fn from_clients(owner: String, clients: impl Iterator<Item = (String, Client)>) -> Self {
         let peers = clients.map(|(name, client)| KeyServerClient {
             name,
@@ -165,8 +165,8 @@ pub fn require_managed_key_servers(group: &GetVpnGroup) -> Result<(), ClusterErr
     }
 }
 
-/// Returns the name of the group whose key servers serve `group`. A group has its own key servers
-/// unless `keyServersFrom` names another group.
+/// Returns the name of the group that runs the key servers for `group`. This is `group` itself,
+/// unless it shares another group's key servers through `keyServersFrom`.
 pub fn key_server_owner_name(group: &GetVpnGroup) -> String {
     let from = group.spec.key_servers_from.as_ref();
     from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())

@@ -28,7 +28,7 @@ pub fn is_pod_running(object: &Pod) -> bool {
     object.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Running")
 }
 
-/// Returns whether a pod has a running member that can be queried.
+/// Returns whether the VPN member process for a pod is running, so that it can be queried.
 pub fn has_running_member(object: &Pod) -> bool {
     if uses_node_agent(object) {
         return is_pod_running(object);
@@ -132,10 +132,10 @@ async fn get_pod_if_using_node_agent(
     Ok(object.filter(uses_node_agent))
 }
 
-/// Retries a member query through a port forward if RBAC denied access to the pod's node agent.
-/// Otherwise returns `result` unchanged.
+/// Falls back to an HTTP request through a port forward if `result` is an RBAC error from accessing
+/// the pod's node agent. Otherwise returns `result` unchanged.
 ///
-/// The retry is an HTTP request for `path`. It uses POST if `body` is set.
+/// The request goes to `path` on the pod. It is a POST if `body` is set.
 pub async fn retry_by_port_forward(
     result: Result<String, ClusterError>,
     connection: &Connection,

@@ -1,7 +1,7 @@
 //! Decides whether getvpn can run in a cluster, and with which Helm values. Performs no I/O.
 //!
-//! An error means that getvpn will not work. A warning means that either sidecars or node agents
-//! will not work, or that something could not be checked.
+//! getvpn has two deployment modes: sidecars and node agents. An error means that getvpn will not
+//! work. A warning means that one mode will not work, or that a check could not run.
 
 mod network;
 mod report;

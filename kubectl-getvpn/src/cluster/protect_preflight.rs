@@ -1,4 +1,5 @@
-//! Checks the prerequisites of `protect` without changing the cluster.
+//! Checks whether the `protect` command can enable encryption for the given namespaces. Does not
+//! change the cluster.
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use k8s_openapi::api::apps::v1::Deployment;

@@ -103,8 +103,8 @@ fn is_encrypted(policy: &GroupPolicy, flow: Flow) -> bool {
     is_permitted(&flow) && is_permitted(&flow.reversed())
 }
 
-/// Returns the effective policy for traffic between two members. The members' bypass entries come
-/// first. The group rules that match the members' addresses follow.
+/// Returns the rules that apply between two members: first their own exemptions from encryption
+/// (`bypass`), then the group rules that match their addresses.
 ///
 /// Returns `None` if one of the members never encrypts outbound traffic.
 fn effective_policy(
@@ -141,11 +141,10 @@ fn effective_policy(
     Some(merged)
 }
 
-/// Returns candidate ports for a connectivity probe.
+/// Returns candidate ports for a connectivity probe: the highest port of each range in which all
+/// ports match the same rules.
 ///
-/// The policy's port ranges divide all ports into intervals. Ports in one interval match the same
-/// rules, so testing the highest is enough. High ports come first, because low ports are privileged
-/// and often in use.
+/// High ports come first, because low ports are privileged and often in use.
 fn candidate_ports(policy: &GroupPolicy, port_ranges: fn(&Rule) -> &Vec<(u16, u16)>) -> Vec<u16> {
     let mut ports: Vec<u16> = policy
         .rules()

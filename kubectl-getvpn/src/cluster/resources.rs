@@ -219,8 +219,8 @@ async fn fetch_group_member_conditions(
 
 /// Returns one table row per registered member. Fails if [`list_groups`] fails.
 ///
-/// If `name` selects one group, fails when none of its key servers responds. If all groups are
-/// listed, an unreachable group produces an error row instead.
+/// A group with no reachable key server produces an error row. If that group was requested by
+/// `name`, the whole call fails instead.
 pub async fn fetch_member_rows(
     connection: &Connection,
     name: Option<&str>,

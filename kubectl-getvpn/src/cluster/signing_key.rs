@@ -14,8 +14,8 @@ use super::error::ClusterError;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SigningKeyState {
     Active,
-    /// The key server has the new signing key. Signing with this key starts once every member has
-    /// the public key.
+    /// The key server has the new key but does not sign with it yet. It waits until every member
+    /// has the public key.
     Staged,
     /// The key has not been replicated to this key server yet.
     Missing,

@@ -13,8 +13,8 @@ use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
 use crate::cluster::key_servers::KeyServerClients;
 use crate::cluster::object_reference;
 
-/// Maximum time to wait for a primary key server (Raft leader) to reach an expected state. This
-/// covers elections, joining peers and key creation.
+/// Maximum time to wait for a Raft leader to be elected, for peers to join it, or for it to create
+/// keys.
 const PRIMARY_WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const RECOVERY_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -195,12 +195,11 @@ impl ClusterSession {
         ))
     }
 
-    /// Chooses a group if the command line specifies no group. Returns the group's namespace and
-    /// name.
+    /// Returns the namespace and name of the group to use when the command line names none.
     ///
-    /// The candidates are the groups defined in the selected namespaces. If no group is defined
-    /// there, the candidates are the groups that GroupMembers refer to. Fails unless there is
-    /// exactly one candidate.
+    /// Looks for a GetVpnGroup in the selected namespaces. If there is none, follows their
+    /// GroupMembers' references to groups in other namespaces. Fails unless it finds exactly one
+    /// group.
     async fn default_group(&self) -> Result<(String, String), ClusterError> {
         let connection = &self.connection;
         let groups = resources::list_groups(connection, None).await?;

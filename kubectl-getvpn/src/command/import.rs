@@ -122,8 +122,8 @@ fn write_router_files(
         let rollback_name = format!("{}.back.cfg", router.name);
         file(&rollback_name, &[router.rollback.render(key)])?;
         for address in &router.addresses {
-            // Hex-encode the pre-shared key again for the key servers' key file. Routers treat the
-            // key's hex digits as ASCII text, and key servers need the same bytes.
+            // The key is hex-encoded twice on purpose. Routers use the hex string itself as the
+            // key, whereas key servers hex-decode the value in their key file.
             entries.extend([
                 format!("- identity: {{ type: Address, value: {address} }}\n  key: \"").into(),
                 encode_hex(key.unwrap_or_default().as_bytes()),

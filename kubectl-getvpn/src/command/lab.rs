@@ -215,8 +215,8 @@ fn describe_missing_lab() -> &'static str {
     }
 }
 
-/// Returns the only lab in `labs`, or `None` if the list is empty. If there are several labs, fails
-/// with an error that suggests the flags in `options`.
+/// Returns the only lab in `labs`, or `None` if there is none. Fails if there are several.
+/// `options` names the command-line flags that the error message suggests.
 fn select_only_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
     if labs.len() < 2 {
         return Ok(labs.pop());
@@ -230,7 +230,12 @@ fn fetch_primary_key_server_name(lab: &Lab) -> Result<String, LabError> {
     let group = lab.groups.first().map_or("", |it| &it.policy.name);
     node_control::fetch_primary_status(lab, group)?
         .map(|status| status.name)
-        .ok_or_else(|| LabError::Usage("there is currently no primary key server".to_owned()))
+        .ok_or_else(|| {
+            LabError::Usage(
+                "there is currently no primary key server; check `kubectl getvpn lab status`"
+                    .to_owned(),
+            )
+        })
 }
 
 fn tear_down_labs(selector: &LabSelector, all: bool) -> Result<ExitCode, LabError> {

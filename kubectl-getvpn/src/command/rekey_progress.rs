@@ -57,14 +57,14 @@ impl RekeyProgress {
         let mut groups = server.groups.iter();
         let group =
             groups.find(|it| it.name == self.group && it.generation >= self.accepted.generation);
-        // Ignore a rekey with the reason `Eviction`. An eviction causes two rekeys, and only the
-        // second one replaces the traffic keys.
+        // Evicting a member takes two rekeys. Skip the first, which has the reason `Eviction`, and
+        // track the second, which replaces the traffic keys.
         let rekey = group.and_then(|it| it.last_rekey.as_ref());
         let Some(rekey) = rekey.filter(|it| it.reason != "Eviction") else {
             return;
         };
-        // Subtract the members that never send acknowledgements. The key server counts them as
-        // acknowledged once the rekey is complete.
+        // Once a rekey is complete, the key server's count also includes members that never send
+        // acknowledgements. Subtract them to get the number of actual acknowledgements.
         let assumed = if rekey.complete { self.non_acking } else { 0 };
         let confirmed = rekey.acknowledged.unwrap_or(0).saturating_sub(assumed);
         self.confirmed = self.confirmed.max(confirmed).min(self.expected_acks());

@@ -1,4 +1,4 @@
-//! The `site` subcommands.
+//! The `site` subcommands, which manage key servers and gateways without Kubernetes.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

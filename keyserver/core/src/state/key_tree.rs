@@ -98,8 +98,7 @@ impl From<&TreeChange> for TreeUpdate {
 #[derive(Default)]
 pub struct GroupKeyTree {
     tree: KeyTree,
-    /// The index at which the search for the lowest free leaf starts. All leaves below it are in
-    /// use, so the hint does not affect the result.
+    /// Index at which the search for a free leaf starts. All leaves below it are in use.
     free_leaf_hint: u32,
 }
 
@@ -108,8 +107,7 @@ impl GroupKeyTree {
         &self.tree
     }
 
-    /// Clones the key tree, for use while building a rekey. This does not fail in practice, because
-    /// it only exports and reimports the nodes.
+    /// Clones the key tree by exporting and reimporting its nodes. Errors are not expected.
     pub fn try_clone_tree(&self) -> Result<KeyTree, KeyTreeError> {
         let nodes = self
             .tree

@@ -14,8 +14,10 @@ pub struct Member {
     /// The registration ID, which is unique across all groups and never reused.
     pub registration_id: u64,
     pub identity: MemberIdentity,
-    /// Additional names from the member's certificate, besides its identity. Some entries are not
-    /// names: they record the certificate's expiry time and whether the member uses GDOI.
+    /// Alternative names from the member's certificate.
+    ///
+    /// The list also stores metadata as special entries: the certificate's expiry time, and a flag
+    /// for GDOI members.
     pub other_names: Vec<MemberIdentity>,
     /// Index of the member's leaf in the key tree.
     pub leaf: u32,
@@ -57,8 +59,8 @@ impl Member {
         self.other_names.iter().any(MemberIdentity::is_gdoi_flag)
     }
 
-    /// Returns whether the member might know the GDOI KEK. An LKH rekey cannot revoke a member's
-    /// access to the GDOI KEK.
+    /// Returns whether the member might know the key that encrypts GDOI rekeys (the GDOI KEK).
+    /// Removing the member from the LKH key tree does not revoke that key.
     pub fn may_know_gdoi_kek(&self) -> bool {
         self.uses_gdoi() || (self.other_names).contains(&MemberIdentity::new_gdoi_capable_flag())
     }
@@ -69,8 +71,8 @@ impl Member {
 pub struct Membership {
     members: BTreeMap<u64, Member>,
     by_identity: BTreeMap<MemberIdentity, u64>,
-    /// The LKH key tree leaves of former members, who still know some current keys. The next rekey
-    /// that removes members from the tree frees these leaves.
+    /// LKH key tree leaves of members that have left but still know current keys. The leaves stay
+    /// allocated until a rekey removes them from the tree.
     departed: BTreeSet<u32>,
     /// Identities that were evicted and may not register again.
     evicted: BTreeSet<MemberIdentity>,
@@ -194,8 +196,8 @@ impl Membership {
         Some(member)
     }
 
-    /// Removes a member without releasing its leaf in the key tree. For example, a member that
-    /// re-registers keeps its leaf.
+    /// Removes a member from the table without touching the key tree. This lets a re-registering
+    /// member keep its leaf.
     pub(super) fn remove(&mut self, registration_id: u64) -> Option<Member> {
         let member = self.members.remove(&registration_id)?;
         self.tally.remove_member(&member);

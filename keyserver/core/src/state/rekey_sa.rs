@@ -14,7 +14,8 @@ pub const MESSAGE_ID_REKEY_THRESHOLD: u32 = 1 << 31;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RekeySa {
     pub spi: RekeySaSpi,
-    /// GSK_e ‖ GSK_w, optionally followed by the GDOI KEKs. See [`crate::keying_material`].
+    /// The concatenated encryption key (GSK_e) and key wrap key (GSK_w), optionally followed by the
+    /// GDOI KEKs. See [`crate::keying_material`].
     pub keying_material: SecretBytes,
     /// Message ID of the next rekey.
     pub next_message_id: u32,

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of Sender-IDs granted to one registration.
 pub const MAX_SENDER_IDS_PER_REGISTRATION: u32 = 16;
 
-/// Divisor that limits all reservations together to a quarter of the Sender-ID space. This stops
-/// crash-looping key servers from exhausting the Sender-IDs.
+/// Key servers can reserve at most 1/N of all Sender-IDs, where N is this value. The limit stops a
+/// crash-looping key server from reserving them all.
 const TOTAL_RESERVATION_LIMIT_DIVISOR: u64 = 4;
 
 /// A group's Sender-ID allocator. It restarts whenever all members must re-register.

@@ -25,11 +25,11 @@ pub struct SentRekey {
     pub committed: LogTime,
     /// The commit time in UNIX milliseconds, for display.
     pub committed_unix_ms: u64,
-    /// The group's epoch (its counter of forced re-registrations) before this rekey. Only members
-    /// that registered in this epoch receive the rekey.
+    /// The group's epoch before this rekey. A new epoch starts whenever all members are forced to
+    /// re-register. Members from other epochs do not receive the rekey.
     pub epoch: u64,
-    /// The next registration ID at the time of the rekey. Only members with a lower ID receive the
-    /// rekey, because newer members already have the keys.
+    /// Exclusive upper bound on the recipients' registration IDs. Members that registered after the
+    /// rekey already have its keys.
     pub before_registration: u64,
     /// Number of recipients at the time of the commit.
     pub addressed: u32,

@@ -30,8 +30,10 @@ pub struct SigningKeyAnnouncement {
     /// Number of the first rekey that carried the next signing key. All later rekeys and
     /// registration responses carry the key too.
     pub first_rekey: u64,
-    /// The time by which every active member has the next signing key. All older traffic keys have
-    /// expired by then, so each active member has received a newer rekey or has re-registered.
+    /// The time after which all members are assumed to have the next signing key.
+    ///
+    /// The old traffic keys expire by then. A member can only get new ones from a rekey or a
+    /// registration, and both carry the signing key.
     pub until: LogTime,
     /// Registration IDs of the members that have not confirmed the next signing key.
     pub unaware: BTreeSet<u64>,

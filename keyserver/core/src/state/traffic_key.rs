@@ -1,4 +1,5 @@
-//! Traffic encryption keys of a group: one chain per security association and address family.
+//! A group's traffic encryption keys (TEKs). Each SA has one sequence of keys (a key chain) per IP
+//! version.
 
 use std::collections::BTreeMap;
 
@@ -72,8 +73,8 @@ impl KeyChain {
         self.keys.iter().rev().find(|key| key.retired.is_none())
     }
 
-    /// Returns whether the active key is close to its traffic volume limit and must be replaced
-    /// early. Checks the key that is active at `time + delay_ms`.
+    /// Returns whether the key that is active at `time + delay_ms` has encrypted almost as much
+    /// data as the policy allows. Such a key must be replaced early.
     pub fn is_near_volume_limit(&self, time: LogTime, delay_ms: u64) -> bool {
         self.active_key(time.plus_millis(delay_ms))
             .is_some_and(|key| key.used)
@@ -138,7 +139,7 @@ fn protected_ip_versions(policy: &SecurityAssociationPolicy) -> impl Iterator<It
     [4, 6].into_iter().filter(encrypts)
 }
 
-/// An active SA, one IP version, and the traffic keys for that combination.
+/// The traffic keys that the group policy requires for one SA and IP version.
 pub(crate) struct RequiredKeyChain<'a> {
     pub(crate) association: &'a GroupSa,
     pub(crate) family: u8,
@@ -237,8 +238,8 @@ impl GroupSaTable {
         true
     }
 
-    /// Applies new SA policies. Updates an SA in place if only its lifetimes or access list
-    /// position changed. Marks all other SAs as removed.
+    /// Updates the table to match `policies`. An existing SA is kept if its policy is unchanged
+    /// apart from lifetimes and access list position. Otherwise it is marked as removed.
     pub(super) fn apply_policies(&mut self, policies: &[SecurityAssociationPolicy]) {
         for association in self.by_number.values_mut() {
             match policies

@@ -100,7 +100,7 @@ pub(crate) struct SnapshotChunk {
     pub(crate) vote: Vote,
     #[serde(with = "raft_layout")]
     pub(crate) meta: SnapshotMeta,
-    /// A reserved byte, always zero. In the wire format, it encodes an unused name field as an
+    /// Always zero. This byte keeps the wire format's unused name field, where zero encodes an
     /// empty string.
     pub(crate) reserved: u8,
     pub(crate) transfer: u64,
@@ -183,7 +183,7 @@ pub enum PeerRejection {
     #[error("Raft has stopped on the peer: {0}")]
     Stopped(String),
     /// A snapshot chunk arrived out of sequence.
-    #[error("the snapshot transfer was interrupted")]
+    #[error("the Raft snapshot transfer was interrupted: a chunk arrived out of order")]
     SnapshotOrder,
     /// The peer failed to persist the cluster ID.
     #[error("the peer cannot store the cluster ID: {0}")]
@@ -195,15 +195,15 @@ pub enum PeerRejection {
 pub(crate) enum FrameError {
     #[error("connection failed")]
     Io(#[from] std::io::Error),
-    #[error("frame of {0} bytes exceeds the limit of {MAX_FRAME_LEN}")]
+    #[error("Raft frame of {0} bytes exceeds the limit of {MAX_FRAME_LEN} bytes")]
     TooLong(usize),
     #[error("reading or writing a Raft frame timed out after {} s", FRAME_IO_TIMEOUT.as_secs())]
     TimedOut,
-    #[error("memory limit for incoming frames exceeded; dropping the largest frame")]
+    #[error("memory limit for incoming Raft frames exceeded; dropping the largest frame")]
     MemoryLimit,
-    #[error("unsupported frame version {0}; expected {VERSION}")]
+    #[error("the peer sent unsupported Raft frame version {0}; expected {VERSION}")]
     Version(u8),
-    #[error("cannot decode frame: {0}")]
+    #[error("cannot decode a Raft frame from the peer: {0}")]
     Layout(#[from] postcard::Error),
 }
 

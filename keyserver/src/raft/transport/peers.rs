@@ -35,7 +35,7 @@ struct Shared {
     renewed: Counter,
     traffic: TrafficCounters,
     peer_addresses: PeerSourceAddresses,
-    /// This key server's own node information, which is included in every identity query to a peer.
+    /// The details about this key server that it sends to peers in every `Hello` request.
     advertised_node_info: Mutex<Option<AdvertisedNodeInfo>>,
     /// Last rejection logged for each peer, used to suppress duplicate log lines.
     logged_rejections: Mutex<HashMap<String, String>>,
@@ -71,8 +71,7 @@ impl PeerPool {
         self.0.peer_addresses.clone()
     }
 
-    /// Sets this key server's own node information, which is included in every identity query to a
-    /// peer.
+    /// Sets the details about this key server that it sends to peers in every `Hello` request.
     pub fn set_advertised_node_info(&self, introduction: AdvertisedNodeInfo) {
         *lock(&self.0.advertised_node_info) = Some(introduction);
     }
@@ -160,5 +159,5 @@ impl PeerPool {
 }
 
 pub(crate) fn build_response_mismatch_error() -> CallError {
-    CallError::Closed("the response type does not match the request".to_owned())
+    CallError::Closed("the peer's response type does not match the request".to_owned())
 }

@@ -113,8 +113,8 @@ struct ConnectionTask {
     state: watch::Sender<ConnectionState>,
     resolver: Resolver,
     backoff: Duration,
-    /// The peer's reachability as last logged, so that only changes are logged. Used only by the
-    /// connection that carries votes and heartbeats.
+    /// Whether the peer was last logged as reachable. Used to log only changes. Only the `Control`
+    /// connection to each peer logs reachability.
     logged_reachable: Option<bool>,
 }
 
@@ -131,8 +131,8 @@ impl ConnectionTask {
         }
     }
 
-    /// Publishes an open connection and replaces it before it expires. If the connection closes
-    /// before it is replaced, returns the reason.
+    /// Makes `current` available for requests, and keeps replacing it before it expires. Returns
+    /// the close reason once a connection closes without a replacement.
     async fn maintain_connection(&mut self, mut current: AuthenticatedConnection) -> String {
         loop {
             self.backoff = INITIAL_BACKOFF;

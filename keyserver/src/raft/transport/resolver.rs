@@ -8,8 +8,8 @@ use tokio::task::JoinHandle;
 
 use super::peer_addresses::PeerSourceAddresses;
 
-/// DNS timeout after which the resolver falls back to the peer's last seen IP address. Applies only
-/// if that address is known.
+/// How long to wait for DNS before using the IP address that the peer last connected from, if there
+/// is one.
 const DNS_FALLBACK_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// DNS resolver for one `host:port`.
@@ -19,8 +19,8 @@ const DNS_FALLBACK_TIMEOUT: Duration = Duration::from_millis(300);
 pub(crate) struct Resolver {
     address: String,
     peer_addresses: PeerSourceAddresses,
-    /// Whether the previous connection attempt preferred the peer's last seen IP address to the DNS
-    /// results. The preference alternates while the two disagree.
+    /// Whether the previous attempt tried the peer's last seen IP address before the DNS results.
+    /// Either may be stale, so the order alternates between attempts.
     observed_first: bool,
     pending_lookup: Option<JoinHandle<io::Result<Vec<SocketAddr>>>>,
 }

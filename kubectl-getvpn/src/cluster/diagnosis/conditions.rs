@@ -53,8 +53,8 @@ const ERROR_CONDITION_TYPES: &[&str] = &[
 const ERROR_CONDITION_REASONS: &[&str] =
     &[REASON_KEY_SERVER_MISMATCH, REASON_NODE_AGENT_UNAVAILABLE];
 
-/// Condition reasons that cause a warning even if the condition's status is healthy. Each reason is
-/// paired with the name of its runbook.
+/// Pairs of condition reason and runbook name. These reasons always produce a warning, whether the
+/// condition is `True` or `False`.
 const RUNBOOKS_BY_WARNING_REASON: &[(&str, &str)] = &[
     ("QuorumAtRisk", "quorum-at-risk"),
     ("KeyServersCutOff", "quorum-at-risk"),
@@ -86,7 +86,7 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
     ),
 ];
 
-/// The GroupMembers of a group, or the error from listing them. Parsed from the group's JSON.
+/// The part of a group's JSON that holds either its GroupMembers or the error from listing them.
 #[derive(Deserialize)]
 #[serde(untagged, rename_all_fields = "camelCase")]
 enum GroupMemberListResult {

@@ -71,10 +71,9 @@ pub(super) fn check<'a>(
         let mut recorder = FindingRecorder::new("Pod", pod, findings);
         match Report::deserialize(json) {
             Ok(report) => {
-                // Check whether the member lists the senders of dropped packets (`lastOffenders`).
-                // Older releases do not, so their drops are reported regardless of age.
-                //
-                // Use the raw JSON, because `Report` parses a missing list as empty.
+                // Members list the senders of dropped packets in `lastOffenders`, which allows old
+                // drops to be ignored. Older releases lack the field. Look for it in the raw JSON,
+                // because `Report` parses a missing list as empty.
                 let lists_senders =
                     array_items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
                 check_report(&report, &mut recorder);

@@ -11,8 +11,8 @@ use super::finding::{Finding, FindingRecorder};
 
 /// Maximum expected difference between the arrival times of one multicast rekey at two members.
 const MAX_REKEY_ARRIVAL_SKEW_SECONDS: f64 = 60.0;
-/// Number of registrations after which a member should have accepted at least one rekey. Below this
-/// number, the lack of rekeys could be a coincidence.
+/// A member that has registered this many times without accepting any rekey is assumed not to
+/// receive multicast.
 const REGISTRATIONS_WITHOUT_REKEY_THRESHOLD: u64 = 3;
 
 pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &mut Vec<Finding>) {

@@ -11,8 +11,8 @@ use super::snapshot::NamespaceSnapshot;
 
 /// Reports key server pods that the API server refuses to create.
 ///
-/// Also removes the "selector matches no pod" finding for idle workloads. The finding is removed if
-/// the GroupMember's selector matches a pod template.
+/// Also removes a false alarm from `findings`. A GroupMember may select no pods just because its
+/// workload currently runs none. That is assumed if its selector matches a pod template.
 pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
     let members = snapshot.resources.iter().filter_map(Resource::as_member);
     for member in members.filter(|member| selects_any_pod_template(snapshot, member)) {

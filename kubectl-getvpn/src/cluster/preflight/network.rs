@@ -131,8 +131,8 @@ fn check_cni_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &
             report.cluster.cni_config_directory,
             report.cluster.cni_binary_directory,
         ] = directories.map(|it| Some(it.to_owned()));
-        // Do not recommend the Helm value `platform=k3s` if the user installed a CNI plugin. That
-        // value would override the plugin's CNI directories.
+        // The Helm value `platform=k3s` selects k3s's built-in CNI directories. Do not recommend it
+        // if the cluster runs a separate CNI plugin with its own directories.
         if of_plugin.is_some() && state.platform() == Some("k3s") {
             report.helm_values.remove("platform");
         }

@@ -172,8 +172,8 @@ impl ClusterSession {
                 .filter(|line| line.contains(&uid))
                 .collect())
         };
-        // Do not fall back to a port forward with `--follow`, `--previous` or `--since`. These
-        // flags need the node agent's log, because the member serves only recent lines.
+        // Users who cannot read the node agent's log can fetch recent lines through a port forward
+        // to the pod. That fallback does not support `--follow`, `--previous` or `--since`.
         let log: String = if args.follow || args.previous || args.since.is_some() {
             recent.await?
         } else {

@@ -1,4 +1,5 @@
-//! The `migration` command, which shows the migration progress of a group and its GroupMembers.
+//! The `migration` command, which shows the progress of a group's gradual switch from plaintext to
+//! encrypted traffic.
 
 use std::process::ExitCode;
 
@@ -71,8 +72,8 @@ impl ClusterSession {
         })))
     }
 
-    /// Builds the table row that shows the migration status of a group or GroupMember. If `retry`
-    /// is set, also asks the operator to retry a rolled-back migration.
+    /// Builds the table row that shows how far a group or GroupMember is in its switch to
+    /// encryption. With `retry`, also requests that the operator retries after a rollback.
     async fn build_migration_row<K: NamespacedResource>(
         &self,
         object: &K,

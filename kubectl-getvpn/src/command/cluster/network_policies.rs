@@ -60,8 +60,8 @@ impl ClusterSession {
     }
 }
 
-/// Builds the options for generating a namespace's additional NetworkPolicies. Also returns a note
-/// for the user if any GroupMember does not enforce NetworkPolicies.
+/// Builds the options for generating the NetworkPolicies that allow encrypted traffic. Also returns
+/// a warning if a GroupMember lacks `networkPolicies: Enforce`.
 fn build_network_policy_options(
     members: &[&GroupMember],
     groups: &[GetVpnGroup],

@@ -1,4 +1,5 @@
-//! The `protect` and `unprotect` commands. Both are safe to rerun after a failure or a timeout.
+//! The `protect` and `unprotect` commands, which turn encryption on and off for whole namespaces.
+//! Both are safe to rerun after a failure or a timeout.
 
 mod progress;
 mod workloads;
@@ -82,8 +83,8 @@ impl ClusterSession {
             &plan.group.name.clone(),
         );
         if plan.existing.is_none() {
-            // Create the SecurityAssociation first, so that an interrupted command can be rerun. A
-            // rerun skips both objects if the GetVpnGroup exists.
+            // Create the GetVpnGroup last. If this command is interrupted and rerun, an existing
+            // group is taken to mean that the SecurityAssociation exists too.
             create_if_missing::<SecurityAssociation>(connection, &association).await?;
             create_if_missing::<GetVpnGroup>(connection, &group).await?;
         } else if migration.is_some() {
@@ -117,8 +118,8 @@ impl ClusterSession {
                 &plan.build_group_member_manifest(namespace),
             )
             .await?;
-            // Reset the GroupMember's `direction`. An interrupted `unprotect` command can leave it
-            // set to `InboundOnly`.
+            // Turn outbound encryption back on. An interrupted `unprotect` command can leave the
+            // GroupMember with `direction: InboundOnly`.
             set_encryption_direction(
                 &connection.with_namespace(namespace),
                 MemberDirection::Inherit,

@@ -21,8 +21,10 @@ impl Group {
             return Outcome::Refused(CommandError::Evicted);
         }
         // Reject a G-IKEv2 registration if the group became GDOI-only after the command was
-        // proposed. Still accept a placeholder member, which is registered only to be evicted. A
-        // placeholder has remote port 0.
+        // proposed.
+        //
+        // Remote port 0 is exempt. It marks a dummy registration, which the key server creates only
+        // so that it can ban the identity.
         if self.policy.registration.is_gdoi_only()
             && request.remote.port() != 0
             && !request.other_names.iter().any(MemberIdentity::is_gdoi_flag)
@@ -75,10 +77,11 @@ impl Group {
             key_server: request.key_server.clone(),
             missed_rekeys: 0,
         });
-        // Mark the traffic keys that the member reports as close to their volume limit.
+        // The policy can limit how much data a traffic key encrypts. Flag the keys that the member
+        // reports as near this limit, so that they are replaced early.
         //
         // Ignore deleted keys, and keys that the member cannot have used yet. After exhausting a
-        // key, a member may use the next key up to one activation delay early.
+        // key, a member may start on the next one early, by at most `activation_delay_ms`.
         let delay_ms = u64::from(self.policy.activation_delay_ms);
         let activation_limit = context.time.plus_millis(delay_ms);
         for spi in &request.used_traffic_keys {
@@ -96,8 +99,8 @@ impl Group {
         }
     }
 
-    /// Reserves Sender-IDs for one key server. `Register` commands never allocate reserved
-    /// Sender-IDs.
+    /// Reserves a block of Sender-IDs that one key server can assign while Raft has no quorum.
+    /// Normal registrations never get IDs from this block.
     pub(in crate::state) fn reserve_sender_ids(&mut self, count: u32) -> Outcome {
         if self.rekey_sa.is_none() {
             return Outcome::Refused(CommandError::NoKeys);

@@ -85,9 +85,8 @@ impl Group {
         self.associations = self.security_associations_after_rekey(rekey);
         if let Some(policy) = &rekey.policy {
             if policy.rekey.transport != self.policy.rekey.transport {
-                // Restart the distribution of the next signing key, because the rekey transport
-                // changed. Progress is tracked through acknowledgements, which exist only for
-                // unicast rekeys.
+                // Start over with tracking which members have the next signing key. The tracking
+                // depends on the transport, because members acknowledge only unicast rekeys.
                 self.announcement = None;
             }
             self.policy = policy.as_ref().clone();
@@ -110,8 +109,9 @@ impl Group {
             if let Some(evicted) = excluded.next() {
                 self.members.evict(evicted);
             }
-            // Remove the other members that this rekey excludes, without evicting them. They may
-            // register again, but not with the evicted member's certificate until it is readmitted.
+            // Only the first excluded member is banned from registering again. The others just lose
+            // their registration. They cannot use the banned member's certificate until the ban is
+            // lifted.
             for id in excluded {
                 self.members.remove(id);
             }
@@ -134,8 +134,7 @@ impl Group {
         self.generation += 1;
         let number = rekey.message.as_ref().map(|message| {
             *self.rekeys.entry(rekey.reason).or_default() += 1;
-            // Count the rekey's recipients. Every member with a valid registration is a recipient,
-            // because no member has registered since this rekey.
+            // Every member that is currently registered is a recipient of the rekey.
             let addressed = self.members.count_members_in_epoch(recipient_epoch);
             let number = self.sent.next_sequence_number();
             self.sent.push(SentRekey {
@@ -168,8 +167,8 @@ impl Group {
 
     /// Returns the members that must receive a new signing key before the key server signs with it.
     ///
-    /// If rekeys are unicast, the result omits members that never acknowledge rekeys. Those members
-    /// receive the key at its activation, as in RFC 9838.
+    /// With unicast rekeys, the key server does not wait for members that never send
+    /// acknowledgements. They get the key when it becomes active, as in RFC 9838.
     fn members_awaiting_signing_key(&self) -> BTreeSet<u64> {
         let unicast = self.policy.rekey.transport == RekeyTransport::Unicast;
         self.members_with_valid_registration()
@@ -250,9 +249,8 @@ impl Group {
             self.members
                 .update_missed_rekeys(unacknowledged, |member| rekey.has_recipient(member));
         } else if rekey.reason == RekeyReason::Epoch {
-            // Remove the outdated registrations, now that all reachable members were asked to
-            // re-register. Removing the members any earlier would keep this rekey from reaching
-            // them.
+            // This rekey told all members to re-register. Their old registrations were kept only to
+            // deliver it, so remove them now.
             let recipients = self
                 .members
                 .iter()

@@ -1,4 +1,5 @@
-//! Waits for groups, pods and migrations, and prints their progress.
+//! Waits for groups and pods to become ready and for encryption to be rolled out. Prints the
+//! progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use crate::cluster::table::{array_items, format_json_value};
 use crate::command::CommandError;
 use crate::command::rekey_progress::POLL_INTERVAL;
 
-/// Interval between messages that report what is blocking a migration.
+/// Interval between messages that report what is blocking the rollout of encryption.
 const PROGRESS_MESSAGE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The result of a readiness check. `Err` describes what is still pending.
@@ -49,8 +50,8 @@ pub(super) async fn wait_until(
     Ok(true)
 }
 
-/// Waits for the namespaces' migrations to complete, printing each new step. Returns `false` on
-/// rollback or timeout.
+/// Waits until the namespaces have switched from plaintext to encrypted traffic, printing each
+/// step. Returns `false` on rollback or timeout.
 pub(super) async fn wait_for_migrations(
     connection: &Connection,
     namespaces: &BTreeSet<String>,
