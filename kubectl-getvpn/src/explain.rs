@@ -195,7 +195,7 @@ fn describe_packet_verdict(
             if rule_match == RuleMatch::No {
                 continue;
             }
-            let caveat = describe_encryption_exception(policy, member.copied(), rule, query);
+            let caveat = describe_plaintext_exception(policy, member.copied(), rule, query);
             let outcome = format!("{}{caveat}", PolicyMatch::Rule { association, rule });
             match rule_match {
                 RuleMatch::Conditional(condition) => {
@@ -214,7 +214,7 @@ fn format_conditional_outcome(condition: &str, outcome: &str) -> String {
 
 /// Describes why a packet might be sent unencrypted despite matching a permit rule. Returns an
 /// empty string if no such exception applies.
-fn describe_encryption_exception(
+fn describe_plaintext_exception(
     policy: &GroupPolicy,
     member: Option<&GroupMember>,
     rule: &Rule,

@@ -4,7 +4,7 @@ use crds::identity::{IdentityKind, IdentityPattern};
 
 /// The organizational unit that makes an admin API client read-only if it appears in the client's
 /// certificate subject. `admin.administrators` overrides it.
-const READERS_OU: &str = "ou=readers";
+const READ_ONLY_ORGANIZATIONAL_UNIT: &str = "ou=readers";
 
 /// Access rules of the admin API. Each rule is a certificate subject pattern in RFC 4514 format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl AccessRules {
         match self.administrators.as_slice() {
             [] => !split_subject_attributes(subject)
                 .iter()
-                .any(|it| it == READERS_OU),
+                .any(|it| it == READ_ONLY_ORGANIZATIONAL_UNIT),
             listed => listed
                 .iter()
                 .any(|pattern| subject_matches(pattern, subject)),

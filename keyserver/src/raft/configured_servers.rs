@@ -47,7 +47,7 @@ impl ConfiguredKeyServers {
     pub fn allows_peer(&self, name: &str, address: &str) -> bool {
         self.contains(name)
             || name == self.local_node.name
-            || self.is_sibling_replica(name, address)
+            || self.is_in_same_stateful_set(name, address)
     }
 
     /// Returns whether a peer's advertised address is acceptable for its claimed name.
@@ -57,7 +57,7 @@ impl ConfiguredKeyServers {
     pub(super) fn allows_address(&self, name: &str, address: &str) -> bool {
         let named = |member: &InitialMember| member.name == name && member.address == address;
         self.initial_members.iter().any(named)
-            || (!self.contains(name) && self.is_sibling_replica(name, address))
+            || (!self.contains(name) && self.is_in_same_stateful_set(name, address))
     }
 
     /// Returns whether a peer is a pod of this node's StatefulSet, based on the peer's name and
@@ -65,7 +65,7 @@ impl ConfiguredKeyServers {
     ///
     /// For example, `wan-ks-0` accepts the name `wan-ks-3` with the address `wan-ks-3.DOMAIN:PORT`.
     /// Only the StatefulSet's pods can have such a DNS name.
-    fn is_sibling_replica(&self, name: &str, address: &str) -> bool {
+    fn is_in_same_stateful_set(&self, name: &str, address: &str) -> bool {
         let set = |name: &str| {
             let (set, ordinal) = name.rsplit_once('-')?;
             let number: usize = ordinal.parse().ok()?;

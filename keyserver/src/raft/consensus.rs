@@ -108,12 +108,12 @@ impl<A: Application> Consensus<A> {
         );
         let (leader_contact_tx, leader_contact) = watch::channel(None);
         let node_id = store.node_id();
-        let witnesses = VoteTracker::default();
+        let vote_tracker = VoteTracker::default();
         let network = Network::new(
             peers.clone(),
             node_id,
             leader_contact.clone(),
-            witnesses.clone(),
+            vote_tracker.clone(),
         );
         let machine = StateMachine::new(application.clone(), store.clone());
         let raft = Raft::new(node_id, Arc::new(config), network, store.clone(), machine)
@@ -133,7 +133,7 @@ impl<A: Application> Consensus<A> {
             diverged: watch::Sender::new(false),
             recovery: watch::Sender::new(None),
             application,
-            witnesses,
+            vote_tracker,
             join_requests: Arc::default(),
             removals,
             timing,

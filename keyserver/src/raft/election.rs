@@ -34,14 +34,14 @@ impl VoteTracker {
         voter: NodeId,
         response: Option<&VoteResponse<Types>>,
     ) {
-        let witness = response.is_some_and(|it| it.vote_granted && it.last_log_id.is_some());
+        let up_to_date = response.is_some_and(|it| it.vote_granted && it.last_log_id.is_some());
         self.0.send_modify(|election| {
             if term > election.term {
                 election.term = term;
                 election.voters.clear();
             }
             if term == election.term {
-                election.voters.insert(voter, witness);
+                election.voters.insert(voter, up_to_date);
             }
         });
     }

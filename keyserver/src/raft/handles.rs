@@ -75,7 +75,7 @@ pub struct RaftHandle<A: Application> {
     /// a lost quorum.
     pub recovery: watch::Sender<Option<Membership>>,
     pub(super) application: A,
-    pub(super) witnesses: VoteTracker,
+    pub(super) vote_tracker: VoteTracker,
     pub(super) join_requests: Arc<JoinRequests>,
     pub(super) removals: mpsc::Sender<RemovalRequest>,
     pub(super) timing: RaftTiming,

@@ -47,7 +47,7 @@ pub(super) async fn watch_role<A: Application>(
                 if let Some(index) = confirm_leadership(raft, lease).await {
                     let witnessed = match last_confirmed_term.replace(term) {
                         Some(last) if last == term => {
-                            handle.is_followed_by_up_to_date_voters(term).await
+                            handle.is_confirmed_by_up_to_date_voters(term).await
                         }
                         _ => handle.is_elected_by_up_to_date_voters(term).await,
                     };

@@ -29,19 +29,19 @@ impl<A: Application> RaftHandle<A> {
         let voters = self.voter_sets();
         let own_id = self.store.node_id();
         let enough = |election: &Election| {
-            let is_witness = |id: NodeId| {
-                election.term == term && election.voters.get(&id).is_some_and(|witness| *witness)
+            let is_up_to_date = |id: NodeId| {
+                election.term == term && election.voters.get(&id).is_some_and(|it| *it)
             };
             let transfer = election.transfer;
             transfer.is_some_and(|(from, from_term)| {
-                from_term.checked_add(1) == Some(term) && is_witness(from)
-            }) || self.has_enough_up_to_date_voters(&voters, is_witness)
+                from_term.checked_add(1) == Some(term) && is_up_to_date(from)
+            }) || self.has_enough_up_to_date_voters(&voters, is_up_to_date)
         };
         let complete = |election: &Election| {
             let mut others = voters.iter().flatten().filter(|id| **id != own_id);
             others.all(|id| election.term == term && election.voters.contains_key(id))
         };
-        let mut election = self.witnesses.0.subscribe();
+        let mut election = self.vote_tracker.0.subscribe();
         let decided = election.wait_for(|election| enough(election) || complete(election));
         let decided = tokio::time::timeout(self.timing.heartbeat, decided).await;
         matches!(decided, Ok(Ok(election)) if enough(&election))
@@ -51,21 +51,21 @@ impl<A: Application> RaftHandle<A> {
     ///
     /// While a leader has no quorum, another leader may be elected. Regaining a majority does not
     /// rule this out, because voters restored from a disk snapshot may have forgotten the election.
-    pub(super) async fn is_followed_by_up_to_date_voters(&self, term: u64) -> bool {
+    pub(super) async fn is_confirmed_by_up_to_date_voters(&self, term: u64) -> bool {
         let own_id = self.store.node_id();
         // Query each peer's current vote by sending a vote request. This has no side effects,
         // because a follower rejects the request.
         let request = || PeerRequest::Vote(VoteRequest::new(Vote::new(term, own_id), None));
         let responses = self.broadcast(&self.membership(), request).await;
-        let witnesses = responses.into_iter().filter_map(|(id, response)| {
+        let up_to_date = responses.into_iter().filter_map(|(id, response)| {
             let Some(PeerResponse::Vote(response)) = response else {
                 return None;
             };
             let follows = response.vote == Vote::new_committed(term, own_id);
             (follows && response.last_log_id.is_some()).then_some(id)
         });
-        let witnesses: Vec<NodeId> = witnesses.collect();
-        self.has_enough_up_to_date_voters(&self.voter_sets(), |id| witnesses.contains(&id))
+        let up_to_date: Vec<NodeId> = up_to_date.collect();
+        self.has_enough_up_to_date_voters(&self.voter_sets(), |id| up_to_date.contains(&id))
     }
 
     /// Sends a request to all nodes in `membership` except this one. A node's response is `None` if
@@ -102,18 +102,18 @@ impl<A: Application> RaftHandle<A> {
     fn has_enough_up_to_date_voters(
         &self,
         sets: &[BTreeSet<NodeId>],
-        is_witness: impl Fn(NodeId) -> bool,
+        is_up_to_date: impl Fn(NodeId) -> bool,
     ) -> bool {
         let (own_id, current) = (self.store.node_id(), self.application.is_current());
         sets.iter().all(|voters| {
-            let witnesses = voters.iter().filter(|&&id| {
+            let up_to_date = voters.iter().filter(|&&id| {
                 if id == own_id {
                     current
                 } else {
-                    is_witness(id)
+                    is_up_to_date(id)
                 }
             });
-            keyserver_core::leadership::intersects_every_majority(witnesses.count(), voters.len())
+            keyserver_core::leadership::intersects_every_majority(up_to_date.count(), voters.len())
         })
     }
 }

@@ -201,9 +201,9 @@ impl<A: Application> RaftService<A> {
                 PeerResponse::Append(reply)
             }
             PeerRequest::Vote(vote) => {
-                let is_witness = self.handle.application.is_current();
+                let is_up_to_date = self.handle.application.is_current();
                 let mut response = raft.vote(vote).await.map_err(build_raft_stopped_error)?;
-                response.last_log_id = response.last_log_id.filter(|_| is_witness);
+                response.last_log_id = response.last_log_id.filter(|_| is_up_to_date);
                 PeerResponse::Vote(response)
             }
             PeerRequest::PreVote(vote) => PeerResponse::PreVote(
@@ -214,7 +214,7 @@ impl<A: Application> RaftService<A> {
             PeerRequest::TransferLeader(request) => {
                 let term = request.from_leader().leader_id.term;
                 self.handle
-                    .witnesses
+                    .vote_tracker
                     .record_leadership_transfer(sender, term);
                 let reply = raft.handle_transfer_leader(request).await;
                 PeerResponse::TransferLeader(reply.map_err(build_raft_stopped_error)?)

@@ -101,7 +101,7 @@ impl AuditLog {
                 sender_ids,
                 gdoi,
             } => {
-                self.finish_registration(now, &remote, RegistrationResult::Granted, |span| {
+                self.record_registration_end(now, &remote, RegistrationResult::Granted, |span| {
                     span.set_attribute("getvpn.group", group.clone());
                     span.set_attribute("getvpn.identity", identity.clone());
                     span.set_attribute("getvpn.registration", format!("{registration_id:016x}"));
@@ -115,7 +115,7 @@ impl AuditLog {
                 remote,
                 sender_ids,
             } => {
-                self.finish_registration(now, &remote, RegistrationResult::WithoutQuorum, |span| {
+                self.record_registration_end(now, &remote, RegistrationResult::WithoutQuorum, |span| {
                     span.set_attribute("getvpn.group", group.clone());
                     span.set_attribute("getvpn.identity", identity.clone());
                 });
@@ -144,7 +144,7 @@ impl AuditLog {
                 remote,
                 cause,
             } => {
-                self.finish_registration(now, &remote, RegistrationResult::Rejected, |span| {
+                self.record_registration_end(now, &remote, RegistrationResult::Rejected, |span| {
                     span.set_attribute("getvpn.group", group.clone());
                     span.set_attribute("getvpn.identity", identity.clone());
                     span.set_attribute("getvpn.cause", cause.code());
@@ -315,7 +315,7 @@ impl AuditLog {
         }
     }
 
-    fn finish_registration(
+    fn record_registration_end(
         &mut self,
         now: Instant,
         remote: &SocketAddr,

@@ -23,7 +23,7 @@ pub(super) async fn wait_until_replicated(
     };
     let mut metrics = raft.metrics();
     loop {
-        if is_replicated(&metrics.borrow_and_update(), index) {
+        if is_replicated_to_reachable_peers(&metrics.borrow_and_update(), index) {
             return index;
         }
         if metrics.changed().await.is_err() {
@@ -32,7 +32,7 @@ pub(super) async fn wait_until_replicated(
     }
 }
 
-fn is_replicated(metrics: &Metrics, index: u64) -> bool {
+fn is_replicated_to_reachable_peers(metrics: &Metrics, index: u64) -> bool {
     // Only the Raft leader tracks replication progress. Followers can return `false`, because they
     // have no rekeys waiting for it.
     let (Some(replication), Some(_)) = (&metrics.replication, &metrics.heartbeat) else {

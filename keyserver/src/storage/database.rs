@@ -86,7 +86,7 @@ pub fn verify_store(
     {
         return Ok(None);
     }
-    let lock = DirectoryLock::try_acquire_existing(directory)?;
+    let lock = DirectoryLock::try_acquire_read_only(directory)?;
     let database = open_database(&path, open_in_memory_copy)?;
     let (_, recovered) = StoreFile::from_database(database, path, sealing_key, lock)?;
     Ok(recovered.last)

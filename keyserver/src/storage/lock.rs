@@ -38,7 +38,7 @@ impl DirectoryLock {
     }
 
     /// Locks `directory` without writing to it. Returns `None` if it has no readable lock file.
-    pub(super) fn try_acquire_existing(directory: &Path) -> Result<Option<Self>, StorageError> {
+    pub(super) fn try_acquire_read_only(directory: &Path) -> Result<Option<Self>, StorageError> {
         let path = directory.join(LOCK_FILE_NAME);
         let Ok(mut file) = File::open(&path) else {
             return Ok(None);

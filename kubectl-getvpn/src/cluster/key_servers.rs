@@ -47,7 +47,7 @@ impl KeyServerClients {
     ) -> Result<Self, ClusterError> {
         let group_name = group.name_any();
         require_managed_key_servers(group)?;
-        let host = key_server_owner_name(group);
+        let host = key_server_owner_group_name(group);
         let tls = load_tls_config(connection, &host).await?;
         let pods = connection.namespaced_api::<Pod>();
         let listed = list_pods(&pods, &host).await?;
@@ -111,7 +111,7 @@ impl KeyServerClients {
     }
 
     /// Sends a request to the named key server.
-    pub async fn request_to<T>(
+    pub async fn send_request_to_server<T>(
         &self,
         name: &str,
         request: impl AsyncFn(&Client) -> Result<T, ClientError>,
@@ -167,7 +167,7 @@ pub fn require_managed_key_servers(group: &GetVpnGroup) -> Result<(), ClusterErr
 
 /// Returns the name of the group that runs the key servers for `group`. This is `group` itself,
 /// unless it shares another group's key servers through `keyServersFrom`.
-pub fn key_server_owner_name(group: &GetVpnGroup) -> String {
+pub fn key_server_owner_group_name(group: &GetVpnGroup) -> String {
     let from = group.spec.key_servers_from.as_ref();
     from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
 }

@@ -33,14 +33,14 @@ pub fn check(state: &ClusterState) -> Report {
         if let Some(problem) = problem {
             let (message, remedy) = split_problem_and_remedy(&problem);
             report
-                .recorder_for("Cluster", "storage")
+                .finding_recorder("Cluster", "storage")
                 .add_error("NoStorageClass", message, remedy);
         }
     }
     if !state.forbidden.is_empty() {
         let resources = sorted_unique(state.forbidden.clone()).join(", ");
         let message = format!("checks were skipped, because you may not list {resources}");
-        report.recorder_for("Cluster", "permissions").add_warning(
+        report.finding_recorder("Cluster", "permissions").add_warning(
             "Forbidden",
             &message,
             "run this command as a cluster administrator",
@@ -73,7 +73,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
     report.cluster.kubernetes.clone_from(&state.version);
     if is_version_below(&state.version, [1, 31]) {
         let message = format!("Kubernetes {} is older than 1.31", state.version);
-        report.recorder_for("Cluster", "version").add_error(
+        report.finding_recorder("Cluster", "version").add_error(
             "KubernetesTooOld",
             &message,
             "upgrade the cluster",
@@ -103,7 +103,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
             usable.len(),
             state.nodes.len()
         );
-        report.recorder_for("Cluster", "nodes").add(
+        report.finding_recorder("Cluster", "nodes").add(
             severity,
             "UnsupportedNodes",
             &message,
@@ -146,7 +146,7 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
     if state.platform() == Some("openshift") {
         let remedy =
             "allow NET_ADMIN, user 0 and hostPath volumes for the service accounts of member pods";
-        report.recorder_for("Cluster", "platform").add_warning(
+        report.finding_recorder("Cluster", "platform").add_warning(
             "SecurityContextConstraints",
             "the constraint `restricted-v2` rejects the sidecar",
             remedy,
@@ -173,7 +173,7 @@ fn check_service_meshes(state: &ClusterState, report: &mut Report) {
             let message = format!(
                 "the webhook of {mesh} may run again after getvpn's; a pod is rejected if that puts a container before the sidecar"
             );
-            report.recorder_for("Mesh", mesh).add_warning(
+            report.finding_recorder("Mesh", mesh).add_warning(
                 "MeshRunsLast",
                 &message,
                 "set its `reinvocationPolicy` to `Never`, or use node agents",
@@ -181,7 +181,7 @@ fn check_service_meshes(state: &ClusterState, report: &mut Report) {
         }
     }
     if state.find_daemon_set("ztunnel").is_some() {
-        report.recorder_for("Mesh", "Istio").add_warning(
+        report.finding_recorder("Mesh", "Istio").add_warning(
             "MeshNotTested",
             "getvpn has not been tested with Istio's ambient mode",
             "try it in one namespace first",
@@ -204,7 +204,7 @@ fn check_namespaces(state: &ClusterState, report: &mut Report) {
             let remedy = format!(
                 "use node agents, or label the namespace `{POD_SECURITY_ENFORCE_LABEL}=privileged`"
             );
-            report.recorder_for("Namespace", &name).add(
+            report.finding_recorder("Namespace", &name).add(
                 severity,
                 "PodSecurityForbids",
                 &message,
@@ -226,7 +226,7 @@ fn check_namespaces(state: &ClusterState, report: &mut Report) {
         {
             let (message, remedy) = split_problem_and_remedy(&problem);
             report
-                .recorder_for("Namespace", &name)
+                .finding_recorder("Namespace", &name)
                 .add(severity, "QuotaForbids", message, remedy);
         }
     }

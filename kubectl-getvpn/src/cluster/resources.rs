@@ -167,7 +167,7 @@ pub fn remove_generated_fields(group: &mut Value) {
 
 /// Wraps `rows` in a Kubernetes `List`. If the user requested one object by name, returns just that
 /// object, as `kubectl get` does.
-pub fn to_object_or_list(rows: &[Value], named: bool) -> Value {
+pub fn to_kubectl_get_output(rows: &[Value], named: bool) -> Value {
     match rows {
         [one] if named => one.clone(),
         _ => json!({"apiVersion": "v1", "kind": "List", "items": rows}),

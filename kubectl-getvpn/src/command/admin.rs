@@ -119,7 +119,7 @@ pub(super) async fn recover(
     // directory may not be up yet.
     let deadline = runtime::clock::now() + RECOVERY_RETRY_TIMEOUT;
     while let Err(error) = servers
-        .request_to(survivor, async |client| {
+        .send_request_to_server(survivor, async |client| {
             client.recover(&RecoverRequest { force }).await
         })
         .await

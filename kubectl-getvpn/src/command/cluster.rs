@@ -32,7 +32,7 @@ use super::{CommandError, admin, build_runtime};
 use crate::cli::{ClusterArguments, ClusterCommand, MemberCommand, OutputFormat, PacketArgs};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{KeyServerClients, key_server_owner_name};
+use crate::cluster::key_servers::{KeyServerClients, key_server_owner_group_name};
 use crate::cluster::table::render_structured;
 use crate::cluster::{certificate, gateway_config, object_reference, resources};
 
@@ -277,7 +277,7 @@ impl ClusterSession {
             )));
         }
         let group = &resources::get_group(connection, &member.spec.group_ref.name).await?;
-        let host = key_server_owner_name(group);
+        let host = key_server_owner_group_name(group);
         let addresses = match &group.spec.external_key_servers {
             Some(external) => external_key_servers(external, &member.spec),
             None => self.registration_addresses(&host).await?,

@@ -203,7 +203,7 @@ fn load_selected_lab(selector: &LabSelector) -> Result<Lab, LabError> {
         "{}: start one with `kubectl getvpn lab up -f FILE`",
         describe_missing_lab()
     );
-    let name = select_only_lab(Lab::list_names(), "--name")?;
+    let name = require_at_most_one_lab(Lab::list_names(), "--name")?;
     Lab::load(&name.ok_or(LabError::Usage(no_lab_hint))?)
 }
 
@@ -217,7 +217,7 @@ fn describe_missing_lab() -> &'static str {
 
 /// Returns the only lab in `labs`, or `None` if there is none. Fails if there are several.
 /// `options` names the command-line flags that the error message suggests.
-fn select_only_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
+fn require_at_most_one_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
     if labs.len() < 2 {
         return Ok(labs.pop());
     }
@@ -243,7 +243,7 @@ fn tear_down_labs(selector: &LabSelector, all: bool) -> Result<ExitCode, LabErro
     let names = match (&selector.name, all) {
         (Some(name), _) => vec![name.parse()?],
         (None, true) => down::list_existing_labs(),
-        (None, false) => Vec::from_iter(select_only_lab(
+        (None, false) => Vec::from_iter(require_at_most_one_lab(
             down::list_existing_labs(),
             "--name, or --all",
         )?),

@@ -128,7 +128,7 @@ impl GroupKeyTree {
         self.free_leaf_hint = leaf;
         let change = self
             .tree
-            .plan_member_join(leaf, &mut CommandEntropy::new(entropy)?)
+            .plan_member_join(leaf, &mut PregeneratedEntropy::new(entropy)?)
             .ok()?;
         self.tree.apply(&change).ok()?;
         Some(leaf)
@@ -143,7 +143,7 @@ impl GroupKeyTree {
         }
         let key_id = self.tree.next_key_id();
         let mut key = vec![0; LKH_KEY_LENGTH];
-        CommandEntropy::new(entropy)?.fill(&mut key);
+        PregeneratedEntropy::new(entropy)?.fill(&mut key);
         let change = TreeChange {
             expected_next_key_id: key_id,
             next_key_id: key_id.checked_add(1)?,
@@ -223,15 +223,15 @@ impl<'de> Deserialize<'de> for GroupKeyTree {
 
 /// An entropy source that yields the random bytes stored in a `Register` Raft command. There are
 /// always enough bytes for one registration.
-struct CommandEntropy<'a>(&'a [u8]);
+struct PregeneratedEntropy<'a>(&'a [u8]);
 
-impl<'a> CommandEntropy<'a> {
+impl<'a> PregeneratedEntropy<'a> {
     fn new(bytes: &'a SecretBytes) -> Option<Self> {
         (bytes.as_bytes().len() == REGISTRATION_ENTROPY_LEN).then_some(Self(bytes.as_bytes()))
     }
 }
 
-impl Entropy for CommandEntropy<'_> {
+impl Entropy for PregeneratedEntropy<'_> {
     fn fill(&mut self, out: &mut [u8]) {
         let (taken, rest) = self.0.split_at(out.len());
         out.copy_from_slice(taken);

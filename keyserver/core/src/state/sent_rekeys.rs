@@ -42,16 +42,16 @@ pub struct SentRekey {
 impl SentRekey {
     /// Returns whether a received Message ID matches this rekey's GSA_REKEY message.
     pub fn matches_message_id(&self, message_id: u32) -> bool {
-        self.message.message_id == message_id || self.matches_reset_message_id(message_id)
+        self.message.message_id == message_id || self.matches_reregistration_message_id(message_id)
     }
 
     /// Returns whether a received GDOI sequence number matches this rekey's GROUPKEY-PUSH message.
     pub fn matches_gdoi_sequence_number(&self, sequence: u32) -> bool {
         self.message.message_id.checked_add(1) == Some(sequence)
-            || self.matches_reset_message_id(sequence)
+            || self.matches_reregistration_message_id(sequence)
     }
 
-    fn matches_reset_message_id(&self, number: u32) -> bool {
+    fn matches_reregistration_message_id(&self, number: u32) -> bool {
         self.reason == RekeyReason::Epoch && number == RESET_MESSAGE_ID
     }
 

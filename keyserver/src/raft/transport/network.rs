@@ -36,7 +36,7 @@ pub struct Network {
     peers: PeerPool,
     own_id: NodeId,
     pre_vote_log: PreVoteLogger,
-    witnesses: VoteTracker,
+    vote_tracker: VoteTracker,
 }
 
 impl Network {
@@ -46,14 +46,14 @@ impl Network {
         peers: PeerPool,
         own_id: NodeId,
         leader_contact: watch::Receiver<Option<LeaderContact>>,
-        witnesses: VoteTracker,
+        vote_tracker: VoteTracker,
     ) -> Self {
         let pre_vote_log = PreVoteLogger::new(leader_contact);
         Self {
             peers,
             own_id,
             pre_vote_log,
-            witnesses,
+            vote_tracker,
         }
     }
 
@@ -172,8 +172,8 @@ impl RaftNetworkV2<Types> for Client {
             Ok(_) => Err(build_unexpected_response_error()),
             Err(error) => Err(error),
         };
-        let witnesses = &self.network.witnesses;
-        witnesses.record_vote_response(term, self.target, response.as_ref().ok());
+        let vote_tracker = &self.network.vote_tracker;
+        vote_tracker.record_vote_response(term, self.target, response.as_ref().ok());
         response
     }
 

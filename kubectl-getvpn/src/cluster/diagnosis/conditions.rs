@@ -166,7 +166,7 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
         };
         if is_positive
             && status == "True"
-            && let Some(runbook) = find_by_reason(RUNBOOKS_BY_WARNING_REASON, reason)
+            && let Some(runbook) = lookup_condition_reason(RUNBOOKS_BY_WARNING_REASON, reason)
         {
             let remedy = format!("see docs/how-to/runbooks/{runbook}.md");
             recorder.add_warning(reason, message, &remedy);
@@ -187,7 +187,7 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
                 Severity::Warning
             };
             let message = format!("{type_} is {status}: {message}");
-            let remedy = find_by_reason(REMEDIES_BY_CONDITION_REASON, reason)
+            let remedy = lookup_condition_reason(REMEDIES_BY_CONDITION_REASON, reason)
                 .map_or_else(|| default_remedy(kind, name), str::to_owned);
             recorder.add(severity, reason, &message, &remedy);
         }
@@ -201,7 +201,7 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
     }
 }
 
-fn find_by_reason(table: &[(&str, &'static str)], reason: &str) -> Option<&'static str> {
+fn lookup_condition_reason(table: &[(&str, &'static str)], reason: &str) -> Option<&'static str> {
     table
         .iter()
         .find_map(|&(key, value)| (key == reason).then_some(value))

@@ -29,7 +29,7 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         .filter_map(|(name, part)| Some((name, state.find_daemon_set(part)?)))
         .unzip();
     // Also detect Flannel from the node metadata, because k3s runs it without a DaemonSet.
-    if names.is_empty() && state.has_node_metadata("flannel.alpha.coreos.com/backend-type") {
+    if names.is_empty() && state.has_node_label_or_annotation("flannel.alpha.coreos.com/backend-type") {
         names.push("Flannel");
     }
     if let Some(name) = names
@@ -39,7 +39,7 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         let message = format!(
             "members enforce only Kubernetes NetworkPolicies; {name}'s own policy resources see encrypted traffic as UDP port 4500"
         );
-        report.recorder_for("Cluster", "network").add(
+        report.finding_recorder("Cluster", "network").add(
             Severity::Note,
             "PluginPolicies",
             &message,
@@ -79,7 +79,7 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         let message = format!("a pod MTU of {mtu} leaves less than 1280 bytes after encryption");
         let remedy = format!("raise the MTU to {MIN_POD_MTU} if pods use IPv6");
         report
-            .recorder_for("Cluster", "network")
+            .finding_recorder("Cluster", "network")
             .add_warning("SmallMTU", &message, &remedy);
     }
 }
@@ -157,7 +157,7 @@ fn check_cni_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &
         }
         let remedy = "apply the Helm values below, and label the operator's namespace `pod-security.kubernetes.io/enforce=privileged`; the agents' Events show the cause";
         report
-            .recorder_for("Cluster", "node-agents")
+            .finding_recorder("Cluster", "node-agents")
             .add_error("AgentsNotReady", &message, remedy);
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct ClusterSummary {
 }
 
 impl Report {
-    pub(super) fn recorder_for(&mut self, kind: &str, name: &str) -> FindingRecorder<'_> {
+    pub(super) fn finding_recorder(&mut self, kind: &str, name: &str) -> FindingRecorder<'_> {
         FindingRecorder::new(kind, name, &mut self.findings)
     }
 
@@ -59,7 +59,7 @@ impl Report {
         let severity = state
             .node_agent()
             .map_or(Severity::Warning, |_| Severity::Error);
-        self.recorder_for("Cluster", "node-agents")
+        self.finding_recorder("Cluster", "node-agents")
             .add(severity, reason, message, remedy);
     }
 }

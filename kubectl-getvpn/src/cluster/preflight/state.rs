@@ -61,7 +61,7 @@ impl ClusterState {
     }
 
     /// Returns whether any node has a label or an annotation with this key.
-    pub(super) fn has_node_metadata(&self, key: &str) -> bool {
+    pub(super) fn has_node_label_or_annotation(&self, key: &str) -> bool {
         self.nodes
             .iter()
             .any(|node| node.labels().contains_key(key) || node.annotations().contains_key(key))
@@ -73,7 +73,7 @@ impl ClusterState {
             .into_iter()
             .find(|name| self.version.contains(name));
         by_version.or(self
-            .has_node_metadata("node.openshift.io/os_id")
+            .has_node_label_or_annotation("node.openshift.io/os_id")
             .then_some("openshift"))
     }
 }

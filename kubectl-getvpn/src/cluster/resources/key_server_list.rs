@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{list_groups, to_json};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{KeyServerClients, key_server_owner_name};
+use crate::cluster::key_servers::{KeyServerClients, key_server_owner_group_name};
 use crate::cluster::table::{Column, format_duration};
 
 pub const KEY_SERVER_COLUMNS: &[Column] = &[
@@ -96,7 +96,7 @@ fn build_key_server_row(
     response: &Result<ServerStatus, ClusterError>,
 ) -> Value {
     let (group_name, namespace) = (group.name_any(), group.namespace().unwrap_or_default());
-    let host = key_server_owner_name(group);
+    let host = key_server_owner_group_name(group);
     let identity = crds::pod::key_server_identity(&names::key_server_set_name(&host), &namespace);
     let mut row = json!({
         "group": group_name,

@@ -91,7 +91,7 @@ impl ClusterSession {
                 if self.output == OutputFormat::Yaml {
                     rows.iter_mut().for_each(resources::remove_generated_fields);
                 }
-                let object = resources::to_object_or_list(&rows, group.is_some());
+                let object = resources::to_kubectl_get_output(&rows, group.is_some());
                 render_structured(self.output, &object)
             } else {
                 self.render_rows(list, &rows)

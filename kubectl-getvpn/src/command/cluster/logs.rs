@@ -14,7 +14,7 @@ use operator_core::labels;
 use super::ClusterSession;
 use crate::cli::LogsArgs;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{key_server_owner_name, list_pods, require_managed_key_servers};
+use crate::cluster::key_servers::{key_server_owner_group_name, list_pods, require_managed_key_servers};
 use crate::cluster::{member, object_reference, resources};
 use crate::command::CommandError;
 
@@ -108,7 +108,7 @@ impl ClusterSession {
                 // exist.
                 let group = resources::get_group(&self.connection, name).await?;
                 require_managed_key_servers(&group)?;
-                let host = key_server_owner_name(&group);
+                let host = key_server_owner_group_name(&group);
                 let listed = list_pods(&pods, &host).await?;
                 if listed.is_empty() {
                     let message = format!(

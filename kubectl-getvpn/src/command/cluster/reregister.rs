@@ -88,7 +88,7 @@ impl ClusterSession {
             );
             return Ok(ExitCode::SUCCESS);
         }
-        let failed = register_concurrently(
+        let failed = reregister_pods_concurrently(
             &names,
             |pod| reregister_and_wait(connection, pod, group_id),
             |line| {
@@ -110,7 +110,7 @@ impl ClusterSession {
 
 /// Re-registers the pods with at most [`MAX_CONCURRENT_REGISTRATIONS`] in flight. Calls `report`
 /// after each success. Returns the number of failures.
-async fn register_concurrently<'a, F>(
+async fn reregister_pods_concurrently<'a, F>(
     pods: &'a [String],
     register: impl Fn(&'a str) -> F,
     mut report: impl FnMut(String) -> Result<(), CommandError>,
@@ -228,7 +228,7 @@ mod tests {
             .collect();
         let (in_flight, max_in_flight) = (&Cell::new(0_usize), &Cell::new(0_usize));
         let mut reported: Vec<String> = Vec::new();
-        let failed = register_concurrently(
+        let failed = reregister_pods_concurrently(
             &pods,
             |pod| async move {
                 in_flight.set(in_flight.get() + 1);
