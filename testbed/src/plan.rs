@@ -5,7 +5,7 @@
 //! is a count or a list of names, such as `m-1,m-2`. A node that two GroupMembers name joins both
 //! groups.
 //!
-//! [`BEHIND_ANNOTATION`] defines LANs that use a member as their gateway.
+//! [`BEHIND_GATEWAY_ANNOTATION`] defines LANs that use a member as their gateway.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use super::address::{MAX_KEY_SERVERS, MAX_MEMBERS, NodeAddresses};
 use super::error::LabError;
 use super::resources::ValidatedManifests;
-use super::site::{self, BEHIND_ANNOTATION, GatewaySpec, Site};
+use super::site::{self, BEHIND_GATEWAY_ANNOTATION, GatewaySpec, Site};
 
 /// GroupMember annotation that selects the lab's member nodes, by count or by name.
 pub const MEMBERS_ANNOTATION: &str = "lab.getvpn.dev/members";
@@ -137,7 +137,7 @@ fn plan_sites(members: &[MemberPlan], clusters: &[ClusterPlan]) -> Result<Vec<Si
     for member in members {
         for (_, resource) in &member.memberships {
             let annotations = resource.metadata.annotations.as_ref();
-            if let Some(annotation) = get_annotation(annotations, BEHIND_ANNOTATION) {
+            if let Some(annotation) = get_annotation(annotations, BEHIND_GATEWAY_ANNOTATION) {
                 gateways.push(GatewaySpec {
                     member: &member.name,
                     addresses: member.addresses,

@@ -17,7 +17,7 @@ use super::error::LabError;
 
 /// GroupMember annotation that makes lab members act as gateways. It lists the LANs or nodes behind
 /// the gateways.
-pub const BEHIND_ANNOTATION: &str = "lab.getvpn.dev/behind";
+pub const BEHIND_GATEWAY_ANNOTATION: &str = "lab.getvpn.dev/behind";
 
 /// Host part of the address of a LAN's single host, as in `10.101.0.10` and `fd00:2:1::10`.
 const HOST_OFFSET_IPV4: u32 = 10;
@@ -26,7 +26,7 @@ const HOST_OFFSET_IPV6: u128 = 0x10;
 const NODE_PREFIX_LENS: (u8, u8) = (24, 64);
 /// IPv4 and IPv6 prefix lengths of the smallest allowed LAN. It must have room for one host and its
 /// gateways.
-const MAX_PREFIX_LENS: (u8, u8) = (27, 120);
+const MAX_LAN_PREFIX_LENGTHS: (u8, u8) = (27, 120);
 /// Maximum length of a site (LAN) name. Gateways use it as an interface name, and Linux limits
 /// those to 15 characters.
 const MAX_NAME_LEN: usize = 15;
@@ -79,7 +79,7 @@ pub(super) fn parse_sites(
     for spec in specs {
         let invalid = |item: &str, problem: &str| {
             LabError::Usage(format!(
-                "member {} has an invalid annotation {BEHIND_ANNOTATION}: the entry `{item}` {problem}",
+                "member {} has an invalid annotation {BEHIND_GATEWAY_ANNOTATION}: the entry `{item}` {problem}",
                 spec.member
             ))
         };
@@ -187,7 +187,7 @@ impl Site {
         const NETWORK_TOO_SMALL_MESSAGE: &str =
             "is too small: the prefix length must be at most 27 for IPv4 and 120 for IPv6";
         match network {
-            IpNet::V4(network) if (1..=MAX_PREFIX_LENS.0).contains(&network.prefix_len()) => {
+            IpNet::V4(network) if (1..=MAX_LAN_PREFIX_LENGTHS.0).contains(&network.prefix_len()) => {
                 let known = self.networks.0;
                 if known.prefix_len() != 0 && known != network {
                     return Err(
@@ -196,7 +196,7 @@ impl Site {
                 }
                 self.networks.0 = network;
             }
-            IpNet::V6(network) if (1..=MAX_PREFIX_LENS.1).contains(&network.prefix_len()) => {
+            IpNet::V6(network) if (1..=MAX_LAN_PREFIX_LENGTHS.1).contains(&network.prefix_len()) => {
                 self.networks.1 = network;
             }
             _ => return Err(NETWORK_TOO_SMALL_MESSAGE),
@@ -246,7 +246,7 @@ fn ipv6_subnet_containing(address: Ipv6Addr, length: u8) -> Ipv6Net {
 fn validate_sites(sites: &[Site], nodes: &[(&str, NodeAddresses)]) -> Result<(), LabError> {
     let usage = |text: String| {
         Err(LabError::Usage(format!(
-            "cannot plan the lab's networks: invalid GroupMember annotation {BEHIND_ANNOTATION}: {text}"
+            "cannot plan the lab's networks: invalid GroupMember annotation {BEHIND_GATEWAY_ANNOTATION}: {text}"
         )))
     };
     let mut taken: Vec<(&str, Ipv4Net, Ipv6Net)> = nodes

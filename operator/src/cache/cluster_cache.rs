@@ -31,7 +31,7 @@ pub struct ClusterCache {
     pub pods: WatchStore<Pod>,
     /// The StatefulSets of key servers.
     pub stateful_sets: WatchStore<StatefulSet>,
-    pub owned: OwnedObjects,
+    pub owned: OwnedObjectWatches,
     /// All Services. kube-proxy cannot see inside encrypted packets, so members translate Service
     /// IPs to pod IPs (DNAT) themselves.
     pub services: WatchStore<Service>,
@@ -56,7 +56,7 @@ pub struct ClusterCache {
 /// Metadata-only watches on the operator-managed objects. They detect when someone else modifies
 /// such an object.
 #[derive(Clone)]
-pub struct OwnedObjects {
+pub struct OwnedObjectWatches {
     /// The ConfigMaps for key server configuration and for certificate enrolment.
     pub config_maps: WatchStore<PartialObjectMeta<ConfigMap>>,
     pub services: WatchStore<PartialObjectMeta<Service>>,
@@ -82,7 +82,7 @@ impl ClusterCache {
             members: watch_store::watch(client, &scopes, &all, tasks),
             pods: watch_store::watch_indexed(client, &scopes, &with_role, pod_index_keys, tasks),
             stateful_sets: watch_store::watch(client, &scopes, &managed, tasks),
-            owned: OwnedObjects {
+            owned: OwnedObjectWatches {
                 config_maps: watch_store::watch(client, &scopes, &managed, tasks),
                 services: watch_store::watch(client, &scopes, &managed, tasks),
                 service_accounts: watch_store::watch(client, &scopes, &managed, tasks),

@@ -40,7 +40,7 @@ pub struct NamespaceResources {
     pub shared_associations: Vec<Arc<SecurityAssociation>>,
 }
 
-fn without_terminating<K: kube::Resource>(mut objects: Vec<Arc<K>>) -> Vec<Arc<K>> {
+fn exclude_terminating_objects<K: kube::Resource>(mut objects: Vec<Arc<K>>) -> Vec<Arc<K>> {
     objects.retain(|object| object.meta().deletion_timestamp.is_none());
     objects
 }
@@ -48,9 +48,9 @@ fn without_terminating<K: kube::Resource>(mut objects: Vec<Arc<K>>) -> Vec<Arc<K
 impl NamespaceResources {
     pub fn from_cache(cache: &ClusterCache, namespace: &str) -> Self {
         let local = Self {
-            groups: without_terminating(cache.groups.in_namespace(namespace)),
-            associations: without_terminating(cache.associations.in_namespace(namespace)),
-            members: without_terminating(cache.members.in_namespace(namespace)),
+            groups: exclude_terminating_objects(cache.groups.in_namespace(namespace)),
+            associations: exclude_terminating_objects(cache.associations.in_namespace(namespace)),
+            members: exclude_terminating_objects(cache.members.in_namespace(namespace)),
             ..Self::default()
         };
         local.with_shared_groups(cache, namespace)
@@ -64,7 +64,7 @@ impl NamespaceResources {
         for group in &self.shared_groups {
             let key = GroupKey::from_group(group);
             let mut associations =
-                without_terminating(cache.associations.in_namespace(key.namespace));
+                exclude_terminating_objects(cache.associations.in_namespace(key.namespace));
             associations.retain(|it| GroupKey::from_association(it) == key);
             self.shared_associations.append(&mut associations);
         }

@@ -48,7 +48,7 @@ pub(super) async fn protect_namespaces(context: Context) {
     loop {
         let mut errors = Vec::new();
         for name in std::mem::take(&mut deleted) {
-            if let Err(error) = disallow_namespace(&context, &name).await {
+            if let Err(error) = remove_from_allowed_namespaces(&context, &name).await {
                 errors.push(error);
                 deleted.insert(name);
             }
@@ -170,7 +170,7 @@ async fn protect_namespace(
 
 /// Removes a deleted namespace from the default group's `allowedNamespaces`. Otherwise a recreated
 /// namespace would inherit access to the group.
-async fn disallow_namespace(context: &Context, namespace: &str) -> Result<(), Error> {
+async fn remove_from_allowed_namespaces(context: &Context, namespace: &str) -> Result<(), Error> {
     let group = context
         .cache
         .groups

@@ -75,12 +75,12 @@ type NamespacedNames = BTreeSet<(String, String)>;
 
 /// The GroupMembers and groups whose pod counts need updating.
 #[derive(Default)]
-pub(super) struct PendingRecounts {
+pub(super) struct PendingPodCountUpdates {
     pending: Mutex<(NamespacedNames, NamespacedNames)>,
     notify: Notify,
 }
 
-impl PendingRecounts {
+impl PendingPodCountUpdates {
     /// Schedules a pod count update for a GroupMember and for its group.
     pub(super) fn schedule_recount(&self, member: &GroupMember) {
         let (members, groups) = &mut *lock(&self.pending);
@@ -94,7 +94,7 @@ impl PendingRecounts {
 /// The work queues of the three controllers.
 #[derive(Default)]
 pub(super) struct WorkQueues {
-    pub(super) recounts: PendingRecounts,
+    pub(super) recounts: PendingPodCountUpdates,
     pub(super) groups: WorkQueue<GetVpnGroup>,
     pub(super) associations: WorkQueue<SecurityAssociation>,
     pub(super) members: WorkQueue<GroupMember>,

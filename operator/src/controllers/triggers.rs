@@ -36,13 +36,13 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
         queues
             .groups
             .push_all(cache.groups.in_namespace(&namespace));
-        enqueue_dependents(queues, cache, &namespace, |_| true);
+        enqueue_objects_referencing_groups(queues, cache, &namespace, |_| true);
     });
     listeners.watch_user_managed_objects(&cache.associations, |queues, cache, association| {
         let namespace = association.namespace().unwrap_or_default();
         let group = &association.spec.group_ref.name;
         queues.groups.push(&namespace, group);
-        enqueue_dependents(queues, cache, &namespace, |other| other == group);
+        enqueue_objects_referencing_groups(queues, cache, &namespace, |other| other == group);
     });
     listeners.watch_user_managed_objects(&cache.members, |queues, _, member| {
         let namespace = member.namespace().unwrap_or_default();
@@ -120,7 +120,7 @@ fn enqueue_members_in_namespace<K: StaticResource>(
 
 /// Enqueues the SecurityAssociations and GroupMembers of groups in `namespace`. `matches_group`
 /// selects the groups by name.
-fn enqueue_dependents(
+fn enqueue_objects_referencing_groups(
     queues: &WorkQueues,
     cache: &ClusterCache,
     namespace: &str,

@@ -87,7 +87,7 @@ impl BypassPodWatches {
     }
 
     /// Starts and stops watches so that there is exactly one for each query in `desired`.
-    fn sync_watches(
+    fn reconcile_pod_watches(
         &self,
         desired: BTreeMap<PodQuery, BTreeSet<String>>,
         client: &Client,
@@ -162,7 +162,7 @@ async fn run_watch_sync_loop(
         namespaces.wait_until_synced().await;
     }
     loop {
-        bypass_pods.sync_watches(
+        bypass_pods.reconcile_pod_watches(
             collect_bypass_pod_queries(&context),
             &context.client,
             &changes,

@@ -263,35 +263,35 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
     let steps = watch_store::build_change_filter(|it: &GroupMember| {
         it.migration().map(|it| (it.step, it.from))
     });
-    spawn_scope_notifier(
+    spawn_watch_event_notifier(
         &cache.members,
         &changes,
         tasks,
         steps,
         settings_scope_for_object,
     );
-    spawn_scope_notifier(
+    spawn_watch_event_notifier(
         &cache.pods,
         &changes,
         tasks,
         pod_change_filter(),
         scopes_affected_by_pod,
     );
-    spawn_scope_notifier(
+    spawn_watch_event_notifier(
         &cache.services,
         &changes,
         tasks,
         |_| true,
         settings_scope_for_object,
     );
-    spawn_scope_notifier(
+    spawn_watch_event_notifier(
         &cache.endpoint_slices,
         &changes,
         tasks,
         |_| true,
         |_| Vec::new(),
     );
-    spawn_scope_notifier(
+    spawn_watch_event_notifier(
         &cache.network_policies,
         &changes,
         tasks,
@@ -315,7 +315,7 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
             },
         );
     }
-    spawn_scope_notifier(
+    spawn_watch_event_notifier(
         &cache.nodes,
         &changes,
         tasks,
@@ -387,7 +387,7 @@ pub(super) fn pod_change_filter() -> impl FnMut(&WatchEvent<Pod>) -> bool + Send
 ///
 /// The `is_relevant` callback filters the events. The `scopes` callback returns the `ChangeScope`s
 /// that an object affects.
-fn spawn_scope_notifier<K: StaticResource>(
+fn spawn_watch_event_notifier<K: StaticResource>(
     objects: &WatchStore<K>,
     changes: &ChangeNotifier,
     tasks: &mut JoinSet<()>,

@@ -301,7 +301,7 @@ impl FeedServer {
             });
         for name in outdated {
             self.reader
-                .rebuild_namespace(&self.context, &mut self.cluster, name);
+                .rebuild_namespace_state(&self.context, &mut self.cluster, name);
         }
         let mut topics = lock(&self.context.topics);
         // Publish each group's updates. If a group was deleted, close its streams without a final

@@ -91,7 +91,7 @@ pub(super) fn build_config_and_subscribe(
     let catalog = &validated.borrow_dependent().catalog;
     let joined = resolve_memberships(pod, &find_members_selecting_pod(catalog, pod)?, catalog);
     if let Some(member) = joined.skipped.first()
-        && (joined.members.is_empty() || omits_current_group(current_group_ids, &joined, catalog))
+        && (joined.members.is_empty() || would_remove_pod_from_group(current_group_ids, &joined, catalog))
     {
         return Err(EnrolmentError::service_unavailable(
             match catalog.resolve_group(member) {
@@ -138,7 +138,7 @@ pub(super) fn build_config_and_subscribe(
     };
     let resolved = (joined.members.iter().zip(&groups))
         .map(|(member, (group, host))| {
-            build_membership(enrolment, member, group, host, &node_addresses)
+            resolve_group_membership(enrolment, member, group, host, &node_addresses)
         })
         .collect::<Result<Vec<_>, _>>()?;
     let networks = networks_matched_by_rules(&validated);
@@ -285,7 +285,7 @@ fn networks_matched_by_rules(validated: &ValidatedNamespace) -> Vec<IpNet> {
 ///
 /// This happens when a group is deleted or changed. The pod would then send that group's traffic
 /// unencrypted.
-fn omits_current_group(
+fn would_remove_pod_from_group(
     current_group_ids: &[u32],
     joined: &PodMemberships<'_>,
     catalog: &ResourceIndex<'_>,
@@ -347,7 +347,7 @@ fn resolve_group_and_key_server_owner<'a>(
     Ok((group, host.ok_or_else(missing)?))
 }
 
-fn build_membership<'a>(
+fn resolve_group_membership<'a>(
     enrolment: &EnrolmentState,
     member: &'a GroupMember,
     group: &'a GetVpnGroup,

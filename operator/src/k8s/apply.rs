@@ -118,7 +118,7 @@ impl Applier {
     }
 
     /// Looks up the object's metadata in the watch cache, then calls [`Self::apply_if_changed`].
-    pub async fn apply_using_cache<K: NamespacedResource + Serialize>(
+    pub async fn apply_with_cached_metadata<K: NamespacedResource + Serialize>(
         &self,
         object: &K,
         watched: &WatchStore<PartialObjectMeta<K>>,
@@ -166,7 +166,7 @@ impl Applier {
                 .await
             {
                 Ok(result) => {
-                    self.record_apply(key, result.meta());
+                    self.log_and_count_apply(key, result.meta());
                     return Ok(result);
                 }
                 // On a conflict, fetch the metadata again and retry. Another client has created,
@@ -202,7 +202,7 @@ impl Applier {
         )))
     }
 
-    fn record_apply(&self, key: &ObjectKey, result: &ObjectMeta) {
+    fn log_and_count_apply(&self, key: &ObjectKey, result: &ObjectMeta) {
         let kind = kind_label(&key.kind);
         self.metrics
             .applies

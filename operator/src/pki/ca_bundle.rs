@@ -210,7 +210,7 @@ async fn apply_enrolment_config_map(
     object.metadata.name = Some(pod::ENROLMENT_CONFIG_MAP.to_owned());
     object.metadata.labels = Some(labels::for_operator());
     let watched = &context.cache.owned.config_maps;
-    applier.apply_using_cache(&object, watched).await
+    applier.apply_with_cached_metadata(&object, watched).await
 }
 
 /// Returns the namespaces that need the enrolment ConfigMap: those that enable sidecar injection.

@@ -254,14 +254,14 @@ impl SecretReconciler {
             );
             return match ownership_check {
                 Ok(()) => {
-                    self.sync_sealing_key_owner(inputs, &existing.metadata)
+                    self.update_volume_key_owner_references(inputs, &existing.metadata)
                         .await
                 }
                 // Accept a Secret that the operator does not own if it holds a valid key. A
                 // manually restored Secret may lack the operator's labels.
                 Err(_)
                     if read_secret_entry(&existing, SEALING_KEY_FILE)
-                        .is_some_and(|key| is_valid_sealing_key(&key)) =>
+                        .is_some_and(|key| is_valid_volume_encryption_key(&key)) =>
                 {
                     Ok(())
                 }
@@ -297,7 +297,7 @@ impl SecretReconciler {
 
     /// Updates the owner references of the Secret with the volume encryption key. If the key
     /// servers' volumes are retained after the group is deleted, the Secret must be retained too.
-    async fn sync_sealing_key_owner(
+    async fn update_volume_key_owner_references(
         &self,
         inputs: &KeyServerInputs,
         existing: &ObjectMeta,
@@ -384,7 +384,7 @@ impl SecretReconciler {
 }
 
 /// Returns whether `text` is a valid sealing key (volume encryption key): 64 hex digits.
-fn is_valid_sealing_key(text: &str) -> bool {
+fn is_valid_volume_encryption_key(text: &str) -> bool {
     let digits = text.trim();
     digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
 }

@@ -76,7 +76,7 @@ impl UncachedNamespaceReader {
         add_shared: impl FnOnce(NamespaceResources) -> NamespaceResources,
     ) -> Result<Arc<ValidatedNamespace>, String> {
         let requested_at = Instant::now();
-        let slot = self.get_or_create_entry(namespace);
+        let slot = self.get_or_create_namespace_entry(namespace);
         let mut last_list = slot.lock().await;
         if let Some(last_list) = &*last_list {
             if last_list.started >= requested_at {
@@ -98,7 +98,7 @@ impl UncachedNamespaceReader {
 
     /// Returns the map entry that holds a namespace's latest list result, creating the entry if
     /// needed. Also removes unused entries that have no recent result.
-    fn get_or_create_entry(&self, namespace: &str) -> SharedListResult {
+    fn get_or_create_namespace_entry(&self, namespace: &str) -> SharedListResult {
         let mut slots = lock(&self.namespaces);
         let now = Instant::now();
         slots.retain(|_, slot| {

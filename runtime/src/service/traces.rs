@@ -27,19 +27,19 @@ use collector::CollectorClient;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process-wide tracing state; unset if tracing is disabled.
-static GLOBAL_TRACES: OnceLock<LazyTraceExporter> = OnceLock::new();
+static GLOBAL_TRACE_EXPORTER: OnceLock<LazyTraceExporter> = OnceLock::new();
 
 /// Records a trace span from `started` until now. The `describe` callback adds the span's
 /// attributes. Does nothing if tracing is disabled.
 pub fn record_span(name: &'static str, started: Instant, describe: impl FnOnce(&Span<'_>)) {
-    if let Some(traces) = GLOBAL_TRACES.get() {
+    if let Some(traces) = GLOBAL_TRACE_EXPORTER.get() {
         traces.record(name, started, describe);
     }
 }
 
 /// Flushes the remaining spans, waiting at most one second. Call this at the end of `main`.
 pub fn flush_and_shut_down() {
-    if let Some(traces) = GLOBAL_TRACES.get() {
+    if let Some(traces) = GLOBAL_TRACE_EXPORTER.get() {
         traces.flush_and_shut_down();
     }
 }
@@ -57,7 +57,7 @@ pub(crate) fn init(binary_name: &'static str, endpoint: Option<&str>) -> Result<
         .or_else(|| endpoint.map(|base| format!("{}/v1/traces", base.trim_end_matches('/'))));
     if let Some(address) = address {
         // Ignore the error if tracing is already initialized. As with logging, the first call wins.
-        let _ = GLOBAL_TRACES.set(LazyTraceExporter::new(binary_name, &address)?);
+        let _ = GLOBAL_TRACE_EXPORTER.set(LazyTraceExporter::new(binary_name, &address)?);
     }
     Ok(())
 }

@@ -109,7 +109,7 @@ pub fn apply(
     wait::until("the members to have the new policy", APPLY_TIMEOUT, || {
         let outdated = lab
             .members()
-            .find(|node| node.is_running() && !has_policy_revisions(node, &revisions));
+            .find(|node| node.is_running() && !has_expected_policy_revisions(node, &revisions));
         Ok(match outdated {
             Some(node) => PollOutcome::Pending(format!(
                 "{} still has a different policy revision; check that it can reach the key servers, or run `lab heal`",
@@ -123,7 +123,7 @@ pub fn apply(
 }
 
 /// Returns whether a member has the expected policy revision in all of its registered groups.
-fn has_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool {
+fn has_expected_policy_revisions(node: &Node, revisions: &[(u32, u64)]) -> bool {
     let Ok(status) = control::fetch_status(node) else {
         return false;
     };

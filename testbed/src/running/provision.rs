@@ -202,7 +202,7 @@ impl<'a> Provisioner<'a> {
             flows
         });
         flows
-            .flat_map(|flow| flow::build_deny_rules(&flow))
+            .flat_map(|flow| flow::flow_to_bypass_rules(&flow))
             .collect()
     }
 

@@ -78,7 +78,7 @@ pub(super) async fn sync_group(
     };
     // Start from the cached member list, so that it survives a failed request.
     outcome.rows = state.member_lists.get(&namespace, &name);
-    let mut primary = PrimaryAdminSession {
+    let mut primary = PrimaryKeyServerSession {
         state,
         group,
         namespace: &namespace,
@@ -147,7 +147,7 @@ enum PolicyPushOutcome {
 }
 
 /// Admin API operations for one group on its primary key server.
-pub(super) struct PrimaryAdminSession<'a> {
+pub(super) struct PrimaryKeyServerSession<'a> {
     pub(super) state: &'a ControllerState,
     pub(super) group: &'a GetVpnGroup,
     pub(super) namespace: &'a str,
@@ -156,7 +156,7 @@ pub(super) struct PrimaryAdminSession<'a> {
     pub(super) group_state: &'a mut CachedGroupState,
 }
 
-impl PrimaryAdminSession<'_> {
+impl PrimaryKeyServerSession<'_> {
     /// Sends the policy to the key servers, unless it is already active.
     async fn push_policy(
         &mut self,

@@ -9,7 +9,7 @@ use crds::admin::request::EvictRequest;
 use crds::admin::status::GroupStatus;
 use crds::v1alpha1::EvictedStatus;
 
-use super::admin_sync::PrimaryAdminSession;
+use super::admin_sync::PrimaryKeyServerSession;
 use crate::error::{AdminResultExt as _, Error};
 
 /// Maximum number of evicted (banned) members that a group's status lists.
@@ -34,7 +34,7 @@ fn may_have_lost_evictions(
         || recorded.key_generation > i64::try_from(group_status.generation).ok()
 }
 
-impl PrimaryAdminSession<'_> {
+impl PrimaryKeyServerSession<'_> {
     /// Restores the list of evicted members from the group's status if the key servers may have
     /// lost that list. `cluster_id` is the ID of the current Raft cluster.
     pub(super) async fn restore_evictions(

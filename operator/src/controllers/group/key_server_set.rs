@@ -228,7 +228,7 @@ async fn apply_supporting_objects(
         ($object:expr, $store:expr) => {
             collect_name_conflicts(
                 conflicts,
-                state.applier.apply_using_cache(&$object, &$store).await,
+                state.applier.apply_with_cached_metadata(&$object, &$store).await,
             )?
         };
     }

@@ -9,11 +9,11 @@ use crds::admin::request::{AdmitRequest, EvictRequest, EvictTogetherRequest};
 use crds::admin::status::MemberRow;
 use operator_core::group_sharing::namespace_of_member;
 
-use super::admin_sync::PrimaryAdminSession;
+use super::admin_sync::PrimaryKeyServerSession;
 use crate::cache::member_lists::RegisteredMembersByName;
 use crate::error::{AdminResultExt as _, Error};
 
-impl PrimaryAdminSession<'_> {
+impl PrimaryKeyServerSession<'_> {
     /// Evicts the members outside `allowed_namespaces` and returns the remaining members.
     ///
     /// Eviction normally also bans a member from registering again. No ban is needed if the key

@@ -14,7 +14,7 @@ use operator_core::group_member::orphans::find_orphaned_members;
 use operator_core::group_member::pods::{is_finished, is_former_member};
 use operator_core::group_sharing::{namespace_of_member, was_ever_shared_across_namespaces};
 
-use super::admin_sync::PrimaryAdminSession;
+use super::admin_sync::PrimaryKeyServerSession;
 use crate::cache::member_lists::RegisteredMembersByName;
 use crate::controllers::shared_state::ControllerState;
 
@@ -22,7 +22,7 @@ use crate::controllers::shared_state::ControllerState;
 /// the next reconcile.
 const MAX_POD_LOOKUPS: usize = 100;
 
-impl PrimaryAdminSession<'_> {
+impl PrimaryKeyServerSession<'_> {
     /// Tells the key servers which members no longer have a pod. Returns the remaining members.
     ///
     /// The next reconcile retries a failed report.

@@ -26,7 +26,7 @@ impl NamespaceStateBuilder {
         cluster.namespaces.clear();
     }
 
-    pub(super) fn rebuild_namespace(
+    pub(super) fn rebuild_namespace_state(
         &mut self,
         context: &Context,
         cluster: &mut ClusterState,

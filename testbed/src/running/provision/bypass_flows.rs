@@ -39,8 +39,8 @@ impl Provisioner<'_> {
                 protocol_number: None,
                 source: Some(Cidr(format!("{}/32", node.addresses.ipv4))),
                 destination: None,
-                source_ports: build_single_port_ranges(source_ports),
-                destination_ports: build_single_port_ranges(destination_ports),
+                source_ports: ports_to_port_ranges(source_ports),
+                destination_ports: ports_to_port_ranges(destination_ports),
             };
             [
                 flow("answers", &[RAFT_PORT, ADMIN_PORT], &[]),
@@ -54,7 +54,7 @@ impl Provisioner<'_> {
     }
 }
 
-fn build_single_port_ranges(ports: &[u16]) -> Vec<PortRange> {
+fn ports_to_port_ranges(ports: &[u16]) -> Vec<PortRange> {
     ports
         .iter()
         .map(|port| PortRange(port.to_string()))

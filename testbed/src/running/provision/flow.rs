@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use operator_core::flow::{parse_port_ranges, protocol_number};
 
 /// Builds `Deny` (do not encrypt) rules for both directions of `flow`.
-pub(super) fn build_deny_rules(flow: &Flow) -> Vec<Rule> {
+pub(super) fn flow_to_bypass_rules(flow: &Flow) -> Vec<Rule> {
     let any = ["0.0.0.0/0", "::/0"].map(|text| text.parse::<IpNet>().expect("well-formed"));
     let networks = |network: &Option<crds::v1alpha1::Cidr>| -> Vec<IpNet> {
         match network {
