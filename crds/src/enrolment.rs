@@ -9,23 +9,22 @@ use serde::{Deserialize, Serialize};
 /// `POST` [`EnrolRequest`]; returns [`EnrolResponse`].
 pub const ENROL: &str = "/v1/enrol";
 
-/// Path that members long-poll for configuration changes, by POSTing a [`WatchRequest`].
+/// Path of the long-poll endpoint for configuration changes. Members `POST` a [`WatchRequest`].
 ///
-/// The operator sends a [`WatchResponse`] as soon as the member's configuration is out of date.
-/// Otherwise, it sends status 204 after [`WatchRequest::wait_seconds`]. It responds earlier if it
-/// needs a new status report from the member.
+/// The operator returns a [`WatchResponse`] as soon as the member's configuration is out of date.
+/// If nothing changes within [`WatchRequest::wait_seconds`], it returns status 204. Each request
+/// carries the member's status, so the operator also responds early if it needs a fresh status.
 pub const WATCH: &str = "/v1/watch";
 
-/// Request header that lists the pod's gateway (next-hop) addresses, separated by commas. On many
-/// networks, kubelet probes come from these addresses.
+/// Header of enrol and watch requests that lists the pod's gateway (next-hop) addresses, separated
+/// by commas. On many networks, kubelet probes come from these addresses.
 ///
-/// Members send this header with enrol and watch requests. The list is not in the body, because
-/// some operator versions reject unknown body fields.
+/// The list is sent as a header because some operator versions reject unknown body fields.
 pub const NEXT_HOPS: &str = "getvpn-next-hops";
 
-/// Request header that advertises support for [`crate::member_config::network_policies`]. Members
-/// send the header with enrol and watch requests. A member that lacks support would reject a
-/// configuration with network policies.
+/// Header of enrol and watch requests that advertises support for
+/// [`crate::member_config::network_policies`]. The operator needs it because members without that
+/// support reject a configuration that contains network policies.
 pub const ENFORCES_NETWORK_POLICIES: &str = "getvpn-enforces-network-policies";
 
 /// Maximum duration of a watch request, in seconds.
@@ -108,9 +107,9 @@ pub struct WatchResponse {
     /// recreated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<GroupOrigin>,
-    /// Settings for subscribing to the feed, the operator's stream of member addresses and
-    /// Services. Present only if the member supports the feed. In that case, `configuration` omits
-    /// Services.
+    /// Settings for subscribing to the operator's stream of member addresses and Services. If they
+    /// are present, `configuration` omits the Services. Absent if the member does not support the
+    /// stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feed: Option<crate::feed::SubscriptionSettings>,
 }
@@ -122,8 +121,8 @@ pub type WatchAnswer = WatchResponse;
 impl WatchResponse {
     /// Returns whether this configuration has the given revision.
     ///
-    /// A revision has the form `A.B`. `A` covers the `configuration` field, and `B` covers the
-    /// `origins` field. A bare `A` also matches, because older operators did not send `B`.
+    /// A revision has the form `<revision of configuration>.<revision of origins>`. Older operators
+    /// sent only the part before the dot, so that part alone also matches.
     #[must_use]
     pub fn matches_revision(&self, revision: &str) -> bool {
         let document = self.revision.split_once('.').map(|(document, _)| document);
@@ -177,11 +176,10 @@ impl MemberReport {
         self.groups.iter().map(|group| group.group_id).collect()
     }
 
-    /// Truncates oversized strings and lists in this report, so that they fit in the resource's
-    /// status fields.
+    /// Truncates oversized strings and lists, so that the report fits in a Kubernetes resource's
+    /// status.
     ///
-    /// The operator cannot trust the report, because the pod's owner controls the sidecar that
-    /// sends it.
+    /// The report is untrusted input: it comes from a sidecar that the pod's owner controls.
     #[must_use]
     pub fn within_limits(mut self) -> Self {
         let shorten = |text: &mut String| {

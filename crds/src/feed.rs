@@ -25,8 +25,8 @@ pub use state::{Endpoint, FeedState, Frontend, PortMap, PortMapping, TopologyHin
 /// URL path of the endpoint that streams member addresses and Services.
 pub const ENDPOINT_PATH: &str = "/v1/feed";
 
-/// Protocol name in the HTTP `Upgrade` header. Members also advertise support for this protocol by
-/// sending a request header of the same name.
+/// Protocol name in the HTTP `Upgrade` header. The same string is also the name of a request
+/// header, which members send to advertise support for the protocol.
 pub const UPGRADE_PROTOCOL: &str = "getvpn-feed";
 
 /// The header that names the group, as `NAMESPACE/NAME`.
@@ -72,11 +72,13 @@ pub struct SubscriptionSettings {
     pub node: String,
     /// The topology zone of the pod's node.
     pub zone: Option<String>,
-    /// Service addresses for which the member leaves DNAT to the node. The member ignores an entry
-    /// if the Service has an endpoint in the group (see [`Frontend::optional`]).
+    /// Service addresses that the member does not DNAT. Members normally DNAT Service traffic
+    /// inside the pod, before encrypting it. For these addresses, the node does the DNAT instead.
+    /// An entry has no effect if the Service has an endpoint in the group (see
+    /// [`Frontend::optional`]).
     pub left_to_node: Vec<IpAddr>,
-    /// Whether the pod is migrating between plaintext and encryption. During a migration, the
-    /// member probes its peers and sends a report every second.
+    /// Whether encryption is being turned on or off for the running pod. Meanwhile, the member
+    /// probes its peers and reports to the operator every second.
     pub is_migrating: bool,
     /// Whether the pod rejects connections from non-members.
     pub denies_outsiders: bool,
@@ -101,8 +103,8 @@ pub enum Response {
     Snapshot(FeedState),
     /// An incremental change to the member addresses and Services.
     Update(Update),
-    /// Notice that a pod is now in the group's member list and can start. The notice is resent
-    /// whenever more members acknowledge the pod's addresses.
+    /// Notice that a new pod has been added to the group's member list and can start. The other
+    /// members acknowledge the pod's addresses one by one, and the notice is resent as they do.
     Admitted {
         /// The pod's UID.
         pod: String,
@@ -115,15 +117,16 @@ pub enum Response {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Request {
-    /// Acknowledgement of the oldest outstanding snapshot or update. The subscriber sends it after
-    /// all subscribed pods have applied the change to the kernel.
+    /// Acknowledgement of the oldest unacknowledged snapshot or update. One stream can serve
+    /// several pods. The subscriber acknowledges only after all of them have applied the change to
+    /// the kernel.
     Ack,
     /// Subscribes a pod to this stream.
     Join(JoinRequest),
     /// Unsubscribes the pod with the given UID. The pod remains in the group's member list.
     Leave(String),
-    /// A traffic report from a subscribed pod. If an update triggers a report, the subscriber sends
-    /// the report first and then acknowledges the update.
+    /// A pod's report of its unencrypted traffic. If an update from the operator causes a new
+    /// report, the report is sent before the `Ack` of that update.
     Report(TrafficReport),
 }
 
@@ -137,7 +140,7 @@ pub struct JoinRequest {
     /// The pod's IP addresses, which the API server may not know yet. Only a node agent can set
     /// this field; a value from a sidecar is ignored.
     pub addresses: Vec<IpAddr>,
-    /// Whether all members have already acknowledged this pod's addresses. If false, the operator
-    /// reports their progress with [`Response::Admitted`].
+    /// Whether all other members are already known to have received this pod's addresses. If false,
+    /// the operator sends [`Response::Admitted`] to report which members are still missing them.
     pub confirmed: bool,
 }

@@ -74,11 +74,11 @@ fn add_standard_fields(properties: &mut Value, kind: Kind) {
     let version = format!("API version of this object: `{GROUP}/{VERSION}`.");
     properties["apiVersion"] = string_schema(version);
     properties["kind"] = string_schema(format!("`{kind}`."));
-    // Declare `metadata.name` in the schema, so that a CEL rule's `fieldPath` can refer to it.
+    // CEL rules validate `metadata.name`, so the schema must declare it for their `fieldPath`.
     //
-    // Set `maxLength`, because the API server rejects CEL rules on a name of unbounded length. The
-    // CEL rules enforce the real, shorter limits. Also declare `generateName`; without it, the API
-    // server ignores `maxLength`.
+    // The API server rejects CEL rules on a name of unbounded length. `maxLength` only satisfies
+    // that check; the rules enforce shorter limits. The API server ignores `maxLength` unless
+    // `generateName` is declared too.
     let name = json!({ "type": "string", "maxLength": 253 });
     properties["metadata"] =
         json!({ "type": "object", "properties": { "generateName": name, "name": name } });

@@ -77,8 +77,8 @@ pub struct Authentication {
     pub expired_members: ExpiredMembers,
 }
 
-/// Handling of a member whose certificate has expired. Members that have re-registered with a new
-/// certificate are not affected.
+/// What happens to a registered member when its certificate expires. Does not apply if the member
+/// has already re-registered with a new certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum ExpiredMembers {
@@ -177,15 +177,15 @@ pub struct AdminTls {
 pub struct MetricsConfig {
     /// Listen address (plain HTTP).
     pub listen: SocketAddr,
-    /// Certificate renewal margin: the issuer renews a certificate this long before it expires.
-    /// Capped at half of the certificate's lifetime. The key server uses this value only in its
-    /// metrics.
+    /// How long before expiry certificates are expected to be renewed. Capped at half of a
+    /// certificate's lifetime. Affects only metrics, because the key server does not renew
+    /// certificates itself.
     #[serde(default = "default_certificate_renew_before")]
     pub certificate_renew_before_seconds: u64,
 }
 
-/// Maximum lifetime of a connection between key servers, in seconds. GET VPN uses the same lifetime
-/// for the IKE SA between cooperative (COOP) key servers.
+/// Maximum lifetime of a connection between key servers, in seconds. Matches the lifetime of the
+/// IKE SA between key servers in Cisco GET VPN.
 pub const MAX_CONNECTION_LIFETIME_SECONDS: u64 = 86_400;
 
 #[doc(hidden)]

@@ -50,8 +50,9 @@ pub struct MemberConfig {
     /// Maximum size of an encrypted packet in bytes; 0 uses the MTU of the protected interfaces.
     #[serde(default)]
     pub mtu_bytes: u16,
-    /// Number of data path queues: 1, 2, 4, 8 or 16. Each queue has an inbound thread, an outbound
-    /// thread and its own Sender-ID. Use 1 for a pod. For a gateway, use half the number of CPUs.
+    /// Number of packet processing queues: 1, 2, 4, 8 or 16. Use 1 for a pod, and half the number
+    /// of CPUs for a gateway. Each queue has an inbound thread, an outbound thread and its own
+    /// Sender-ID (IV prefix).
     #[serde(
         default = "default_packet_queues",
         skip_serializing_if = "is_default_packet_queues"
@@ -60,12 +61,12 @@ pub struct MemberConfig {
     /// Handling of traffic before the first registration.
     #[serde(default)]
     pub failure_mode: FailureMode,
-    /// Flows that are allowed in plaintext before the first registration. In each flow, `source` is
-    /// the member's side.
+    /// Flows that are allowed in plaintext until the member first registers with a key server. In
+    /// each flow, `source` is the local side.
     #[serde(default)]
     pub allow_clear: Vec<FlowEntry>,
-    /// Whether bypass flows are allowed before the first registration. Bypass flows are exempt from
-    /// encryption and are listed per group.
+    /// Whether the flows in `groups[].bypass`, which are never encrypted, can pass before the
+    /// member first registers with a key server.
     #[serde(default)]
     pub local_bypass: LocalBypass,
     /// The member's UDP ports.
@@ -185,9 +186,9 @@ pub struct NetworkConfig {
     /// The fwmark that the member sets on its own sockets. Packets with this fwmark skip the
     /// member's firewall rules and routes.
     pub mark: u32,
-    /// ID of the member's first routing table, N. Table N routes packets into the TUN device. Table
-    /// N+1 routes forwarded packets after encryption. Tables N+2 and above hold destination routes,
-    /// which replace long lists of `ip rule` entries.
+    /// First ID, N, of the consecutive routing tables that the member uses. Table N routes packets
+    /// into the TUN device. Table N+1 routes forwarded packets after encryption. Tables N+2 and
+    /// above match destination networks, which would otherwise need many `ip rule` entries.
     pub routing_table: u32,
     /// Priority of the member's first `ip rule`. Additional rules count up from this value.
     pub rule_preference: u32,
@@ -223,8 +224,9 @@ pub struct GroupConfig {
     pub group_address: Option<Ipv4Addr>,
     /// 1–8 key servers as `address:port`, in order of preference.
     ///
-    /// Use port 4500 if several key servers share an address, such as a Service IP. The
-    /// registration then never changes ports, so all of its messages reach the same server.
+    /// Use port 4500 if several key servers share an address, such as a Service IP. Otherwise, NAT
+    /// traversal can switch to port 4500 during a registration, and the remaining messages can
+    /// reach a different server.
     #[serde(default, deserialize_with = "deserialize_key_servers")]
     pub key_servers: Vec<SocketAddr>,
     /// DNS names of key servers, as `name:port`. Any addresses in `keyServers` take precedence. The
@@ -235,11 +237,9 @@ pub struct GroupConfig {
     /// uses GDOI with a pre-shared key, the default is the member's IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<IdentityConfig>,
-    /// Identities that the member accepts from key servers. A leading `*.` in an FQDN matches any
-    /// subdomain.
-    ///
-    /// With GDOI, wildcards are not supported, and a key server can always identify itself by its
-    /// IP address.
+    /// Identities that the member accepts from key servers. With G-IKEv2, a leading `*.` in an FQDN
+    /// matches any subdomain. GDOI supports no wildcards, but always accepts a key server's IP
+    /// address as its identity.
     #[serde(default)]
     pub key_server_identities: Vec<IdentityConfig>,
     /// Credentials for mutual authentication with the key servers.
@@ -258,8 +258,8 @@ pub struct GroupConfig {
     /// the member's side.
     #[serde(default)]
     pub bypass: Vec<FlowEntry>,
-    /// Whether this member sends or accepts plaintext. Overrides the SA direction in the group's
-    /// policy.
+    /// Whether this member encrypts outbound packets, and whether it accepts inbound plaintext.
+    /// Overrides the `direction` in the group's policy.
     #[serde(default)]
     pub direction: MemberDirection,
     /// Addresses of the other members, for emulating multicast over unicast. This member sends a

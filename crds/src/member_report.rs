@@ -70,12 +70,12 @@ pub struct FirewallReport {
     /// Number of packets that the ACL exempted from encryption, by direction.
     #[serde(default)]
     pub bypassed: BTreeMap<String, u64>,
-    /// Number of packets that matched a permit rule's destination but not its source, by direction.
-    /// These packets were not encrypted.
+    /// Number of packets that passed unencrypted because only their destination, not their source,
+    /// matched an encryption (`permit`) rule. Keyed by direction.
     #[serde(default)]
     pub unmatched: BTreeMap<String, u64>,
-    /// Example address pairs of packets that matched a permit rule's destination but not its
-    /// source.
+    /// Sample address pairs of packets that passed unencrypted because only their destination, not
+    /// their source, matched an encryption (`permit`) rule.
     #[serde(default)]
     pub unmatched_examples: Vec<String>,
 }

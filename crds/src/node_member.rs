@@ -28,12 +28,12 @@ pub const NODE_LABEL: &str = "getvpn.dev/node-agent";
 /// Label value that marks a node as running a node agent (see [`NODE_LABEL`]).
 pub const READY: &str = "ready";
 
-/// Name of the init container that blocks pod startup until the member is ready. It is a safeguard
-/// in case the container runtime skips the CNI plugin.
+/// Name of the init container that delays the pod's startup until its member process is ready. The
+/// CNI plugin normally does this. The container is a fallback in case the runtime skips the plugin.
 pub const WAIT_CONTAINER: &str = "getvpn-wait";
 
-/// Environment variable that passes the pod's [`ANNOTATION`] to the init container
-/// ([`WAIT_CONTAINER`]). Empty if the pod has left its groups.
+/// Environment variable of [`WAIT_CONTAINER`] that holds the value of the pod's [`ANNOTATION`].
+/// Empty if the pod no longer belongs to any group.
 pub const WAIT_VARIABLE: &str = "GETVPN_NODE_MEMBER";
 
 /// Readiness gate of pods with `placement: Node`. The operator sets this condition to true while
@@ -49,9 +49,9 @@ pub const SERVICE_ACCOUNT: &str = "getvpn-node-agent";
 /// Header that a node agent adds to requests on behalf of a pod. The value is a [`PodName`].
 pub const FOR_POD: &str = "getvpn-for-pod";
 
-/// Request header that lists a pod's IP addresses, separated by commas. The node agent sends it
-/// together with the [`FOR_POD`] header. The API server cannot supply the addresses until the pod's
-/// containers start.
+/// Request header in which the node agent sends a pod's IP addresses, separated by commas.
+/// [`FOR_POD`] names the pod. The header is needed because the API server does not know the
+/// addresses until the pod's containers start.
 pub const POD_ADDRESSES: &str = "getvpn-pod-addresses";
 
 /// Node agent subcommand that runs a `gm-sidecar` command for a given pod. Its arguments are the
@@ -107,8 +107,8 @@ pub struct RunningPods {
 #[deprecated(since = "0.2.0", note = "renamed to `RunningPods`")]
 pub type Running = RunningPods;
 
-/// The member processes that a node agent must start or stop. The agent does not touch unlisted
-/// pods, so an incomplete list cannot disable encryption.
+/// The operator's instructions to a node agent: which pods' member processes to start or stop.
+/// Unlisted pods stay as they are, so omitting a pod by mistake cannot turn off its encryption.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Changes {
@@ -134,8 +134,8 @@ pub struct JoiningPod {
 #[deprecated(since = "0.2.0", note = "renamed to `JoiningPod`")]
 pub type Joining = JoiningPod;
 
-/// Initial settings that the node agent gives a member process. They apply until the member enrols
-/// with the operator.
+/// Startup settings that the node agent gives a member process. They apply until the member has
+/// fetched its configuration from the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NodeMember {

@@ -30,8 +30,9 @@ pub const TUN_DEVICE: &str = "/dev/net/tun";
 /// searching the container's termination message for this text.
 pub const NO_TUN_DEVICE: &str = "there is no /dev/net/tun";
 
-/// Directory with the files needed for enrolment: [`TOKEN_FILE`], [`TRUST_FILE`], [`ENDPOINT_FILE`]
-/// and [`SERVER_NAME_FILE`].
+/// Directory with the files that a member needs to enrol, that is, to fetch its certificates and
+/// configuration from the operator: [`TOKEN_FILE`], [`TRUST_FILE`], [`ENDPOINT_FILE`] and
+/// [`SERVER_NAME_FILE`].
 pub const ENROLMENT_DIRECTORY: &str = "/run/getvpn/enrolment";
 
 /// File with the pod's service account token, whose audience is [`TOKEN_AUDIENCE`]. The kubelet
@@ -75,8 +76,8 @@ pub const KEY_FILE: &str = "member.key";
 /// File name of the member's control socket in [`STATE_DIRECTORY`].
 pub const CONTROL_SOCKET_FILE: &str = "control.sock";
 
-/// Member name that all pods use. The member also names its kernel objects after it. The name can
-/// be fixed because each pod has only one member.
+/// The `name` in the configuration of every pod's member. A member names its kernel objects after
+/// it. These names cannot collide, because each pod runs only one member.
 pub const MEMBER_NAME: &str = "pod";
 
 /// Unprivileged local UDP port that the member uses for registration and rekeys.
@@ -102,16 +103,16 @@ pub const POD_NAME: &str = "GETVPN_POD_NAME";
 /// Environment variable with the pod's namespace.
 pub const POD_NAMESPACE: &str = "GETVPN_POD_NAMESPACE";
 
-/// Environment variable with the pod's `metadata.uid`. Set when the node agent runs the member (see
-/// [`crate::node_member`]).
+/// Environment variable with the pod's `metadata.uid`. Set if the member is a process of the node
+/// agent rather than a sidecar (see [`crate::node_member`]).
 pub const POD_UID: &str = "GETVPN_POD_UID";
 
-/// Environment variable with the pod's IP addresses, separated by commas. Set when the node agent
-/// runs the member.
+/// Environment variable with the pod's IP addresses, separated by commas. Set if the member is a
+/// process of the node agent rather than a sidecar.
 pub const POD_ADDRESSES: &str = "GETVPN_POD_ADDRESSES";
 
-/// Environment variable that overrides [`STATE_DIRECTORY`]. Set when the node agent runs the
-/// member.
+/// Environment variable that overrides [`STATE_DIRECTORY`]. Set if the member is a process of the
+/// node agent rather than a sidecar.
 pub const STATE: &str = "GETVPN_STATE";
 
 /// Environment variable with the number of seconds that the startup probe waits for the member.
@@ -124,11 +125,11 @@ pub const INTERFACES: &str = "GETVPN_INTERFACES";
 /// configuration arrives.
 pub const FAILURE_MODE: &str = "GETVPN_FAILURE_MODE";
 
-/// Environment variable that pins the enrolment endpoint's CAs. The value is a comma-separated list
-/// of SHA-256 fingerprints in hex.
+/// Environment variable that pins the CAs of the operator's enrolment endpoint, as comma-separated
+/// SHA-256 fingerprints in hex.
 ///
-/// If the variable is unset, the member trusts all CAs in [`TRUST_FILE`]. That file comes from a
-/// ConfigMap, so anyone who can write ConfigMaps can change it.
+/// If it is unset, the member trusts every CA in [`TRUST_FILE`]. That is less safe, because anyone
+/// who can write ConfigMaps can change that file.
 pub const OPERATOR_CA_FINGERPRINTS: &str = "GETVPN_OPERATOR_AUTHORITIES";
 
 #[doc(hidden)]

@@ -31,21 +31,21 @@ pub const MAX_ENTRIES: usize = 512;
 #[deprecated(since = "0.2.0", note = "renamed to `MAX_ENTRIES`")]
 pub const MOST_ENTRIES: usize = MAX_ENTRIES;
 
-/// Placeholder networks (IPv4 and IPv6) that mean "any pod in the group". A member-to-member rule
-/// uses a placeholder as both source and destination.
+/// Sentinel networks (IPv4 and IPv6) that stand for "any pod in the group".
 ///
-/// A member without the group's pod list treats the placeholder as an ordinary network. The rule
-/// then matches nothing, because no packet is sent to the unspecified address.
+/// A member-to-member rule uses one as both source and destination, and members substitute the
+/// addresses of the group's pods. A member that lacks those addresses takes the sentinel literally.
+/// Its rule then matches nothing, because no packet is sent to the unspecified address.
 pub const MEMBERS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 32),
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 128),
 ];
 
-/// Placeholder address that tells members to accept unencrypted packets during a migration.
+/// Sentinel address that signals members to accept plaintext while encryption is being turned on or
+/// off.
 ///
-/// Key servers distribute an ordinary `Deny` rule with this address as source and destination. No
-/// real packet matches that rule. Members that do not recognize the placeholder keep dropping
-/// unencrypted packets.
+/// The signal is encoded as an ordinary `Deny` rule from this address to itself, which no real
+/// packet matches. Members that do not recognize the sentinel keep dropping plaintext.
 pub const ACCEPT_UNENCRYPTED: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(0, 0, 0, 1)), 32);
 
 /// The policy of a group: the traffic to protect, and the settings for key generation and
@@ -122,9 +122,8 @@ pub struct RekeyPolicy {
     pub transport: RekeyTransport,
     /// Lifetime of the KEK (Rekey SA), in seconds.
     pub kek_lifetime_seconds: u32,
-    /// Rekey margin: a replacement key is sent this many seconds before the old key expires. The
-    /// margin always applies to the KEK. It applies to a TEK only if members do not yet hold the
-    /// next TEK.
+    /// How many seconds before a key expires the key server sends its replacement. Applies to the
+    /// KEK, and also to TEKs unless members received the next TEK in advance.
     pub lead_time_seconds: u32,
     /// Number of retransmissions of a rekey: 0 to 10.
     pub retransmit_attempts: u8,
@@ -135,8 +134,8 @@ pub struct RekeyPolicy {
     /// Time to wait for a member's acknowledgement before retransmitting the rekey, in
     /// milliseconds.
     pub acknowledgement_timeout_ms: u32,
-    /// Limit on consecutive unacknowledged rekeys: 1 to 10. A member that reaches the limit loses
-    /// its registration.
+    /// Number of consecutive unacknowledged rekeys after which a member must register again: 1 to
+    /// 10.
     pub eviction_threshold: u8,
     /// Algorithm that signs rekeys.
     pub signature: SignatureAlgorithm,
@@ -232,7 +231,7 @@ pub enum EspEncryption {
     Aes128Gcm,
     /// ChaCha20-Poly1305 (RFC 7634).
     ChaCha20Poly1305,
-    /// AES-256-CBC with HMAC-SHA-256. CBC ciphers are allowed only if all members must use GDOI.
+    /// AES-256-CBC with HMAC-SHA-256. Only GDOI-only groups can use the CBC ciphers.
     Aes256CbcSha256,
     /// AES-128-CBC with HMAC-SHA-256.
     Aes128CbcSha256,
@@ -359,8 +358,8 @@ impl EspEncryption {
         self.keying_material_bytes()
     }
 
-    /// Returns whether the algorithm is AES-CBC with an HMAC. CBC uses random IVs, so it needs no
-    /// Sender-IDs.
+    /// Returns whether the algorithm is AES-CBC with an HMAC. CBC uses random IVs, so senders need
+    /// no Sender-IDs (per-sender IV prefixes) to keep their IVs unique.
     pub const fn is_cbc(self) -> bool {
         match self {
             Self::Aes256Gcm | Self::Aes128Gcm | Self::ChaCha20Poly1305 => false,

@@ -95,8 +95,8 @@ fn describe_type(node: &Value) -> String {
     }
 }
 
-/// Returns whether `value` is an unsupported enum value. Schemas list these values only so that a
-/// CEL rule can reject them with a helpful message.
+/// Returns whether `value` is an enum value that the schema lists but validation always rejects.
+/// Listing it lets a CEL rule explain the rejection, instead of a generic schema error.
 fn is_unsupported_value(value: &Value) -> bool {
     value.as_str().is_some_and(|name| name.ends_with("CBC"))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::crypto::BLOCK_LEN;
 use crate::wire::{Direction, GroupPolicy, KeyDownload, TekPolicy};
 
-/// Kind of key download, which determines the keys that must be present.
+/// Whether keys were received in a registration or in a rekey. Only a rekey can omit keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyDownloadKind {
     /// A key download during registration. It must contain a key for every SA in the policy.

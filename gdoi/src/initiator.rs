@@ -29,7 +29,7 @@ use crate::wire::{Cookies, ExchangeType, Header, Notification, NotifyType, Paylo
 use main_mode::MainModeState;
 use pull::{PullExchange, PullState};
 
-/// First Notify message type in the status range. Lower types report errors (RFC 2408 §3.14.1).
+/// Lowest Notify message type that reports a status rather than an error (RFC 2408 §3.14.1).
 const MIN_STATUS_NOTIFY_TYPE: NotifyType = NotifyType(16_384);
 
 /// State machine for one registration attempt and the resulting phase 1 SA.
@@ -44,9 +44,9 @@ pub struct Initiator {
     /// diagnostics.
     unauthenticated_error: Option<NotifyType>,
     nat: nat::NatDetection,
-    /// The last error from verifying the key server's certificate or signature (main mode
-    /// message 6). An invalid message might be forged, so the initiator keeps waiting for a valid
-    /// one.
+    /// The last error from verifying the key server's certificate or signature (main mode message
+    /// 6). The error does not abort the exchange, because an attacker could have forged that
+    /// message.
     auth_error: Option<CertificateAuthError>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
@@ -207,8 +207,8 @@ impl Initiator {
 
     /// Returns whether this member is behind a NAT.
     ///
-    /// Behind a NAT, the caller must send NAT keepalives (RFC 3948 §2.3) to keep receiving unicast
-    /// rekeys. [`Self::socket_addresses`] returns the addresses to use.
+    /// If so, the caller must send NAT keepalives (RFC 3948 §2.3) between the addresses in
+    /// [`Self::socket_addresses`]. Otherwise, the NAT mapping expires and unicast rekeys are lost.
     pub fn is_behind_nat(&self) -> bool {
         self.nat.local_behind_nat
     }

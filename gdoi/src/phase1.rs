@@ -55,8 +55,8 @@ pub(crate) fn parse_nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireE
     Err(field.length_error("8 to 256", nonce.len()).into())
 }
 
-/// Returns whether `identity` is the IKE identity for the IP address `address`. A peer can always
-/// identify itself by its own address.
+/// Returns whether `identity` is an IP address identity equal to `address`. Peers are always
+/// allowed to use their own address as their IKE identity.
 pub fn identity_matches_address(identity: &Identification, address: IpAddr) -> bool {
     *identity == Identification::from_ip_address(address.to_canonical())
 }

@@ -1,8 +1,8 @@
-//! GROUPKEY-PUSH rekeys (RFC 6407 §4) and their acknowledgements (RFC 8263). One datagram delivers
-//! new keys and SA deletions to a whole group.
+//! GROUPKEY-PUSH rekeys (RFC 6407 §4) and their acknowledgements (RFC 8263).
 //!
-//! Rekeys carry no MAC, and each KEK has a fixed IV. A rekey's content is therefore untrusted until
-//! its signature is verified. Every member holds the KEK and can decrypt all rekeys.
+//! A rekey is one datagram that delivers new keys and SA deletions to a whole group. It is
+//! encrypted with the key encryption key (KEK), which every member holds. The encryption uses a
+//! fixed IV and no MAC, so the content is untrusted until the key server's signature is verified.
 
 pub mod acknowledgement;
 mod error;

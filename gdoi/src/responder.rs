@@ -40,8 +40,9 @@ pub struct Responder {
     unix_time: u64,
     /// Phase 1 SAs, keyed by responder cookie.
     associations: BTreeMap<IkeSpi, ResponderSa>,
-    /// Responder cookies, keyed by source address and initiator cookie. Used to detect
-    /// retransmissions of main mode message 1.
+    /// Index from a member's source address and initiator cookie to the responder cookie of its SA.
+    /// A retransmitted main mode message 1 has no responder cookie, so it is detected with this
+    /// index.
     by_initiator: BTreeMap<(SocketAddr, IkeSpi), IkeSpi>,
     half_open: HalfOpenTable<SaTableKey>,
     /// Established SAs, grouped by peer identity.
@@ -120,8 +121,8 @@ impl Responder {
             }
             return;
         }
-        // Ignore the message unless it comes from the IP address that created the SA. Pre-shared
-        // keys are tied to addresses.
+        // Accept messages only from the IP address that created the SA, because that address
+        // determines which pre-shared key applies.
         let cookie = header.cookies.responder;
         let matches_sa = self.associations.get(&cookie).is_some_and(|association| {
             association.cookies == header.cookies && association.source.ip() == remote.ip()

@@ -33,9 +33,8 @@ use crate::policy::GroupPolicy;
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Default timeout for the TCP connect and for the TLS handshake.
 ///
-/// The timeout is short, so an unreachable key server cannot consume the whole request timeout.
-/// After a connect timeout, no request has been sent, so the client can safely try the next
-/// address.
+/// It is much shorter than the request timeout, which leaves time to try the next key server. That
+/// retry is safe, because no request has been sent yet.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of `NotPrimary` redirects per request.
 const MAX_REDIRECTS: usize = 4;
@@ -152,7 +151,7 @@ impl Client {
             .await
     }
 
-    /// Triggers a rekey that activates the next traffic key immediately.
+    /// Triggers a rekey, which switches the group to its next traffic key immediately.
     ///
     /// # Errors
     /// [`ClientError::Refused`].
@@ -165,8 +164,8 @@ impl Client {
             .await
     }
 
-    /// Evicts a member. The member cannot decrypt new traffic and cannot register until it is
-    /// readmitted.
+    /// Evicts (bans) a member from a group. The member cannot decrypt new traffic. It cannot
+    /// register again until [`Self::admit`] lifts the ban.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`].
@@ -179,8 +178,8 @@ impl Client {
             .await
     }
 
-    /// Evicts a member and rekeys the group. The members in `request.others` do not receive the new
-    /// keys either.
+    /// Evicts (bans) a member and rekeys the group. The same rekey also withholds the new keys from
+    /// the members in `request.others`, but does not ban them.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`], or with
@@ -194,7 +193,7 @@ impl Client {
             .await
     }
 
-    /// Lists the identities evicted from a group.
+    /// Lists the identities that were evicted from a group and are banned from registering again.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`], or with
@@ -214,8 +213,8 @@ impl Client {
             .await
     }
 
-    /// Reports members that have terminated. They are removed from the member list without an
-    /// immediate rekey.
+    /// Reports members that exited without deregistering. The key server removes them from the
+    /// member list, but does not rekey immediately.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::GroupNotFound`].

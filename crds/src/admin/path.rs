@@ -9,10 +9,10 @@ pub const STEP_DOWN: &str = "/v1/step-down";
 /// `POST` [`RecoverRequest`](crate::admin::request::RecoverRequest).
 pub const RECOVER: &str = "/v1/recover";
 
-/// Returns the path of a Raft peer. `DELETE` removes that key server from the cluster.
+/// Returns the URL path of a Raft peer. `DELETE` removes that key server from the cluster.
 ///
-/// Only the primary (Raft leader) handles this endpoint. To remove itself, the primary transfers
-/// leadership and redirects the client to the new primary.
+/// Only the primary (Raft leader) handles the request. If the peer is the primary itself, it first
+/// transfers leadership and then redirects the client to the new primary.
 pub fn peer(name: &str) -> String {
     format!("/v1/peers/{name}")
 }

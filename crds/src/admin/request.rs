@@ -18,9 +18,9 @@ pub struct RecoverRequest {
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct RekeyRequest {
-    /// Whether to replace all traffic keys. If true, the rekey deletes every old key, including
-    /// staged keys (distributed but not yet active). If false, the rekey only activates the staged
-    /// key early.
+    /// Whether to replace all traffic keys. Members receive the next key before they need it. If
+    /// false, the rekey only activates that key early. If true, the rekey deletes every existing
+    /// key, including the next one.
     pub replace: bool,
     /// Whether to also generate a new KEK (a new Rekey SA).
     pub key_encryption_key: bool,
@@ -38,7 +38,7 @@ pub struct RekeyAccepted {
     pub members: u32,
 }
 
-/// Body of `POST …/evict`.
+/// Body of `POST …/evict`, which removes a member and bans it from registering again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -47,16 +47,17 @@ pub struct EvictRequest {
     pub member: String,
 }
 
-/// Body of `POST …/evict-together`. The request evicts one member and rekeys the group. The members
-/// in `others` do not receive the new keys either.
+/// Body of `POST …/evict-together`, which bans one member and rekeys the group. The same rekey also
+/// withholds the new keys from the members in `others`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct EvictTogetherRequest {
     /// The member to evict: its identity, or its registration ID in hexadecimal.
     pub member: String,
-    /// Additional members to leave out of the rekey. They can re-register if the group's policy
-    /// admits them. The list holds up to [`Self::MAX_OTHERS`] identities or registration IDs.
+    /// Additional members that must not receive the new keys. They are not banned, so they can
+    /// register again if the group's policy allows it. Holds up to [`Self::MAX_OTHERS`] identities
+    /// or registration IDs.
     pub others: Vec<String>,
 }
 

@@ -43,9 +43,9 @@ pub struct ServerStatus {
     pub applied_index: u64,
     /// All key servers in the cluster, sorted by name. Includes the responding key server.
     pub peers: Vec<PeerStatus>,
-    /// Recently rejected Raft peers. A peer is rejected if it holds another cluster's state or is
-    /// not configured. The list also includes peers that still belong to the Raft cluster but are
-    /// no longer configured.
+    /// Key servers that were recently rejected as Raft peers. They either hold another cluster's
+    /// state or are missing from this server's configuration. Also lists current Raft peers that
+    /// have been removed from the configuration.
     #[serde(default)]
     pub refused_peers: Vec<RefusedPeer>,
     /// All groups, sorted by name.
@@ -114,8 +114,8 @@ pub struct PeerStatus {
 pub struct EvictedIdentity {
     /// The evicted member's IKE identity, as shown in the member list.
     pub identity: String,
-    /// Lossless encoding of the identity, with certificate subjects in DER. Use this value to evict
-    /// an identity even if it has never registered.
+    /// Machine-readable form of `identity`, with certificate subjects in DER so that nothing is
+    /// lost. An eviction request accepts this form even if the identity has never registered.
     pub exact: String,
 }
 
@@ -142,8 +142,9 @@ pub struct GroupStatus {
     pub name: String,
     /// Group ID. Sent as 4 bytes in the Group Identification (IDg) payload.
     pub group_id: u32,
-    /// Number of times that all members were forced to re-register. This happens when the
-    /// Sender-IDs are exhausted or the key servers' state is restored.
+    /// Number of times that all members were forced to re-register. This happens when the key
+    /// servers' state is restored, or when the group runs out of Sender-IDs (per-sender IV
+    /// prefixes).
     pub epoch: u64,
     /// Generation number of the group's keys. Every committed key change increments it.
     pub generation: u64,
@@ -159,7 +160,7 @@ pub struct GroupStatus {
     pub rekey_sa: Option<RekeySaStatus>,
     /// Time until the next planned rekey, in milliseconds.
     pub next_rekey_ms: Option<u64>,
-    /// Time until the first of the group's SAs has no valid key left, in milliseconds.
+    /// Time until one of the group's SAs runs out of valid keys, in milliseconds.
     #[serde(default)]
     pub keys_left_ms: Option<u64>,
     /// Time by which the scheduled rekey is overdue, in milliseconds.
@@ -173,21 +174,22 @@ pub struct GroupStatus {
     pub rekeys: RekeyCounts,
     /// Number of currently registered members.
     pub members: u32,
-    /// Number of Sender-IDs allocated so far. Resets when all members must re-register.
+    /// Number of Sender-IDs (per-sender IV prefixes) allocated so far. The count restarts whenever
+    /// all members are forced to re-register.
     pub sender_ids_used: u64,
-    /// Size of the Sender-ID pool. Excludes the IDs reserved for registrations during a Raft quorum
-    /// loss. The pool is reset when all members must re-register.
+    /// Number of Sender-IDs (per-sender IV prefixes) that the group can allocate before all members
+    /// must re-register. Excludes the IDs that key servers reserve for use without a Raft quorum.
     pub sender_ids_capacity: u64,
-    /// Number of Sender-IDs that this key server has reserved. It allocates them only while it has
-    /// no Raft quorum.
+    /// Number of Sender-IDs (per-sender IV prefixes) that this key server holds in reserve. The
+    /// reserve lets it register members while it has no Raft quorum.
     #[serde(default)]
     pub sender_ids_set_aside: u32,
     /// Number of members that registered while this key server had no Raft quorum. Excludes members
     /// that have since re-registered.
     #[serde(default)]
     pub members_without_quorum: u32,
-    /// The group's clock for time-based anti-replay (pseudotime), in milliseconds. 0 until the
-    /// first member registers.
+    /// The group's pseudotime, in milliseconds. Pseudotime is the shared clock that members use for
+    /// time-based anti-replay. It is 0 until the first member registers.
     pub pseudotime_ms: u64,
     /// The key that signs rekeys; `None` until it is generated or imported.
     pub signing_key: Option<SigningKeyStatus>,
@@ -207,7 +209,8 @@ pub struct GroupStatus {
 pub struct GdoiStatus {
     /// Number of registered members that use GDOI.
     pub members: u32,
-    /// Security guarantees that the group loses by enabling GDOI. Each entry is one sentence.
+    /// Security guarantees that the group gives up by accepting GDOI, the predecessor of G-IKEv2.
+    /// Each entry describes one guarantee in a sentence.
     pub losses: Vec<String>,
 }
 

@@ -1,5 +1,5 @@
-//! Traffic reports from members. The operator uses them to advance a migration between plaintext
-//! and encryption.
+//! Traffic reports from members. The operator turns encryption on or off for running pods in steps,
+//! which is called a migration. The reports show when the next step is safe.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::v1alpha1::{ExposureReason, FlowDirection};
 
-/// A pod's report of its unencrypted flows, and of the problems that block its migration. Pods send
-/// reports if the group policy protects member-to-member traffic. Each report replaces the previous
-/// one.
+/// A pod's report to the operator. It lists the pod's unencrypted flows, and any problems that
+/// prevent turning encryption on or off.
+///
+/// Pods send reports only if the group policy protects member-to-member traffic. Each report
+/// replaces the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TrafficReport {
@@ -17,15 +19,16 @@ pub struct TrafficReport {
     pub pod: String,
     /// How long the member has been recording unencrypted flows, in seconds.
     pub observed_seconds: u32,
-    /// Seconds since the kernel's set of unencrypted flows last overflowed. Flows that do not fit
-    /// in the set are not recorded.
+    /// Seconds since an unencrypted flow last went unrecorded. The member records flows in a kernel
+    /// set of limited size, which can overflow.
     pub seconds_since_overflow: Option<u32>,
     /// The unencrypted flows, each with the seconds since its last packet.
     pub flows: Vec<(Flow, u32)>,
     /// The number of flows that did not fit in `flows`.
     pub omitted_flows: u32,
-    /// Number of probe rounds in the current migration step. While it migrates between plaintext
-    /// and encryption, a member probes its peers once per second.
+    /// Number of times that the member has probed its peers in the current migration step. A
+    /// migration turns encryption on or off in steps, and the member probes once per second
+    /// throughout.
     pub probe_rounds: u32,
     /// Problems that block the migration between plaintext and encryption, each with the peer's
     /// address.
@@ -38,8 +41,8 @@ impl TrafficReport {
     /// The maximum length of `flows` and of `problems`.
     pub const MAX_LIST_LEN: usize = 64;
 
-    /// Returns whether both reports list the same flows, ignoring flow ages. The reports must also
-    /// agree on whether flows were omitted, and on whether the kernel's flow set overflowed.
+    /// Returns whether both reports list the same flows, ignoring flow ages. Returns false if only
+    /// one report has a truncated list, or if only one reports an overflow in the kernel.
     pub fn has_same_flows(&self, other: &Self) -> bool {
         let gaps = |it: &Self| (it.omitted_flows > 0, it.seconds_since_overflow.is_some());
         let [ours, theirs] = [self, other].map(|it| it.flows.iter().map(|(flow, _)| flow));
@@ -72,8 +75,8 @@ pub enum MigrationProblem {
     Unanswered(u32),
     /// The pod and the peer recently exchanged unencrypted packets, although both should encrypt.
     Unencrypted,
-    /// The pod has an open Service connection that might lead to the peer. The member has not taken
-    /// over the connection's DNAT from the node.
+    /// An open connection to a Service still relies on the node's DNAT, and its backend might be
+    /// the peer. The node cannot DNAT encrypted packets, so the DNAT must first move into the pod.
     NotAdopted {
         /// The client's port.
         port: u16,

@@ -20,19 +20,19 @@ pub struct FeedState {
     /// IP addresses of all pods in the group.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<IpAddr>,
-    /// Each member's step in the migration between plaintext and encryption, by member address.
-    /// Omits members that already encrypt in both directions (`Bidirectional`).
+    /// Progress of the members that are turning encryption on or off, by member address. A member
+    /// that is not listed encrypts in both directions (`Bidirectional`).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub steps: BTreeMap<IpAddr, MigrationStep>,
     /// IP addresses of all nodes. Members use them to DNAT NodePort traffic.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<IpAddr>,
-    /// The Service CIDRs. A member drops packets to these ranges by default. The exceptions are
-    /// addresses that the member DNATs and addresses in the `passed` allowlist.
+    /// The Service CIDRs. Members DNAT Service traffic themselves, before encrypting it. They drop
+    /// packets to an address in these ranges unless it is listed in `ports` or `passed`.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub service_networks: BTreeSet<IpNet>,
-    /// Allowlist of cluster IPs that members neither DNAT nor drop. These IPs belong to Services
-    /// that have no endpoints in the group.
+    /// Cluster IPs of the Services that have no endpoints in the group. Members let packets to
+    /// these IPs pass without DNAT.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub passed: BTreeSet<IpAddr>,
     /// The Service ports that members DNAT, indexed by an opaque key.
@@ -40,8 +40,8 @@ pub struct FeedState {
     pub ports: BTreeMap<String, PortMapping>,
 }
 
-/// A map of Service ports. Values can be borrowed, so that the operator does not have to clone
-/// unchanged ports to compute a diff.
+/// Service ports by key. The values are `Cow`s, so the operator can compute a diff without cloning
+/// the unchanged ports.
 pub type PortMap<'a> = BTreeMap<&'a str, Cow<'a, PortMapping>>;
 
 /// The frontends and endpoints of one Service port, or of a member pod's `hostPort`.
@@ -73,13 +73,13 @@ pub struct Frontend {
     /// Whether session affinity is enabled (`sessionAffinity: ClientIP`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub affinity: bool,
-    /// Whether DNAT inside the client pod is optional, because the node can do it instead. True if
-    /// none of the Service's endpoints is a group member.
+    /// Whether the client pod may leave DNAT to its node. The node cannot DNAT encrypted packets,
+    /// so this is true only if none of the Service's endpoints is a group member.
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional: bool,
-    /// The namespace to which this frontend is restricted. If absent, clients in all namespaces use
-    /// the frontend. A Service can list any address in `externalIPs`. Without this restriction, it
-    /// could hijack traffic from other namespaces.
+    /// The only namespace whose clients use this frontend, or `None` for all namespaces. The
+    /// restriction stops a Service from hijacking other namespaces' traffic by listing arbitrary
+    /// `externalIPs`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
 }
@@ -139,9 +139,9 @@ pub struct TopologyHints {
 impl PortMapping {
     /// Returns the endpoints that kube-proxy would use on `node`.
     ///
-    /// If `local` is true, returns only the endpoints on `node`. Otherwise, filters by topology
-    /// hints. The filter is skipped if a ready endpoint lacks hints, or if no hint matches `node`
-    /// or `zone`.
+    /// If `local` is true, these are the endpoints on `node`. Otherwise, they are the ready
+    /// endpoints whose topology hints match `node` or `zone`. If none matches, or if a ready
+    /// endpoint lacks hints, all endpoints are returned.
     pub fn endpoints_for(&self, local: bool, node: &str, zone: Option<&str>) -> Vec<&Endpoint> {
         let all = || self.endpoints.iter();
         if local {

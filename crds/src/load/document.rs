@@ -47,8 +47,8 @@ impl SourceLines {
                 .ok()
                 .and_then(|index: usize| Some((self.items.get(index)?, rest))),
             None => {
-                // Try each separator in the path as the end of the first key. A key can itself
-                // contain dots, as label names do.
+                // A key can contain dots, as in `app.kubernetes.io/name`, so the first separator
+                // does not always end the key. Try splitting the path at each separator.
                 let path = path.strip_prefix('.').unwrap_or(path);
                 let ends = path.match_indices(['.', '[']).map(|(end, _)| end).take(16);
                 let mut splits = ends.chain([path.len()]).map(|end| path.split_at(end));
@@ -255,8 +255,8 @@ fn convert_yaml_to_json(node: Spanned<YamlNode>, source: &str) -> (Value, Source
 
 /// Returns whether the number at `location` is written with a decimal point or an exponent.
 ///
-/// This check needs the source text, because the YAML parser also reads integers with a leading `0`
-/// as floats. kubectl reads those integers as octal.
+/// The parsed value does not show this. The YAML parser also returns a float for an integer such as
+/// `010`, which kubectl reads as octal.
 fn is_float_literal(source: &str, location: Location) -> bool {
     let offset = location.span().byte_offset();
     let rest = offset.and_then(|offset| source.get(usize::try_from(offset).ok()?..));

@@ -20,7 +20,8 @@ pub struct GroupReport {
     /// The key management protocol of the key servers.
     #[serde(default)]
     pub protocol: KeyProtocol,
-    /// Whether the member is registered. Becomes false if the member is excluded from the group.
+    /// Whether the member is registered. Becomes false if the key server removes the member from
+    /// the group.
     pub registered: bool,
     /// Key server of the last registration.
     pub key_server: Option<SocketAddr>,
@@ -42,7 +43,8 @@ pub struct GroupReport {
     /// The Sender-ID that the key server assigned.
     #[serde(rename = "senderID")]
     pub sender_id: Option<u32>,
-    /// The member's estimate of the group clock (pseudotime), which time-based anti-replay uses.
+    /// The member's estimate of the pseudotime, a clock that the group shares for time-based
+    /// anti-replay.
     pub pseudotime_milliseconds: Option<u64>,
     /// Revision of the policy in effect.
     pub policy_revision: Option<u64>,
@@ -128,7 +130,8 @@ pub enum KeyPhase {
     Retiring,
 }
 
-/// A source of packets that were dropped as replayed, outside the time window, or unencrypted.
+/// A sender whose packets were dropped because they were replayed, were unencrypted, or had a
+/// timestamp outside the anti-replay window.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DropSourceReport {

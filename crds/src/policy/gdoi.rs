@@ -60,8 +60,8 @@ impl GroupPolicy {
         associations.len() == 0 || associations.any(|it| !it.encryption.is_cbc())
     }
 
-    /// Lists the security guarantees that the group loses by enabling GDOI. Each entry is one
-    /// sentence. The list is empty if GDOI is disabled.
+    /// Describes the security guarantees that the group gives up by accepting GDOI, the predecessor
+    /// of G-IKEv2. Returns one sentence per guarantee, or nothing if GDOI is disabled.
     pub fn gdoi_losses(&self) -> Vec<&'static str> {
         let Some(gdoi) = &self.registration.gdoi else {
             return Vec::new();

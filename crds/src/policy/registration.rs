@@ -10,11 +10,11 @@ use super::validate::PolicyErrors;
 /// Maximum number of IKE proposals per group.
 const MAX_PROPOSALS: usize = 8;
 
-/// Registration settings: IKE proposals, concurrency limits and behaviour during quorum loss.
+/// Registration settings: IKE proposals, concurrency limits and behaviour without a Raft quorum.
 ///
-/// A key server learns a member's group only after authentication. Until then, the server applies
-/// the strictest settings among all of its groups. The exception is `without_quorum`, which always
-/// comes from the member's own group.
+/// A key server can serve several groups, and learns which one a member wants only after
+/// authentication. Until then, it applies the strictest settings of all its groups. Only
+/// `without_quorum` is always taken from the requested group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
@@ -28,8 +28,8 @@ pub struct RegistrationPolicy {
     /// Maximum number of concurrent registrations per key server. If 0, only the server's capacity
     /// limits them.
     pub request_limit: u32,
-    /// Admission limit, as a percentage (1 to 100) of a key server's IKE SA capacity. At this
-    /// limit, the key server rejects new registrations.
+    /// Load at which a key server starts to reject new registrations, as a percentage (1 to 100) of
+    /// its IKE SA capacity.
     pub resource_threshold_percent: u8,
     /// Settings for GDOI members; absent if the group does not admit them.
     #[cfg_attr(feature = "resources", schemars(with = "Option<GdoiPolicy>"))]

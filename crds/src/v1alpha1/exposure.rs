@@ -24,8 +24,7 @@ pub enum Outsiders {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ExposureStatus {
-    /// Start of the reporting period. All workloads have been recording their unencrypted flows
-    /// since this time.
+    /// Start of the period that this report covers for every workload.
     #[schemars(schema_with = "date_time_schema")]
     pub since_time: Time,
     /// Time at which the list of flows was last updated.
@@ -44,8 +43,8 @@ pub struct ExposureStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 2147483647))]
     pub unobserved_pods: i32,
-    /// The unencrypted flows. If there are too many to list, connections from non-members take
-    /// priority.
+    /// The unencrypted flows. If the list must be truncated, connections from non-members are kept
+    /// first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = MAX_EXPOSED_FLOWS))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
@@ -105,7 +104,7 @@ pub enum ExposureReason {
     Migrating,
     /// The peer is a member, but no rule in the group's policy matches the flow.
     NoRule,
-    /// The configuration exempts the flow from encryption. The exemption is a preset (such as
-    /// cluster DNS), a `bypass` entry or a `Deny` rule.
+    /// The configuration exempts the flow from encryption, through `failClosed.presets` (such as
+    /// `ClusterDNS`), `bypass` or a `Deny` rule.
     Exception,
 }

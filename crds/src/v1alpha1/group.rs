@@ -141,10 +141,9 @@ pub struct GetVpnGroupSpec {
     /// `ReceiveOnly` to migrate an existing network step by step.
     #[serde(default)]
     pub direction: Direction,
-    /// Settings for turning encryption on or off gradually, without packet loss. If set, the
-    /// operator rolls out changes to `direction` in steps. It does so for the `direction` of the
-    /// group and of each GroupMember. Existing traffic stays unencrypted until the affected members
-    /// are ready.
+    /// Settings for turning encryption on or off without packet loss. If set, the operator rolls
+    /// out a change of `direction` in steps, whether it is made here or in a GroupMember. Existing
+    /// traffic stays unencrypted until the affected members are ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<Migration>,
     /// Delivery mode for multicast traffic. `Multicast`: the sender sends one packet, which the
@@ -157,8 +156,9 @@ pub struct GetVpnGroupSpec {
     /// `externalKeyServers` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers: Option<KeyServers>,
-    /// Another group that provides the key servers for this group. Each group must then authorize
-    /// its own members. An existing group cannot switch between `keyServers` and `keyServersFrom`.
+    /// Another group whose key servers this group shares. Groups that share key servers must each
+    /// authorize their own members. An existing group cannot switch between `keyServers` and
+    /// `keyServersFrom`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers_from: Option<KeyServersFrom>,
     /// Key servers that the operator does not manage, for example in an existing GET VPN network.
@@ -260,8 +260,8 @@ pub struct Traffic {
     #[schemars(range(min = 2560, max = 4294967295i64))]
     pub lifetime_kilobytes: i64,
     /// Number of future traffic keys that members receive in advance. If all key servers are down,
-    /// each future key keeps traffic flowing for about one more key lifetime. Evicting a member
-    /// also replaces the future keys.
+    /// each future key keeps traffic flowing for about one more key lifetime. When a member is
+    /// evicted (banned), the future keys are replaced too.
     #[serde(default = "default_i32::<1>")]
     #[schemars(range(min = 0, max = 3))]
     pub prestaged_keys: i32,
@@ -275,9 +275,9 @@ pub struct Traffic {
     #[serde(default = "default_i32::<15>")]
     #[schemars(range(min = 2, max = 120))]
     pub deactivation_delay_seconds: i32,
-    /// Width of the Sender-ID within the 64-bit IV, in bits. More bits allow more registrations
-    /// before the IDs are exhausted and all members must re-register. Fewer bits allow more packets
-    /// per sender: 2^(64 - `senderIDBits`).
+    /// Size of the Sender-ID in bits. Each registration takes a new Sender-ID, which prefixes the
+    /// 64-bit IV to keep it unique. When the IDs run out, all members must re-register. More bits
+    /// delay that, but allow fewer packets per sender: 2^(64 - `senderIDBits`).
     #[serde(default = "default_i32::<24>", rename = "senderIDBits")]
     #[schemars(range(min = 8, max = 32), extend("enum" = [8, 12, 16, 24, 32]))]
     pub sender_id_bits: i32,

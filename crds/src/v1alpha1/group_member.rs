@@ -117,10 +117,9 @@ pub struct GroupMemberSpec {
     #[serde(default)]
     pub direction: MemberDirection,
     /// Whether pods accept inbound connections from non-members. `Allow`: pods accept them
-    /// unencrypted. `Deny`: pods reject them. This works only if the group has a `between: Members`
-    /// rule. Pods still accept connections that are exempt from encryption through
-    /// `failClosed.presets`, `bypass`, `bypassPods` or a rule with `action: Deny`. Outbound
-    /// connections are not restricted.
+    /// unencrypted. `Deny`: pods reject them, provided that the group has a `between: Members`
+    /// rule. This field never restricts outbound connections, or traffic that is exempt from
+    /// encryption (`failClosed.presets`, `bypass`, `bypassPods` or a rule with `action: Deny`).
     #[serde(default)]
     pub outsiders: Outsiders,
     /// Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: switch if a NAT is
@@ -240,7 +239,8 @@ pub struct Flow {
     #[schemars(length(min = 1, max = 63))]
     #[x_kube(validation = DNS_LABEL_RULE)]
     pub name: String,
-    /// Optional action. The only supported value is `Deny`, which leaves the flow unencrypted.
+    /// Optional action. The only supported value is `Deny`. As in a crypto ACL, it means "do not
+    /// encrypt", not "drop".
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "flow_action_schema")]
     pub action: Option<FlowAction>,
@@ -280,9 +280,9 @@ pub enum FlowAction {
 
 /// Returns the schema of a flow's `action`.
 ///
-/// Unlike [`FlowAction`], the schema lists `Permit`, because users copy it from legacy ACLs. A CEL
-/// rule then rejects `Permit` with a helpful message. `Permit` means "encrypt", but key servers
-/// generate no keys for a GroupMember's own flows. The member would have to drop the packets.
+/// `Permit` (encrypt) is not supported. Key servers generate no keys for flows that a GroupMember
+/// defines, so the packets would be dropped. Users still copy `Permit` from legacy ACLs. The schema
+/// therefore lists it, unlike [`FlowAction`], so that a CEL rule can explain the error.
 fn flow_action_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",

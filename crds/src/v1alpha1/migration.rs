@@ -29,9 +29,10 @@ pub struct Migration {
     /// the failure clears.
     #[serde(default)]
     pub on_failure: OnFailure,
-    /// Action to take if a migration step would break an open Service connection. A migration moves
-    /// Service DNAT from the node to the member. A connection breaks if its DNAT cannot be moved.
-    /// `Wait`: wait until the connection closes. `Reset`: proceed and break the connection.
+    /// Action to take if a migration step would break an open connection to a Service. A node
+    /// cannot DNAT encrypted packets, so the migration moves each connection's DNAT into the client
+    /// pod. Where that is not possible, `Wait` waits until the connection closes, and `Reset`
+    /// proceeds and breaks it.
     #[serde(default)]
     pub open_connections: OpenConnections,
     /// Whether the migration is running or paused. `Automatic`: the operator advances as soon as it
@@ -90,8 +91,8 @@ pub enum MigrationMode {
     Paused,
 }
 
-/// A step in the migration from plaintext to encryption. If two pods are at different steps, the
-/// earlier step applies to the traffic between them.
+/// A step in the rollout of encryption, in order from plaintext to fully encrypted. Two pods at
+/// different steps communicate as if both were at the earlier step.
 #[derive(
     Clone,
     Copy,
@@ -141,8 +142,9 @@ pub struct MigrationStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 8192))]
     pub failure: Option<String>,
-    /// Hash of the `getvpn.dev/retry-requested-at` annotation at the time of the rollback. The
-    /// operator retries the migration when the annotation changes.
+    /// Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration was
+    /// rolled back. Users request a retry by changing the annotation, which the operator detects by
+    /// comparing it with this hash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub last_handled_retry: Option<String>,

@@ -53,8 +53,8 @@ pub struct PodFlow {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
-    // Reject empty selectors, because they match everything. A selector can also become empty when
-    // the API server prunes unknown fields.
+    // Reject empty selectors, because they match everything. This also catches a selector whose
+    // only field is misspelled, since the API server prunes unknown fields.
     validation = ("(has(self.matchLabels) && size(self.matchLabels) > 0) || has(self.matchExpressions)", "must name at least one label"),
 )]
 pub struct LabelSelector {

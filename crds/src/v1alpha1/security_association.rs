@@ -124,12 +124,10 @@ pub enum Encryption {
 
 /// Returns the schema of `transform.encryption`.
 ///
-/// Unlike [`Encryption`], the schema lists CBC ciphers without an HMAC, because users copy these
-/// names from legacy configurations. A CEL rule rejects these ciphers and suggests a replacement.
-/// The standard error for an unknown enum value has no such hint.
-///
-/// CBC without an HMAC provides no integrity. CBC IVs are also random, so they cannot carry a
-/// per-sender counter.
+/// CBC without an HMAC is not supported. It provides no integrity, and its random IVs cannot carry
+/// a per-sender counter. Users still copy names such as `AES256CBC` from legacy configurations. The
+/// schema therefore lists them, unlike [`Encryption`], so that a CEL rule can reject them and
+/// suggest a replacement.
 fn encryption_schema(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -167,11 +165,11 @@ pub enum Encapsulation {
         .message("only one of `windowSeconds` and `windowMilliseconds` may be set").field_path(".windowMilliseconds"),
 )]
 pub struct AntiReplay {
-    /// Anti-replay mode. `TimeBased`: each packet carries a timestamp from the group clock
-    /// (pseudotime). Receivers drop packets that are older than the time window. A per-sender
-    /// packet counter detects duplicates. `Counter`: only the packet counter is checked. A
-    /// restarted member forgets the counters, so an old packet can be replayed to it once while the
-    /// key is valid. `Disabled`: replays are not detected.
+    /// Anti-replay mode. `TimeBased`: packets carry a timestamp from the group's shared clock
+    /// (pseudotime) and a per-sender counter. Receivers drop duplicates and packets older than the
+    /// time window. `Counter`: receivers check only the counter. They forget the counters when they
+    /// restart, so an attacker can then replay each old packet once while its key is valid.
+    /// `Disabled`: replays are not detected.
     #[serde(default)]
     pub mode: AntiReplayMode,
     /// Maximum age of an accepted packet in seconds, for mode 'TimeBased'. Defaults to 5, unless

@@ -27,8 +27,8 @@ const GENERATOR: U2048 = U2048::from_u8(2);
 static MONTGOMERY_PARAMS: LazyLock<FixedMontyParams<{ U2048::LIMBS }>> =
     LazyLock::new(|| FixedMontyParams::new_vartime(PRIME));
 
-/// A 256-bit Diffie-Hellman private exponent. RFC 3526 §8 recommends an exponent size of twice the
-/// group's strength. It estimates that strength at 110 to 160 bits.
+/// A 256-bit Diffie-Hellman private exponent. The size is within the 220 to 320 bits that RFC 3526
+/// §8 recommends, which is twice the group's estimated strength.
 pub(super) struct PrivateExponent(Zeroizing<U256>);
 
 impl PrivateExponent {
@@ -45,9 +45,11 @@ impl PrivateExponent {
         mod_pow(&GENERATOR, &self.0).as_bytes().to_vec()
     }
 
-    /// Computes the shared secret. Returns `None` if the peer's public value is outside `2..=p-2`,
-    /// because the secret would be predictable. The modulus p is a safe prime, so this range check
-    /// also rules out small subgroups.
+    /// Computes the shared secret.
+    ///
+    /// Returns `None` if the peer's public value is outside `2..=p-2`, where p is the modulus. Such
+    /// a value makes the secret predictable. No separate small-subgroup check is needed, because p
+    /// is a safe prime.
     pub(super) fn compute_shared_secret(&self, peer: &[u8; MODULUS_LEN]) -> Option<Secret> {
         let peer = U2048::from_be_slice(peer);
         let max_value = PRIME.as_ref().wrapping_sub(&GENERATOR);

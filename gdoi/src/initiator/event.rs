@@ -39,8 +39,9 @@ pub enum InitiatorError {
     /// Certificate authentication of the key server failed.
     #[error("failed to authenticate the key server: {0}")]
     KeyServerAuth(CertificateAuthError),
-    /// The group policy is unusable. Holds the parse error and the policy's traffic selectors.
-    /// Matching traffic must not be sent in plaintext.
+    /// The member cannot use the group policy. Holds the parse error and the selectors of the
+    /// traffic that the policy was meant to encrypt. The caller must not send that traffic in
+    /// plaintext.
     #[error("cannot use the group policy: {0}")]
     InvalidPolicy(#[source] WireError, Vec<TekSelector>),
     /// The keys are malformed or do not match the policy.
@@ -51,8 +52,8 @@ pub enum InitiatorError {
     Configuration(&'static str),
 }
 
-/// Returns a hint that lists the likely causes of a timeout. Key servers drop failed requests
-/// silently, so the hint depends only on which message went unanswered.
+/// Returns a hint about the likely causes of a timeout. Key servers drop bad requests without
+/// sending an error, so the only clue is which request timed out.
 fn likely_timeout_causes(exchange: ExchangeType, message: u8) -> &'static str {
     match (exchange, message) {
         (ExchangeType::MAIN_MODE, 1) => {

@@ -274,9 +274,9 @@ impl Initiator {
         let Some(credentials) = &self.config.certificate else {
             let (identity, last_block) =
                 verify_psk_auth(keys, Role::Responder, transcript, iv, header, message).ok()??;
-            // If the key server is behind a NAT, accept any IP address as its identity. The member
-            // does not know the server's private address. This is safe because the pre-shared key
-            // already authenticates the server at the configured address.
+            // A key server behind a NAT identifies itself by a private address that the member does
+            // not know, so accept any IP address as its identity. This is safe because the
+            // pre-shared key has already authenticated the server.
             let peer_behind_nat = self.nat.peer_behind_nat && identity.is_ip_address();
             return (is_expected_identity(&identity) || peer_behind_nat)
                 .then_some((identity, last_block));

@@ -72,8 +72,8 @@ impl PullExchange {
         Ok(message)
     }
 
-    /// Builds the key request (GROUPKEY-PULL message 3). If the member needs several Sender-IDs,
-    /// the request specifies how many.
+    /// Builds the key request (GROUPKEY-PULL message 3). It includes the number of Sender-IDs
+    /// (per-sender IV prefixes) only if the member needs more than one.
     fn build_key_request(
         &mut self,
         protection: &MessageProtection,
@@ -109,8 +109,9 @@ impl PullExchange {
         Ok(())
     }
 
-    /// Parses the key response (GROUPKEY-PULL message 4). Returns the latest rekey sequence number
-    /// and the downloaded keys. A group without a KEK has no sequence number.
+    /// Parses the key response (GROUPKEY-PULL message 4). Returns the sequence number of the
+    /// group's latest rekey, and the keys. The number is absent if the group has no KEK and so
+    /// sends no rekeys.
     fn parse_key_response(
         &self,
         payloads: &Payloads<'_>,
@@ -221,8 +222,8 @@ impl Initiator {
             sa.pull = Some(pull);
             return;
         };
-        // Advance the IV, because the message is now authenticated. From here on, invalid content
-        // aborts the registration instead of being ignored.
+        // The message is authentic, so advance the CBC IV chain. Any later error comes from the
+        // real key server, and therefore aborts the registration instead of being ignored.
         pull.iv = decrypted.next_iv;
         let result = if pull.state == PullState::AwaitingPolicy {
             pull.process_policy_response(&payloads)

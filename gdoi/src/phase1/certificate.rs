@@ -72,8 +72,9 @@ impl Credentials {
         })
     }
 
-    /// Appends one CERTREQ payload per trusted CA. Many peers send no certificate without a
-    /// CERTREQ. If there are too many CAs, appends one empty CERTREQ instead, which matches any CA.
+    /// Appends certificate requests (CERTREQ), without which many peers send no certificate. Each
+    /// request names one trusted CA. If there are more than [`MAX_CERT_REQUESTS`] CAs, appends a
+    /// single empty request, which means "any CA".
     pub(crate) fn push_cert_requests(&self, chain: &mut PayloadChain) -> Result<(), WriteError> {
         let mut names = self.trust_anchors.ca_subjects();
         if names.len() > MAX_CERT_REQUESTS {

@@ -1,8 +1,8 @@
-//! The established phase 1 SA. Both the initiator and the responder use this module.
+//! An established IKEv1 phase 1 SA, on either the initiator or the responder.
 //!
-//! The SA provides the message IDs and IVs for later exchanges. It also handles Informational
-//! exchanges (RFC 2409 §5.7). An Informational exchange is a single unacknowledged message. Dead
-//! peer detection sends its request and its response as separate exchanges (RFC 3706).
+//! The SA provides the message IDs and IVs of later exchanges. It also handles Informational
+//! exchanges (RFC 2409 §5.7). In IKEv1, each of these is a single unacknowledged message. A dead
+//! peer detection request and its response are therefore two exchanges (RFC 3706).
 
 use std::collections::BTreeSet;
 

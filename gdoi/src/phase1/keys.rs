@@ -50,7 +50,7 @@ pub(super) fn derive_keys_from_skeyid(
         let parts: [&[u8]; 4] = [previous, shared.as_bytes(), &cookies, &[number]];
         hash.hmac(skeyid.as_bytes(), &parts)
     };
-    // Compute SKEYID_d as the input for SKEYID_a. GDOI does not otherwise use SKEYID_d.
+    // GDOI derives no traffic keys from SKEYID_d. It is needed only to derive SKEYID_a.
     let skeyid_d = step(&[], 0);
     let authentication = step(skeyid_d.as_bytes(), 1);
     let encryption = step(authentication.as_bytes(), 2);

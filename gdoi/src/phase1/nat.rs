@@ -52,8 +52,9 @@ impl NatDiscovery {
         chain.push_bytes(PayloadType::NAT_DISCOVERY, &self.hash_endpoint(self.local))
     }
 
-    /// Detects NATs from the peer's NAT-D payloads. The peer can send one payload for each of its
-    /// source addresses. A message without NAT-D payloads means no NAT.
+    /// Detects NATs by comparing the address hashes in the peer's NAT-D payloads with the addresses
+    /// seen locally. A multihomed peer can send several source hashes. Reports no NAT if there are
+    /// no NAT-D payloads.
     pub(crate) fn detect_nat(&self, payloads: &Payloads<'_>) -> NatDetection {
         let mut digests = payloads
             .bodies_of_type(PayloadType::NAT_DISCOVERY)

@@ -162,11 +162,9 @@ pub(crate) fn build_offer(
     })
 }
 
-/// Selects the first proposal in `accepted` that the peer offers with the given authentication
-/// method.
-///
-/// Returns that proposal and the SA payload for the response. The payload echoes the selected
-/// transform unchanged.
+/// Selects the first proposal in `accepted` that the peer also offers with the given authentication
+/// method. Returns the proposal and the response's SA payload, which contains an exact copy of the
+/// peer's transform.
 pub(crate) fn select_proposal(
     offer: &Phase1Offer,
     accepted: &[Proposal],

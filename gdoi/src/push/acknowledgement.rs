@@ -12,8 +12,8 @@ use crate::crypto::HashAlgorithm;
 use crate::phase1::main_mode::parse_unencrypted_payloads;
 use crate::wire::{ExchangeType, Header, PayloadChain, PayloadType, WireError};
 
-/// Values of the KDF's length parameter for the acknowledgement MAC key, in bits. RFC 8263 §4 is
-/// inconsistent about this parameter. Senders use the first value, and receivers try both.
+/// Candidate values, in bits, for the length input of the KDF that derives the acknowledgement MAC
+/// key. RFC 8263 §4 can be read as requiring either. This crate sends with 512 and accepts both.
 const ACK_KDF_LENGTHS_BITS: [u16; 2] = [512, 256];
 
 /// A received acknowledgement. It is unauthenticated until [`Acknowledgement::verify`] succeeds.

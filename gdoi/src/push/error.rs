@@ -7,7 +7,7 @@ use crate::wire::WireError;
 pub enum PushError {
     /// The ISAKMP header is not that of a GROUPKEY-PUSH message, or its length field does not match
     /// the datagram.
-    #[error("not a GROUPKEY-PUSH message")]
+    #[error("not a GROUPKEY-PUSH message (GDOI rekey): invalid ISAKMP header")]
     Header,
     /// The message's SPI matches no known KEK.
     #[error("unknown KEK")]
@@ -27,12 +27,14 @@ pub enum PushError {
     /// The signature does not verify.
     #[error("invalid rekey signature")]
     Signature,
-    /// The rekey has a valid signature, but is malformed or carries an unsupported policy. A
-    /// retransmission would be rejected as a replay, so the member must register again.
+    /// The rekey has a valid signature, but is malformed or carries an unsupported policy. The
+    /// member must register again. A retransmission cannot help, because replay protection has
+    /// already recorded the sequence number.
     #[error("authenticated rekey is malformed or unsupported: {0}")]
     Unreadable(#[from] WireError),
-    /// The rekey has a valid signature, but its keys do not match the policy. A retransmission
-    /// would be rejected as a replay, so the member must register again.
+    /// The rekey has a valid signature, but its keys do not match the policy. The member must
+    /// register again. A retransmission cannot help, because replay protection has already recorded
+    /// the sequence number.
     #[error("invalid rekey content: {0}")]
     Content(&'static str),
     /// The KEK received during registration is unusable.

@@ -17,8 +17,8 @@ pub use message::{AcceptedPush, DeletedSas, PushOutcome};
 /// replaced KEKs.
 const MAX_KEKS: usize = 4;
 
-/// How long an expired or deleted KEK is kept. The member needs the KEK to acknowledge late
-/// retransmissions of a rekey.
+/// How long a KEK stays in memory after it expires or the key server deletes it. The member still
+/// needs it to acknowledge late retransmissions of a rekey.
 const EXPIRED_KEK_RETENTION: Duration = Duration::from_secs(60);
 
 /// Receiver of rekey (GROUPKEY-PUSH) messages for one group. Holds the group's KEKs.
@@ -27,13 +27,13 @@ pub struct Receiver {
     keks: Vec<KekState>,
     /// Member identity sent in acknowledgements.
     identity: Identification,
-    /// Traffic selectors from the last rekey that had a valid signature but unusable content. The
-    /// member must not send matching traffic in plaintext.
+    /// Selectors of the traffic that the last authentic but unusable rekey was meant to encrypt.
+    /// They are kept so that the member does not send that traffic in plaintext.
     rejected_selectors: Vec<TekSelector>,
 }
 
-/// Identifier of a member's latest rekey: the SPI of the newest KEK, and the last sequence number
-/// received under it.
+/// A member's position in the sequence of rekeys: the SPI of its newest KEK, and the sequence
+/// number of the last rekey encrypted with that KEK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LatestRekeyId(pub RekeySpi, Option<u32>);
 
@@ -106,11 +106,11 @@ impl Receiver {
         Ok((!receiver.keks.is_empty()).then_some(receiver))
     }
 
-    /// Installs the KEK from a new registration.
+    /// Installs the KEK that the member received by registering.
     ///
-    /// A registration can race with a rekey, so its data about a known KEK can be stale. To prevent
-    /// replays, this method never lowers a known KEK's sequence number. Stale data also cannot
-    /// restore a deleted KEK.
+    /// A rekey can arrive during the registration, so the receiver may already have newer state for
+    /// the same KEK. That state wins: a deleted KEK stays deleted, and the sequence number is never
+    /// lowered, which would allow replays.
     ///
     /// # Errors
     /// [`PushError::Setup`] if the KEK is unusable. The receiver is then unchanged.
@@ -159,12 +159,11 @@ impl Receiver {
         self.find_matching_kek(registration).is_some()
     }
 
-    /// Returns whether `registration` is outdated: the receiver already has a later rekey or a
-    /// newer KEK.
+    /// Returns whether the receiver already has a later rekey or a newer KEK than `registration`.
     ///
-    /// There are two possible causes. If [`Self::latest_rekey_id`] changed while the member was
-    /// registering, a rekey overtook the registration response. Otherwise, the key server's state
-    /// was rolled back.
+    /// To find the cause, compare [`Self::latest_rekey_id`] before and after registering. If it
+    /// changed, a newer rekey arrived before the registration response. If not, the key server has
+    /// reverted to older state.
     pub fn is_registration_outdated(&self, registration: &Registration) -> bool {
         let newest = self.keks.last().map(|state| state.kek.spi);
         self.find_matching_kek(registration).is_some_and(|state| {
@@ -180,8 +179,8 @@ impl Receiver {
         state.kek.has_iv_and_key(&keys.iv_and_key).then_some(state)
     }
 
-    /// Returns and clears the traffic selectors of the last rejected rekey. The member must not
-    /// send matching traffic in plaintext.
+    /// Takes the selectors of the traffic that the last rejected rekey was meant to encrypt. The
+    /// member must not send that traffic in plaintext.
     ///
     /// Call this after [`Self::handle_message`] returns [`PushError::Unreadable`] or
     /// [`PushError::Content`].

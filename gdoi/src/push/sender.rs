@@ -59,8 +59,9 @@ pub fn build_datagram(
         flags: FLAG_ENCRYPTED,
         message_id: 0,
     };
-    // Compute the message length for the signed ISAKMP header. Count the signature but not the
-    // padding, as the reference implementation does. RFC 6407 §4 leaves this unspecified.
+    // The signature covers the ISAKMP header, including its length field. RFC 6407 §4 does not
+    // specify which length to sign. Follow the reference implementation: include the signature
+    // payload, but not the cipher padding.
     let length = HEADER_LENGTH.saturating_add(chain.as_bytes().len());
     let signed = chain.as_bytes().len() - PAYLOAD_HEADER_LENGTH - signature_length;
     let signature = key.sign(

@@ -62,9 +62,9 @@ impl Responder {
         {
             claimed
         } else if auth_state.behind_nat {
-            // Identify a member behind a NAT by its public address, and ignore the identity that it
-            // claims. The pre-shared key is looked up by address, so it authenticates only the
-            // address. Trusting the claim would allow impersonation.
+            // The member is behind a NAT, so use its public address as its identity. That address
+            // selected the pre-shared key, so nothing else is authenticated. Trusting the member's
+            // ID payload would allow impersonation.
             Identification::from_ip_address(address)
         } else {
             return Err(RejectReason::Identity);

@@ -8,19 +8,19 @@ use gikev2::wire::Identification;
 
 use crate::phase1::{self, Credentials, Proposal};
 
-/// Pre-shared key lookup by IP address. Main mode needs the key before it can decrypt the member's
-/// identity.
+/// Lookup of pre-shared keys by IP address. IKEv1 main mode cannot look them up by identity,
+/// because the key is needed to decrypt the identity.
 pub trait PreSharedKeys: Send + Sync {
     /// Returns the pre-shared key for the peer at `address`. For a peer behind a NAT, `address` is
     /// the translated address.
     fn key(&self, address: IpAddr) -> Option<&Secret>;
 
-    /// Returns whether the member at `address` can claim `identity`. Applies to pre-shared key
-    /// authentication.
+    /// Returns whether a member that authenticated with the pre-shared key for `address` may use
+    /// `identity`.
     ///
-    /// By default, a member can claim only its own address. This stops members that share a key
-    /// from impersonating each other. If this method returns `false` for a member behind a NAT, the
-    /// responder still accepts the member but uses `address` as its identity.
+    /// By default, the identity must be `address` itself, so members that share a key cannot
+    /// impersonate each other. On `false`, the responder rejects the member, unless it is behind a
+    /// NAT. In that case, the responder replaces the identity with `address`.
     fn allows_identity(&self, address: IpAddr, identity: &Identification) -> bool {
         phase1::identity_matches_address(identity, address)
     }
@@ -58,8 +58,8 @@ impl Config {
 
 /// Resource limits and timeouts that keep a key server responsive under load.
 ///
-/// An IKEv1 responder must allocate state on main mode message 1. The source address of that
-/// message can be spoofed. It is not confirmed until message 3 arrives.
+/// IKEv1 is open to floods from spoofed addresses. The responder must allocate state for main mode
+/// message 1, but only message 3 proves that the source address is real.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of half-open (unauthenticated) SAs.

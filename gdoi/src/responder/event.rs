@@ -38,8 +38,10 @@ pub enum Event {
         /// The requesting member and the requested group.
         request: Box<RegistrationRequest>,
     },
-    /// The member accepted the policy, which proves that its request was not a replay. Either add
-    /// the member to the group and call [`super::Responder::send_keys`], or call
+    /// The member accepted the policy and now requests the keys. This second request proves that
+    /// the first was not a replay.
+    ///
+    /// Either add the member to the group and call [`super::Responder::send_keys`], or call
     /// [`super::Responder::reject_registration`].
     Accepted {
         /// Handle that identifies this registration when the caller responds.
@@ -97,7 +99,7 @@ pub enum RejectReason {
     )]
     NoCertificate,
     /// None of the peer's proposals is acceptable.
-    #[error("no proposal chosen")]
+    #[error("no proposal chosen: the peer offered no acceptable phase 1 algorithms")]
     NoProposalChosen,
     /// The peer's Diffie-Hellman public value is invalid.
     #[error("invalid Diffie-Hellman public value from the peer")]
@@ -106,10 +108,10 @@ pub enum RejectReason {
     #[error("too many half-open phase 1 SAs")]
     HalfOpenLimit,
     /// The limit on established SAs was reached.
-    #[error("too many phase 1 SAs")]
+    #[error("the key server has reached its limit on established phase 1 SAs")]
     AssociationLimit,
     /// The SA has reached its limit on the number of exchanges.
-    #[error("too many exchanges on one phase 1 SA")]
+    #[error("too many exchanges on one phase 1 SA; the peer must establish a new SA")]
     ExchangeLimit,
     /// The peer uses a different pre-shared key, or the message was modified in transit.
     #[error("authentication failed: possible pre-shared key mismatch")]
@@ -155,7 +157,7 @@ pub enum RespondError {
     Stale,
     /// The keys do not match the policy that was sent to the member. The string describes the
     /// mismatch.
-    #[error("cannot send invalid keys to the member: {0}")]
+    #[error("cannot send the group keys to the member, because they are invalid: {0}")]
     Keys(&'static str),
     /// The policy or the keys cannot be encoded.
     #[error("failed to encode the response: {0}")]

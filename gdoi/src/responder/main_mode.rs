@@ -71,8 +71,8 @@ impl Responder {
             })
             .and_then(|()| phase1::push_vendor_ids(&mut chain, ke_state.nat_traversal))
             .and_then(|()| unencrypted_header(cookies, header).build_unencrypted_message(&chain));
-        // Report an encoding error as `NoProposalChosen`. Encoding should never fail, because the
-        // response only echoes part of the request and so fits in a datagram.
+        // Encoding should never fail: the response only echoes part of the request, so it fits in a
+        // datagram. `NoProposalChosen` is just a fallback.
         let response = response.map_err(|_| RejectReason::NoProposalChosen)?;
         let mut request = ResponseCache::new(message);
         self.queue_datagram(reply_path, request.cache_response(response));

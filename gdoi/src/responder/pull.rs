@@ -58,8 +58,8 @@ impl Responder {
             .phase1
             .decrypt_and_verify_first_message(header, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
-        // Insert the exchange in the `Done` state before parsing the request. If parsing fails, it
-        // stays `Done`, so retransmissions are ignored.
+        // Record the exchange as `Done` until the request has been parsed. A malformed request then
+        // leaves a finished exchange behind, and its retransmissions are ignored.
         let pull = established
             .pulls
             .entry(header.message_id)

@@ -161,8 +161,8 @@ impl<T: Copy + PartialEq> EnumAttribute<T> {
         found.ok_or_else(|| attributes.missing_attribute_error(self.field))
     }
 
-    /// Writes this attribute with the wire value for `variant`. The `self.values` table must list
-    /// every variant, because a missing variant is silently skipped.
+    /// Writes this attribute with the wire value of `variant`. Writes nothing if `variant` is
+    /// missing from `self.values`, so that table must be complete.
     pub(crate) fn write(&self, writer: &mut Writer, variant: T) {
         let mut values = self.values.iter();
         if let Some((value, _)) = values.find(|(_, other)| *other == variant) {

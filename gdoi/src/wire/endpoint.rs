@@ -7,7 +7,8 @@ use gikev2::wire::reader::Reader;
 use gikev2::wire::writer::Writer;
 use gikev2::wire::{AddressRange, ParseError};
 
-/// The ISAKMP ID types for IPv4, as `([single address, subnet, range], address length in bytes)`.
+/// The ISAKMP ID types ID_IPV4_ADDR, ID_IPV4_ADDR_SUBNET and ID_IPV4_ADDR_RANGE, followed by the
+/// length of an IPv4 address in bytes.
 const IPV4_ID_TYPES: ([u8; 3], usize) = ([1, 4, 7], 4);
 const IPV6_ID_TYPES: ([u8; 3], usize) = ([5, 6, 8], 16);
 
@@ -55,8 +56,8 @@ impl Endpoint {
         Ok(Self { addresses, port })
     }
 
-    /// Writes the ID type, port, length and identification data. If the address range is a subnet,
-    /// writes it as address and mask. Routers have no other way to express a subnet.
+    /// Writes the ID type, port, length and identification data. A subnet is written as address and
+    /// mask rather than as a range, because routers support only that form.
     pub(super) fn write(&self, writer: &mut Writer) {
         let (start, end) = (self.addresses.start(), self.addresses.end());
         let ([single, subnet, range], size) = if start.is_ipv4() {
@@ -104,8 +105,8 @@ fn subnet_range(address: IpAddr, mask: IpAddr) -> Option<AddressRange> {
 
 /// Returns the subnet mask of `range`, or `None` if the range is not a subnet.
 fn subnet_mask(range: AddressRange) -> Option<IpAddr> {
-    /// Returns whether a start address and a host mask describe a subnet. The mask must have the
-    /// form `0…01…1`. The start address must have no host bits set.
+    /// Returns whether the range that starts at `first` is a CIDR block. `host_mask` (the inverted
+    /// netmask) must have the form `0…01…1`, and those bits must be zero in `first`.
     fn is_aligned_subnet(host_mask: u128, first: u128) -> bool {
         host_mask & host_mask.wrapping_add(1) == 0 && first & host_mask == 0
     }

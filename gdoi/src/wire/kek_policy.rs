@@ -37,8 +37,8 @@ const ATTR_ACK_REQUESTED: EnumAttribute<()> = EnumAttribute::new(
     "1 (HMAC-SHA-256 with the KEK)",
     &[(1, ())],
 );
-/// First private-use attribute type in an SA KEK payload. The parser ignores private-use
-/// attributes. This is safe because routers use them only for rekey settings.
+/// Start of the private-use (vendor-specific) attribute types in an SA KEK payload. Unlike other
+/// unknown attributes, these are safe to ignore, because routers use them only for rekey settings.
 const FIRST_PRIVATE_ATTRIBUTE: u16 = 128;
 
 /// Policy of a KEK. Only AES-CBC encryption and RSA PKCS #1 v1.5 signatures are supported.
@@ -58,8 +58,8 @@ pub struct KekPolicy {
     pub lifetime_seconds: u32,
     /// Hash algorithm for rekey signatures.
     pub signature_hash: HashAlgorithm,
-    /// Size of the rekey signing key in bits. The parser does not validate it, because routers send
-    /// the DER size instead of the modulus size.
+    /// Advertised size of the rekey signing key, in bits. Not validated, because routers send the
+    /// size of the DER-encoded key instead of the size of the RSA modulus.
     pub signature_key_bits: Option<u16>,
     /// Whether the key server requests acknowledgements (RFC 8263).
     pub ack_requested: bool,
@@ -81,9 +81,9 @@ impl KekPolicy {
         let spi = RekeySpi(reader.read_array("SPI of the KEK")?);
         reader.take("SA KEK reserved", 4)?;
         let attributes = Attributes::parse(&mut reader)?;
-        // Reject unknown attributes, but ignore attribute 1 (KEK management algorithm). That
-        // attribute selects a scheme for evicting members. It has no effect unless the key server
-        // also sends keys for the scheme.
+        // Reject unknown attributes, but tolerate attribute 1 (KEK_MANAGEMENT_ALGORITHM). It names
+        // a scheme for revoking a member's keys, such as a logical key hierarchy (LKH). It has no
+        // effect unless the key server also sends keys for that scheme.
         attributes.reject_unknown_attributes(
             "SA KEK",
             |number| matches!(number, 1..=7 | 9 | FIRST_PRIVATE_ATTRIBUTE..),

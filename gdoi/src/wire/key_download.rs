@@ -1,5 +1,5 @@
-//! The Key Download payload (RFC 6407 §5.6). Keys are not wrapped, so only the encryption of the
-//! message protects them.
+//! The Key Download payload (RFC 6407 §5.6). The keys inside it are not encrypted separately (no
+//! key wrap). Only the encryption of the enclosing message protects them.
 
 use gikev2::Secret;
 use gikev2::wire::reader::Reader;

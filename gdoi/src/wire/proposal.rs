@@ -19,7 +19,8 @@ pub struct Phase1Offer {
     /// Domain of interpretation (DOI). Normally 2 (GDOI); older members send 1 (IPsec). The key
     /// server echoes this value.
     pub doi: u32,
-    /// The ISAKMP Situation field: 0 with the GDOI DOI, or 1 with the IPsec DOI.
+    /// The ISAKMP Situation field, whose value depends on `doi`: 0 for GDOI, or 1
+    /// (SIT_IDENTITY_ONLY) for IPsec.
     pub situation: u32,
     /// Proposals in order of preference.
     pub proposals: Vec<Phase1Proposal>,

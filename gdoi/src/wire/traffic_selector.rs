@@ -37,8 +37,9 @@ impl From<&TekPolicy> for TekSelector {
 }
 
 impl TekSelector {
-    /// Extracts the traffic selectors from an authenticated message's SA payloads. Fails closed: if
-    /// any selector is unparsable, returns wildcard selectors for IPv4 and IPv6.
+    /// Extracts the selectors of the traffic to encrypt from an authenticated message's SA
+    /// payloads. If one cannot be parsed, fails closed by returning selectors that match all IPv4
+    /// and IPv6 traffic.
     pub fn from_payloads(payloads: &Payloads<'_>) -> Vec<Self> {
         let policies = payloads.iter_by_type(PayloadType::SECURITY_ASSOCIATION);
         let selectors: Option<Vec<Vec<Self>>> = policies.map(Self::from_sa_payload).collect();

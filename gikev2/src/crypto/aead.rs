@@ -41,7 +41,7 @@ pub enum AeadError {
         found: usize,
     },
     /// The plaintext is longer than the cipher allows.
-    #[error("plaintext too long")]
+    #[error("cannot encrypt: plaintext too long for the AEAD cipher")]
     TooLong,
 }
 

@@ -162,9 +162,10 @@ impl TrustAnchors {
         Err(CertificateError::TooLong)
     }
 
-    /// Checks `path` against the issuer's name constraints and CRLs. `path` lists the certificates
-    /// below the issuer, leaf first. All of them must satisfy the name constraints. The issuer
-    /// signed only the last certificate, so its CRLs apply only to that one.
+    /// Checks the certificates below an issuer, which `path` lists leaf first.
+    ///
+    /// The issuer's name constraints apply to all of them. Its CRLs apply only to the last one,
+    /// which it signed directly.
     fn check_name_constraints_and_revocation(
         &self,
         issuer: &X509Certificate<'_>,

@@ -85,14 +85,14 @@ pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
     }
 }
 
-/// Checks whether GDOI can express the SA's traffic rules. If not, returns a description of the
-/// first unsupported feature. GDOI allows only one source and one destination per policy.
+/// Describes the first feature of the SA's traffic rules that GDOI cannot express, if there is one.
+/// A GDOI policy has only one source and one destination.
 fn find_unsupported_rule_feature(
     association: &SecurityAssociationPolicy,
     transport: &RekeyTransport,
 ) -> Option<&'static str> {
-    // Tolerate a Deny rule that exempts multicast rekeys from ESP. Routers do not need that rule,
-    // because they never apply ESP to rekeys.
+    // Ignore a `Deny` rule that only exempts multicast rekeys from ESP. GDOI does not have to
+    // express it, because routers never apply ESP to rekeys.
     let exempts_rekeys = |rule: &Rule| match transport {
         RekeyTransport::Unicast => false,
         RekeyTransport::Multicast { address, .. } => {

@@ -22,9 +22,9 @@ pub struct Authentication {
     /// the member and the key server.
     #[serde(default)]
     pub mode: AuthenticationMode,
-    /// Secret that holds the pre-shared keys. Pods use the Secret's `key` entry. For other members,
-    /// the entry name is the member's host name or IPv4 address. This field must be set if and only
-    /// if `mode` is 'PreSharedKey'.
+    /// Secret that holds the pre-shared keys. All pods use the entry named `key`. Any other member
+    /// uses the entry named after its host name or IPv4 address. Must be set if and only if `mode`
+    /// is 'PreSharedKey'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pre_shared_key_secret_ref: Option<SecretRef>,
     /// Issuer and lifetime of certificates. May be set only when `mode` is 'Certificate'.
@@ -73,10 +73,9 @@ pub struct CertificateSource {
     #[serde(default = "default_i32::<2592000>")]
     #[schemars(range(min = 300, max = 31536000))]
     pub renew_before_seconds: i32,
-    /// Handling of a member whose certificate has expired. Members that have re-registered with a
-    /// new certificate are not affected. `Exclude`: the group is rekeyed without the member, which
-    /// can rejoin with a valid certificate. `Keep`: the member stays in the group as long as it
-    /// acknowledges rekeys.
+    /// What happens when a member's certificate expires before the member has re-registered with a
+    /// new one. `Exclude`: the group is rekeyed without the member, which can rejoin with a valid
+    /// certificate. `Keep`: the member stays in the group as long as it acknowledges rekeys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub expired_members: ExpiredMembers,
 }
@@ -193,14 +192,14 @@ pub struct Registration {
     #[schemars(length(min = 1, max = 8))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub proposals: Vec<Proposal>,
-    /// Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored. It
-    /// exists only for importing router configurations. Key servers close an IKE SA after ten idle
-    /// seconds.
+    /// Ignored; accepted only so that router configurations can be imported. On a router, this is
+    /// the lifetime of the key server's registration IKE SA, in seconds. getvpn key servers close
+    /// an IKE SA after ten idle seconds.
     #[serde(default = "default_i32::<86400>")]
     #[schemars(range(min = 1, max = 86400))]
     pub key_server_lifetime_seconds: i32,
-    /// Lifetime of the registration IKE SA on the member, in seconds. This field is ignored. It
-    /// exists only for importing router configurations.
+    /// Ignored; accepted only so that router configurations can be imported. On a router, this is
+    /// the lifetime of the member's registration IKE SA, in seconds.
     #[serde(default = "default_i32::<3600>")]
     #[schemars(range(min = 1, max = 86400))]
     pub member_lifetime_seconds: i32,
@@ -210,9 +209,9 @@ pub struct Registration {
     #[serde(default)]
     #[schemars(range(min = 0, max = 99999))]
     pub request_limit: i32,
-    /// Admission limit, as a percentage of a key server's IKE SA capacity. At this limit, the key
-    /// server rejects new members until usage drops. The capacity is 32,768 IKE SAs, of which 4,096
-    /// can be unauthenticated. If several groups share the key servers, the lowest limit applies.
+    /// Load at which a key server starts to reject new members, as a percentage of its capacity. It
+    /// accepts them again when the load drops. The capacity is 32,768 IKE SAs, of which 4,096 can
+    /// be unauthenticated. If several groups share the key servers, the lowest value applies.
     #[serde(default = "default_i32::<75>")]
     #[schemars(range(min = 1, max = 100))]
     pub resource_threshold_percent: i32,

@@ -40,9 +40,9 @@ pub struct KeyServers {
     /// Order in which members try the key servers.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub registration: KeyServerRegistration,
-    /// Dead peer detection between key servers. This field is ignored. It exists only for importing
-    /// router configurations. Key servers always check each other's liveness several times a
-    /// second. They never probe members.
+    /// Ignored; accepted only so that router configurations can be imported. On a router, this
+    /// configures dead peer detection between key servers. getvpn key servers always check each
+    /// other several times a second, and never probe members.
     #[serde(default)]
     pub dead_peer_detection: DeadPeerDetection,
     /// The persistent volume of each key server.
@@ -128,8 +128,9 @@ pub enum ServiceType {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyServerRegistration {
-    /// Network interface for registrations; empty for any. This field is ignored. It exists only
-    /// for importing router configurations. Key servers listen on all interfaces.
+    /// Ignored; accepted only so that router configurations can be imported. On a router, this is
+    /// the network interface for registrations, or empty for any. getvpn key servers listen on all
+    /// interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 15))]
     pub interface_name: Option<String>,
@@ -160,9 +161,9 @@ pub enum KeyServerSelection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DeadPeerDetection {
-    /// DPD mode. `Periodic`: check at a fixed interval. `OnDemand`: check only when a peer seems
-    /// unresponsive. `Disabled`: do not check. Key servers always behave as in `Periodic`. If you
-    /// set another mode, a status condition reports that it has no effect.
+    /// DPD mode. Key servers always use `Periodic`, which checks at a fixed interval. `OnDemand`
+    /// (check only an unresponsive peer) and `Disabled` are accepted, but a status condition
+    /// reports that they have no effect.
     #[serde(default)]
     pub mode: DeadPeerDetectionMode,
     /// Seconds between liveness checks of an idle key server.

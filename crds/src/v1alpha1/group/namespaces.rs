@@ -38,9 +38,9 @@ pub struct AllowedNamespaces {
     /// the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
-    /// Whether pods from other namespaces can use sidecars. `Node`: the node agent must run each
-    /// pod's member process (`placement: Node`), which keeps the keys out of the pod's containers.
-    /// `Sidecar`: sidecars are also allowed. After a change to `Node`, existing sidecars remain
+    /// Where pods from other namespaces may run their member process, which holds the group's keys.
+    /// `Node`: only under the node agent (`placement: Node`), so the keys stay out of the pod's
+    /// containers. `Sidecar`: also in a sidecar. After a change to `Node`, existing sidecars remain
     /// members until their certificates expire.
     #[serde(default)]
     pub placement: MemberPlacement,

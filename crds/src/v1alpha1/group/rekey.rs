@@ -134,8 +134,7 @@ pub struct UnicastRekey {
     #[serde(default = "default_i32::<10>")]
     #[schemars(range(min = 1, max = 60))]
     pub acknowledgement_timeout_seconds: i32,
-    /// Limit on consecutive unacknowledged rekeys. A member that reaches the limit must
-    /// re-register.
+    /// Number of consecutive unacknowledged rekeys after which a member must register again.
     #[serde(default = "default_i32::<3>")]
     #[schemars(range(min = 1, max = 10))]
     pub eviction_threshold: i32,

@@ -40,8 +40,8 @@ pub struct GetVpnGroupStatus {
     /// Summary of the policy built from the group's SecurityAssociations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
-    /// Progress of the migration to encryption. Covers only CIDR-based traffic rules. All members
-    /// take each step together. Present only if `spec.migration` is set.
+    /// Progress of the step-by-step rollout of encryption for rules that match by CIDR. For these
+    /// rules, all members take each step together. Present only if `spec.migration` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,
     /// State of the keys, without key material.
@@ -50,9 +50,9 @@ pub struct GetVpnGroupStatus {
     /// The key that signs rekeys, without key material.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signing_key: Option<SigningKeyStatus>,
-    /// Pod selectors of the group's GroupMembers. The API server rejects a pod that matches a
-    /// selector but lacks a sidecar. Each selector is indexed by one of its labels, such as
-    /// `app=web`. A selector that matches all pods is indexed by the empty string.
+    /// Pod selectors of the group's GroupMembers. The API server uses them to reject selected pods
+    /// that lack a sidecar. The map key is one of the selector's labels, such as `app=web`, or the
+    /// empty string if the selector matches all pods.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "pod_selectors_schema")]
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
@@ -63,7 +63,8 @@ pub struct GetVpnGroupStatus {
     #[schemars(length(max = 1000), inner(length(max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub namespaces: Option<Vec<String>>,
-    /// Evicted members. The operator reapplies these evictions if the key servers lose their state.
+    /// Backup of the list of evicted members, which are banned from registering again. The operator
+    /// restores the bans if the key servers lose their state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evicted: Option<EvictedStatus>,
     /// The last `getvpn.dev/rekey-requested-at` annotation value that the operator acted on. Long
@@ -113,18 +114,19 @@ pub struct MemberSelector {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedStatus {
-    /// ID of the Raft cluster that reported these evictions. The key servers' current cluster ID is
-    /// in `status.keyServers.formation`.
+    /// ID of the key servers' Raft cluster when the operator read this list of evicted (banned)
+    /// members. The current ID is in `status.keyServers.formation`.
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub formation: String,
-    /// Value of `status.keys.epoch` when the operator last read the eviction list. The epoch counts
-    /// forced re-registrations. The operator uses it to detect that the key servers were restored
-    /// from snapshots. A restore changes the epoch or lowers `keyGeneration`.
+    /// Value of `status.keys.epoch`, the count of forced re-registrations, when the operator read
+    /// this list of evicted (banned) members. If the key servers later report a different epoch or
+    /// a lower `keyGeneration`, they may have been restored from a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub epoch: Option<i64>,
-    /// Generation number of the group's keys when the operator last read the eviction list.
+    /// Generation number of the group's keys when the operator read this list of evicted (banned)
+    /// members. Every key change increments the generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub key_generation: Option<i64>,
@@ -256,7 +258,8 @@ pub struct MembersStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SenderIdsStatus {
-    /// Number of Sender-IDs assigned so far. Resets when all members must re-register.
+    /// Number of Sender-IDs (per-sender IV prefixes) assigned so far. The count restarts whenever
+    /// all members are forced to re-register.
     #[serde(default)]
     #[schemars(range(min = 0, max = 4294967296i64))]
     pub used: i64,

@@ -52,7 +52,8 @@ pub struct AcceptedPush {
 /// SAs named in Delete payloads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeletedSas {
-    /// SPIs of the TEKs to delete. The deletion takes effect after the group's deactivation delay.
+    /// SPIs of the TEKs to delete. Members first keep them for a grace period, the deactivation
+    /// delay in the group's policy.
     pub teks: Vec<Spi>,
     /// Whether all TEKs are to be deleted.
     pub all_teks: bool,
@@ -182,8 +183,8 @@ impl Receiver {
         message: &[u8],
         content: PushContent,
     ) -> AcceptedPush {
-        // Build the acknowledgement before installing a new KEK. Installation can evict the oldest
-        // KEK, which invalidates this index into `self.keks`.
+        // Build the acknowledgement while `index` is still valid. Installing a new KEK can remove
+        // the oldest entry of `self.keks`, which shifts the others.
         let acknowledgement = self.build_acknowledgement(index, sequence);
         let spi = self.keks.get_mut(index).map(|state| {
             state.last_applied = Some((sequence, sha256(&[message])));
