@@ -45,7 +45,7 @@ pub fn generate() -> Vec<(String, String)> {
 pub fn manifest(kind: Kind) -> Value {
     let mut manifest = serde_json::to_value(kind.derived_crd()).expect("a CRD serializes to JSON");
     normalize_schema(&mut manifest);
-    add_standard_fields(&mut schema_mut(&mut manifest)["properties"], kind);
+    add_standard_fields(&mut openapi_schema_mut(&mut manifest)["properties"], kind);
     manifest.sort_all_objects();
     manifest
 }
@@ -55,12 +55,12 @@ impl Kind {
     #[must_use]
     pub fn schema(self) -> &'static Value {
         static SCHEMAS: LazyLock<[Value; 3]> =
-            LazyLock::new(|| Kind::ALL.map(|kind| schema_mut(&mut manifest(kind)).take()));
+            LazyLock::new(|| Kind::ALL.map(|kind| openapi_schema_mut(&mut manifest(kind)).take()));
         &SCHEMAS[self as usize]
     }
 }
 
-fn schema_mut(manifest: &mut Value) -> &mut Value {
+fn openapi_schema_mut(manifest: &mut Value) -> &mut Value {
     manifest
         .pointer_mut("/spec/versions/0/schema/openAPIV3Schema")
         .expect("a derived CRD has one version with a schema")

@@ -70,7 +70,7 @@ fn describe_type(node: &Value) -> String {
         number(key).map_or_else(String::new, |max| format!(", at most {max} {unit}"))
     };
     if let Some(values) = node.get("enum").and_then(Value::as_array) {
-        let supported = values.iter().filter(|value| !is_unsupported_value(value));
+        let supported = values.iter().filter(|value| !is_unsupported_enum_value(value));
         return supported
             .map(format_as_inline_code)
             .collect::<Vec<_>>()
@@ -97,7 +97,7 @@ fn describe_type(node: &Value) -> String {
 
 /// Returns whether `value` is an enum value that the schema lists but validation always rejects.
 /// Listing it lets a CEL rule explain the rejection, instead of a generic schema error.
-fn is_unsupported_value(value: &Value) -> bool {
+fn is_unsupported_enum_value(value: &Value) -> bool {
     value.as_str().is_some_and(|name| name.ends_with("CBC"))
 }
 

@@ -5,18 +5,18 @@ use std::fmt::Display;
 /// Maximum number of errors that [`join_errors`] includes.
 const MAX_LISTED_ERRORS: usize = 100;
 /// Number of bytes that [`to_single_line`] keeps at each end of a long text.
-const HEAD_TAIL_BYTES: usize = 1024;
+const BYTES_KEPT_AT_EACH_END: usize = 1024;
 
 /// Escapes line breaks and other control characters. If `text` is longer than 2 KiB, replaces its
 /// middle with an ellipsis.
 #[must_use]
 pub fn to_single_line(text: &str) -> String {
-    let parts = if text.len() > 2 * HEAD_TAIL_BYTES {
-        let head = &text[..text.floor_char_boundary(HEAD_TAIL_BYTES)];
+    let parts = if text.len() > 2 * BYTES_KEPT_AT_EACH_END {
+        let head = &text[..text.floor_char_boundary(BYTES_KEPT_AT_EACH_END)];
         [
             head,
             "…",
-            &text[text.ceil_char_boundary(text.len() - HEAD_TAIL_BYTES)..],
+            &text[text.ceil_char_boundary(text.len() - BYTES_KEPT_AT_EACH_END)..],
         ]
     } else {
         [text, "", ""]

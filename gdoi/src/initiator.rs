@@ -239,7 +239,7 @@ impl Initiator {
     ) {
         let State::Established(sa) = &mut self.state else {
             self.unauthenticated_error =
-                parse_unencrypted_error(header, message).or(self.unauthenticated_error);
+                parse_unencrypted_error_notify(header, message).or(self.unauthenticated_error);
             return;
         };
         match sa.phase1.handle_informational(header, message, cx.entropy) {
@@ -306,7 +306,7 @@ impl Initiator {
 }
 
 /// Returns the error type of an unencrypted notification, if `message` contains one.
-fn parse_unencrypted_error(header: &Header, message: &[u8]) -> Option<NotifyType> {
+fn parse_unencrypted_error_notify(header: &Header, message: &[u8]) -> Option<NotifyType> {
     let payloads = parse_unencrypted_payloads(header, message).ok()?;
     let payload = payloads
         .find_at_most_one(PayloadType::NOTIFICATION)

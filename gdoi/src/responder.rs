@@ -139,7 +139,7 @@ impl Responder {
             association =
                 self.handle_main_mode_message(&mut cx, association, reply_path, &header, message);
             if was_half_open && !association.is_half_open() {
-                self.mark_established(&mut cx, &mut association);
+                self.mark_sa_established(&mut cx, &mut association);
             }
         } else {
             disposition = self.handle_message_on_established_sa(

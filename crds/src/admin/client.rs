@@ -356,7 +356,7 @@ impl Client {
     ) -> Result<A, ClientError> {
         let mut address = address.to_owned();
         for _ in 0..MAX_REDIRECTS {
-            let exchange = self.send_once(&address, method.clone(), path, body.clone());
+            let exchange = self.send_without_redirects(&address, method.clone(), path, body.clone());
             let result = tokio::time::timeout(self.timeout, exchange)
                 .await
                 .unwrap_or_else(|_| {
@@ -386,7 +386,7 @@ impl Client {
         })
     }
 
-    async fn send_once<A: DeserializeOwned>(
+    async fn send_without_redirects<A: DeserializeOwned>(
         &self,
         address: &str,
         method: Method,

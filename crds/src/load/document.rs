@@ -40,7 +40,7 @@ struct SourceLines {
 
 impl SourceLines {
     /// Returns the line of the field at `path`, or of its nearest ancestor that exists.
-    fn find(&self, path: &str) -> u64 {
+    fn line_of_field(&self, path: &str) -> u64 {
         let child = match path.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((index, rest)) => index
                 .parse()
@@ -55,7 +55,7 @@ impl SourceLines {
                 splits.find_map(|(key, rest)| Some((self.fields.get(key)?, rest)))
             }
         };
-        child.map_or(self.line, |(child, rest)| child.find(rest))
+        child.map_or(self.line, |(child, rest)| child.line_of_field(rest))
     }
 }
 
@@ -198,7 +198,7 @@ impl Document {
         });
         LoadError {
             file: file.to_owned(),
-            line: Some(self.lines.find(&field)),
+            line: Some(self.lines.line_of_field(&field)),
             document: Some(self.number),
             object,
             field,

@@ -101,7 +101,7 @@ impl GroupPolicy {
         self.validate_group(&mut errors);
         self.registration.validate(&mut errors);
         self.validate_rekey(&mut errors);
-        security_association::validate_associations(self, &mut errors);
+        security_association::validate_security_associations(self, &mut errors);
         gdoi::validate(self, &mut errors);
         if errors.0.is_empty() {
             Ok(())

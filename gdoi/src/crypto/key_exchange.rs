@@ -17,7 +17,7 @@ pub enum KeyExchangeGroup {
 }
 
 impl KeyExchangeGroup {
-    fn to_ikev2_method(self) -> KeyExchangeMethod {
+    fn to_ikev2_key_exchange_method(self) -> KeyExchangeMethod {
         match self {
             Self::Modp2048 => KeyExchangeMethod(14),
             Self::P256 => KeyExchangeMethod::ECP_256,
@@ -54,7 +54,7 @@ impl KeyExchange {
                 }
             }
             KeyExchangeGroup::P256 => {
-                let private = PendingKeyExchange::new(group.to_ikev2_method(), entropy)?;
+                let private = PendingKeyExchange::new(group.to_ikev2_key_exchange_method(), entropy)?;
                 Self {
                     public: private.public_value().to_vec(),
                     private: EphemeralKey::Curve(Box::new(private)),
@@ -77,7 +77,7 @@ impl KeyExchange {
         match &self.private {
             EphemeralKey::Curve(private) => private.compute_shared_secret(peer),
             EphemeralKey::Modp(private) => {
-                let method = KeyExchangeGroup::Modp2048.to_ikev2_method();
+                let method = KeyExchangeGroup::Modp2048.to_ikev2_key_exchange_method();
                 let peer = peer.try_into().map_err(|_| KeyExchangeError::Length {
                     method,
                     expected: modp::MODULUS_LEN,

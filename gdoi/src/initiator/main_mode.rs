@@ -247,7 +247,7 @@ impl Initiator {
                 .build_auth_payloads(keys, Role::Initiator, transcript, cx.entropy)
                 .and_then(|chain| {
                     keys.protection
-                        .seal(EXCHANGE_TYPE, 0, auth_state.iv, &chain)
+                        .encrypt_message(EXCHANGE_TYPE, 0, auth_state.iv, &chain)
                 }),
         };
         let message = message.map(|(message, iv)| {
@@ -281,7 +281,7 @@ impl Initiator {
             return (is_expected_identity(&identity) || peer_behind_nat)
                 .then_some((identity, last_block));
         };
-        let decrypted = keys.protection.open(header, iv, message)?;
+        let decrypted = keys.protection.decrypt_message(header, iv, message)?;
         let payloads = decrypted.parse_payloads().ok()?;
         let unix_time = self.config.unix_time;
         let verified =

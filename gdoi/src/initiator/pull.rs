@@ -46,14 +46,14 @@ const EXCHANGE_TYPE: ExchangeType = ExchangeType::GROUPKEY_PULL;
 
 impl PullExchange {
     /// Adds the HASH payload to an outgoing GROUPKEY-PULL message and encrypts it. Advances the IV.
-    fn seal(
+    fn encrypt_message(
         &mut self,
         protection: &MessageProtection,
         content: &PayloadChain,
     ) -> Result<Vec<u8>, WriteError> {
         let (id, nonces) = (self.message_id, &self.nonces);
         let (message, iv) =
-            protection.hash_and_seal(EXCHANGE_TYPE, id, self.iv, nonces, content)?;
+            protection.hash_and_encrypt(EXCHANGE_TYPE, id, self.iv, nonces, content)?;
         self.iv = iv;
         Ok(message)
     }
@@ -67,7 +67,7 @@ impl PullExchange {
         let mut content = PayloadChain::new();
         content.push_bytes(PayloadType::NONCE, &nonce)?;
         content.push_bytes(PayloadType::IDENTIFICATION, &self.group.encode_body())?;
-        let message = self.seal(protection, &content)?;
+        let message = self.encrypt_message(protection, &content)?;
         self.nonces = nonce;
         Ok(message)
     }
@@ -90,7 +90,7 @@ impl PullExchange {
                 Ok(())
             })?;
         }
-        self.seal(protection, &content)
+        self.encrypt_message(protection, &content)
     }
 
     /// Parses the policy response (GROUPKEY-PULL message 2). Stores the policy and the key server's
@@ -213,7 +213,7 @@ impl Initiator {
         let Some(mut pull) = sa.pull.take_if(awaits_response) else {
             return;
         };
-        let decrypted = protection.open(header, pull.iv, message);
+        let decrypted = protection.decrypt_message(header, pull.iv, message);
         let decrypted = decrypted.filter(|_| header.cookies == protection.cookies);
         let payloads = decrypted
             .as_ref()

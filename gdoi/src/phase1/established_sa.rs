@@ -89,7 +89,7 @@ impl Phase1Sa {
         let iv = self
             .protection
             .derive_exchange_iv(self.last_block, message_id);
-        let decrypted = self.protection.open(header, iv, datagram)?;
+        let decrypted = self.protection.decrypt_message(header, iv, datagram)?;
         self.protection.verify_hash(message_id, &[], &decrypted)?;
         self.message_ids.insert(message_id);
         Some(decrypted)
@@ -122,7 +122,7 @@ impl Phase1Sa {
                     ..request
                 };
                 return self
-                    .seal_notification(&response, entropy)
+                    .encrypt_notification(&response, entropy)
                     .ok()
                     .map(InformationalMessage::DpdRequest);
             }
@@ -130,7 +130,7 @@ impl Phase1Sa {
         None
     }
 
-    fn seal_informational(
+    fn encrypt_informational(
         &mut self,
         content: &PayloadChain,
         entropy: &mut dyn Entropy,
@@ -139,7 +139,7 @@ impl Phase1Sa {
         let exchange = ExchangeType::INFORMATIONAL;
         let sealed = self
             .protection
-            .hash_and_seal(exchange, message_id, iv, &[], content);
+            .hash_and_encrypt(exchange, message_id, iv, &[], content);
         sealed.map(|(datagram, _)| datagram)
     }
 
@@ -151,10 +151,10 @@ impl Phase1Sa {
         let delete = Delete::Associations(vec![self.protection.cookies]);
         let mut chain = PayloadChain::new();
         chain.push(PayloadType::DELETE, |writer| delete.write(writer))?;
-        self.seal_informational(&chain, entropy)
+        self.encrypt_informational(&chain, entropy)
     }
 
-    fn seal_notification(
+    fn encrypt_notification(
         &mut self,
         notification: &Notification,
         entropy: &mut dyn Entropy,
@@ -163,7 +163,7 @@ impl Phase1Sa {
         chain.push(PayloadType::NOTIFICATION, |writer| {
             notification.write(writer)
         })?;
-        self.seal_informational(&chain, entropy)
+        self.encrypt_informational(&chain, entropy)
     }
 
     /// Builds an Informational message with a notification about this SA.
@@ -180,7 +180,7 @@ impl Phase1Sa {
             notify_type,
             data: data.to_vec(),
         };
-        self.seal_notification(&notification, entropy)
+        self.encrypt_notification(&notification, entropy)
     }
 }
 

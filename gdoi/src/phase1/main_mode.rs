@@ -61,7 +61,7 @@ pub(crate) fn build_psk_auth(
     let mut chain = PayloadChain::new();
     chain.push_bytes(PayloadType::IDENTIFICATION, &identity)?;
     chain.push_bytes(PayloadType::HASH, auth_hash.as_bytes())?;
-    keys.protection.seal(ExchangeType::MAIN_MODE, 0, iv, &chain)
+    keys.protection.encrypt_message(ExchangeType::MAIN_MODE, 0, iv, &chain)
 }
 
 /// Verifies pre-shared key authentication in main mode message 5 or 6. `role` is the sender's role.
@@ -76,7 +76,7 @@ pub(crate) fn verify_psk_auth(
     header: &Header,
     message: &[u8],
 ) -> Result<Option<(Identification, Iv)>, WireError> {
-    let Some(decrypted) = keys.protection.open(header, iv, message) else {
+    let Some(decrypted) = keys.protection.decrypt_message(header, iv, message) else {
         return Ok(None);
     };
     let payloads = decrypted.parse_payloads()?;

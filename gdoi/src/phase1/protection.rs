@@ -56,7 +56,7 @@ impl MessageProtection {
     }
 
     /// Encrypts a message. Returns the message and the IV for the next one.
-    pub(crate) fn seal(
+    pub(crate) fn encrypt_message(
         &self,
         exchange: ExchangeType,
         message_id: u32,
@@ -79,9 +79,9 @@ impl MessageProtection {
         Ok((header.build_message(&encrypted)?, next_iv))
     }
 
-    /// Prepends a HASH payload to `content` and encrypts the result with [`Self::seal`]. The hash
-    /// covers the message ID, `nonces` and `content`.
-    pub(crate) fn hash_and_seal(
+    /// Prepends a HASH payload to `content` and encrypts the result with [`Self::encrypt_message`].
+    /// The hash covers the message ID, `nonces` and `content`.
+    pub(crate) fn hash_and_encrypt(
         &self,
         exchange: ExchangeType,
         message_id: u32,
@@ -93,12 +93,12 @@ impl MessageProtection {
         let mut chain = PayloadChain::new();
         chain.push_bytes(PayloadType::HASH, hash.as_bytes())?;
         chain.append(content);
-        self.seal(exchange, message_id, iv, &chain)
+        self.encrypt_message(exchange, message_id, iv, &chain)
     }
 
     /// Decrypts `datagram`, given its parsed `header`. Returns `None` if the Encryption flag is not
     /// set or the ciphertext is not block-aligned.
-    pub(crate) fn open(
+    pub(crate) fn decrypt_message(
         &self,
         header: &Header,
         iv: Iv,

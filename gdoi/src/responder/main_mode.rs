@@ -307,7 +307,7 @@ impl Responder {
 
     /// Marks a half-open SA as established after the peer has authenticated. If the peer now has
     /// too many SAs, evicts the oldest.
-    pub(super) fn mark_established(
+    pub(super) fn mark_sa_established(
         &mut self,
         cx: &mut ExchangeContext<'_>,
         association: &mut ResponderSa,

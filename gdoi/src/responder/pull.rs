@@ -117,7 +117,7 @@ impl Responder {
             return Ok(false);
         }
         let protection = &established.phase1.protection;
-        let decrypted = protection.open(header, pull.iv, message);
+        let decrypted = protection.decrypt_message(header, pull.iv, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
         let payloads = protection.verify_hash(header.message_id, &pull.nonces, &decrypted);
         let payloads = payloads.ok_or(RejectReason::Authentication)?;
@@ -159,7 +159,7 @@ impl Responder {
         content.push(PayloadType::SECURITY_ASSOCIATION, |writer| {
             policy.write(writer)
         })?;
-        let response = pending.seal(&content)?;
+        let response = pending.encrypt_message(&content)?;
         pending.pull.nonces.extend_from_slice(&nonce);
         pending.pull.policy = policy;
         let (reply_path, response) =
@@ -191,7 +191,7 @@ impl Responder {
             content.push_bytes(PayloadType::SEQUENCE_NUMBER, &sequence.to_be_bytes())?;
         }
         content.push(PayloadType::KEY_DOWNLOAD, |writer| keys.write(writer))?;
-        let response = pending.seal(&content)?;
+        let response = pending.encrypt_message(&content)?;
         let (reply_path, response) =
             pending.set_state_and_cache_response(PullState::Done, response);
         self.queue_datagram(reply_path, response);
@@ -264,11 +264,11 @@ fn find_pending_registration<'a>(
 
 impl PendingRegistration<'_> {
     /// Adds the HASH payload to an outgoing GROUPKEY-PULL message and encrypts it. Advances the IV.
-    fn seal(&mut self, content: &PayloadChain) -> Result<Vec<u8>, WriteError> {
+    fn encrypt_message(&mut self, content: &PayloadChain) -> Result<Vec<u8>, WriteError> {
         let PullExchange { iv, nonces, .. } = &*self.pull;
         let (protection, id) = (&self.phase1.protection, self.message_id);
         let (message, next_iv) =
-            protection.hash_and_seal(EXCHANGE_TYPE, id, *iv, nonces, content)?;
+            protection.hash_and_encrypt(EXCHANGE_TYPE, id, *iv, nonces, content)?;
         self.pull.iv = next_iv;
         Ok(message)
     }

@@ -10,9 +10,9 @@ use super::attribute::Attributes;
 use super::error::WireError;
 use super::payload::Payload;
 
-const KD_TYPE_TEK: u8 = 1;
-const KD_TYPE_KEK: u8 = 2;
-const KD_TYPE_SID: u8 = 4;
+const KEY_PACKET_TEK: u8 = 1;
+const KEY_PACKET_KEK: u8 = 2;
+const KEY_PACKET_SENDER_ID: u8 = 4;
 
 /// Attribute that holds a TEK's encryption key, or a KEK's IV and key.
 const ATTR_ENCRYPTION_KEY: u16 = 1;
@@ -111,7 +111,7 @@ impl KeyDownload {
         }
         let duplicate = |name| FieldLocation::new(name, field.offset).duplicate_field_error();
         match (packet_type, spi) {
-            (KD_TYPE_TEK, [a, b, c, d]) => {
+            (KEY_PACKET_TEK, [a, b, c, d]) => {
                 let integrity = attributes.find(ATTR_INTEGRITY_KEY);
                 self.teks.push(TekKeys {
                     spi: Spi(u32::from_be_bytes([*a, *b, *c, *d])),
@@ -119,8 +119,8 @@ impl KeyDownload {
                     integrity: integrity.map(|it| Secret::from_slice(it.value)),
                 });
             }
-            (KD_TYPE_KEK, _) if self.kek.is_some() => return Err(duplicate("key packet of a KEK")),
-            (KD_TYPE_KEK, spi) if spi.len() == 16 => {
+            (KEY_PACKET_KEK, _) if self.kek.is_some() => return Err(duplicate("key packet of a KEK")),
+            (KEY_PACKET_KEK, spi) if spi.len() == 16 => {
                 let signature_key = attributes.find(ATTR_SIGNATURE_KEY);
                 let mut bytes = [0; 16];
                 bytes.copy_from_slice(spi);
@@ -130,10 +130,10 @@ impl KeyDownload {
                     signature_key: signature_key.map(|it| it.value.to_vec()),
                 });
             }
-            (KD_TYPE_SID, _) if self.sender_ids.is_some() => {
+            (KEY_PACKET_SENDER_ID, _) if self.sender_ids.is_some() => {
                 return Err(duplicate("key packet with Sender-IDs"));
             }
-            (KD_TYPE_SID, []) => self.sender_ids = Some(SenderIds::parse(&attributes)?),
+            (KEY_PACKET_SENDER_ID, []) => self.sender_ids = Some(SenderIds::parse(&attributes)?),
             _ => {
                 let expected = "1 (TEK), 2 (KEK) or 4 (Sender-IDs) with an SPI of 4, 16 or 0 bytes";
                 return Err(field.invalid_value_error(expected, packet_type));
@@ -153,7 +153,7 @@ impl KeyDownload {
         writer.write_u16(length_to_u16("number of key packets", packets)?);
         writer.write_u16(0);
         if let Some(kek) = &self.kek {
-            write_key_packet(writer, KD_TYPE_KEK, &kek.spi.0, |writer| {
+            write_key_packet(writer, KEY_PACKET_KEK, &kek.spi.0, |writer| {
                 writer.write_long_attribute(ATTR_ENCRYPTION_KEY, kek.iv_and_key.as_bytes())?;
                 let mut signature_key = kek.signature_key.iter();
                 signature_key
@@ -161,7 +161,7 @@ impl KeyDownload {
             })?;
         }
         for tek in &self.teks {
-            write_key_packet(writer, KD_TYPE_TEK, &tek.spi.0.to_be_bytes(), |writer| {
+            write_key_packet(writer, KEY_PACKET_TEK, &tek.spi.0.to_be_bytes(), |writer| {
                 writer.write_long_attribute(ATTR_ENCRYPTION_KEY, tek.encryption.as_bytes())?;
                 let mut integrity = tek.integrity.iter();
                 integrity.try_for_each(|key| {
@@ -170,7 +170,7 @@ impl KeyDownload {
             })?;
         }
         if let Some(SenderIds { bits, values }) = &self.sender_ids {
-            write_key_packet(writer, KD_TYPE_SID, &[], |writer| {
+            write_key_packet(writer, KEY_PACKET_SENDER_ID, &[], |writer| {
                 writer.write_short_attribute(ATTR_SENDER_ID_BITS, u16::from(*bits));
                 let mut values = values.iter();
                 values.try_for_each(|value| {

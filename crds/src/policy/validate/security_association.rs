@@ -18,7 +18,7 @@ const MAX_PORT_RANGES: usize = 16;
 /// IP protocol numbers that have ports: TCP, UDP.
 const PROTOCOLS_WITH_PORTS: [u8; 2] = [6, 17];
 
-pub(super) fn validate_associations(group: &GroupPolicy, errors: &mut PolicyErrors) {
+pub(super) fn validate_security_associations(group: &GroupPolicy, errors: &mut PolicyErrors) {
     let associations = &group.security_associations;
     if associations.is_empty() || associations.len() > MAX_SECURITY_ASSOCIATIONS {
         errors.add_error(
@@ -51,7 +51,7 @@ pub(super) fn validate_associations(group: &GroupPolicy, errors: &mut PolicyErro
                 "choose an unused order",
             );
         }
-        validate_association(group, &field, association, errors);
+        validate_security_association(group, &field, association, errors);
     }
     let permits = group.rules().filter(|rule| rule.action == Action::Permit);
     let permits = permits.count();
@@ -74,7 +74,7 @@ pub(super) fn validate_associations(group: &GroupPolicy, errors: &mut PolicyErro
     }
 }
 
-fn validate_association(
+fn validate_security_association(
     group: &GroupPolicy,
     field: &str,
     association: &SecurityAssociationPolicy,
