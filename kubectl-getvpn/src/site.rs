@@ -37,8 +37,8 @@ pub(crate) struct Site {
     pub(crate) member_ca: Option<(PathBuf, PathBuf)>,
     /// Each member's FQDN (its IKE identity), keyed by GroupMember name.
     members: BTreeMap<String, String>,
-    /// Identities of evicted members, keyed by group. This copy survives even if the key servers
-    /// lose their state.
+    /// Identities that an administrator has banned from registering (evicted), keyed by group. They
+    /// are also stored here in case the key servers lose their state.
     pub(crate) evicted: BTreeMap<String, BTreeSet<String>>,
 }
 

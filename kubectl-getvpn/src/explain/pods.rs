@@ -28,8 +28,8 @@ impl PacketEndpoint {
 
     /// Returns the policies of this endpoint's groups, as they apply to traffic with `peer`.
     ///
-    /// A `between: Members` rule applies only if `peer` is in the same group. If so, the rule is
-    /// widened to match any address. Otherwise the rule is removed.
+    /// A `between: Members` rule matches traffic between two members of a group. If `peer` is a
+    /// member, the returned rule matches any address. Otherwise the rule is omitted.
     fn resolve_policies_for_peer(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
         let mut groups = self.groups.clone();
         for (member, policy) in &mut groups {

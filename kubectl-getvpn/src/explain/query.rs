@@ -30,8 +30,10 @@ fn protocol_name(protocol: u8) -> String {
     )
 }
 
-/// The packet that the `explain` command looks up in the policy. The protocol and ports are
-/// optional. A rule that depends on an omitted field yields a conditional match.
+/// The packet that the `explain` command looks up in the policy.
+///
+/// The user may omit the protocol and ports. If a rule tests an omitted field, the result is
+/// [`RuleMatch::Conditional`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PacketQuery {
     pub(crate) source: IpAddr,

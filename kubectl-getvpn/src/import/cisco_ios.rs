@@ -111,8 +111,8 @@ pub fn convert(sources: &[IosConfigFile<'_>]) -> ImportOutput {
     import
 }
 
-/// Converts IOS configurations to groups that accept GDOI members. Also returns the routers that
-/// will join these groups.
+/// Converts IOS configurations to groups that Cisco routers can join over GDOI. Also returns those
+/// routers.
 ///
 /// # Errors
 /// Fails if the generated resources would be rejected, or if currently encrypted traffic would

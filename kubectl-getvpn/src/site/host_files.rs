@@ -184,8 +184,8 @@ impl Site {
                 .as_ref()
                 .is_none_or(|it| it.allow_clear.is_empty())
         {
-            // Allow SSH before registration. Otherwise a fail-closed member that cannot register
-            // would lock out its administrator.
+            // Allow unencrypted SSH until the gateway has keys. A fail-closed gateway drops traffic
+            // until then, so a failed registration would lock out the administrator.
             config.allow_clear.push(FlowEntry {
                 name: Some("ssh".to_owned()),
                 protocol: Some(Protocol(6)),

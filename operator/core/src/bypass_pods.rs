@@ -68,10 +68,10 @@ pub fn to_wildcard_flow(flow: &PodFlow) -> Flow {
     }
 }
 
-/// Returns a copy of the GroupMember in which `bypassPods` entries are converted to address-based
-/// `bypass` entries. The new entries are appended.
+/// Returns a copy of `member` with its `bypassPods` entries moved to the end of `bypass`. Each pod
+/// selector is replaced by CIDRs that cover the selected pods.
 ///
-/// `peers[i]` holds the pod addresses for `bypassPods[i]`. An entry without addresses is dropped.
+/// `peers[i]` holds the addresses for `bypassPods[i]`. Entries without addresses are skipped.
 pub fn resolve_to_addresses(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
     let mut member = member.clone();
     let flows = std::mem::take(&mut member.spec.bypass_pods);

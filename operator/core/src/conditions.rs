@@ -12,14 +12,15 @@ pub const CONDITION_RECONCILING: &str = "Reconciling";
 pub const CONDITION_STALLED: &str = "Stalled";
 /// Condition type: a user has paused reconciliation of the object.
 pub const CONDITION_PAUSED: &str = "Paused";
-/// Condition type: the object's migration is complete.
+/// Condition type: the migration from plaintext to encrypted traffic is complete.
 pub const CONDITION_MIGRATED: &str = "Migrated";
 /// Condition type of a group that uses GDOI, which is weaker than G-IKEv2.
 pub const CONDITION_SECURITY_REDUCED: &str = "SecurityReduced";
-/// Condition reason: a migration failed. Used in the [`CONDITION_STALLED`] and
-/// [`CONDITION_MIGRATED`] conditions.
+/// Condition reason: the migration from plaintext to encrypted traffic failed. Used in
+/// [`CONDITION_STALLED`] and [`CONDITION_MIGRATED`].
 pub const REASON_MIGRATION_FAILED: &str = "MigrationFailed";
-/// Condition reason: only the migration is paused. Used in the [`CONDITION_PAUSED`] condition.
+/// Reason for [`CONDITION_PAUSED`]: the migration from plaintext to encrypted traffic is paused,
+/// but other reconciliation continues.
 pub const REASON_MIGRATION_PAUSED: &str = "MigrationPaused";
 
 /// The `status` field of a condition.

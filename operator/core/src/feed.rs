@@ -40,8 +40,8 @@ pub struct ClusterState {
 pub struct NamespaceState {
     pub pods: Vec<PublishedMemberPod>,
     pub services: Vec<StreamedService>,
-    /// Version number of `pods`. The pod list is reprocessed only if this number has changed or is
-    /// `None`.
+    /// Version number of `pods`, used to skip unchanged namespaces. If `None`, the pods are always
+    /// processed again.
     pub revision: Option<u64>,
 }
 
@@ -55,11 +55,11 @@ pub struct PublishedMemberPod {
     pub node: String,
     /// The pod IPs. Empty until the kubelet has reported them.
     pub addresses: Vec<IpAddr>,
-    /// The pod's groups, as `(NAMESPACE/NAME, migration step)`.
+    /// The pod's groups as `NAMESPACE/NAME`, each with the pod's progress in the migration from
+    /// plaintext to encryption.
     ///
-    /// A group stays in this list even after it revokes access for the pod's namespace. This makes
-    /// other members keep encrypting traffic to the pod. The pod loses connectivity but never
-    /// receives plaintext.
+    /// Includes groups that no longer allow the pod's namespace. Their members would otherwise
+    /// treat the pod as a non-member and send it plaintext. The pod loses connectivity instead.
     pub groups: Vec<(String, MigrationStep)>,
     pub host_ports: Vec<(String, PortMapping)>,
 }

@@ -112,9 +112,8 @@ pub fn allows_namespace(group: &GetVpnGroup, namespace: &str, labels: &Labels) -
     })
 }
 
-/// Returns whether pods in `namespace` could join the group, assuming that the group's namespace
-/// selector matches. Replaces [`allows_namespace`] for manifest files, where namespace labels are
-/// unknown.
+/// Like [`allows_namespace`], but assumes that the group's namespace selector matches. Used to
+/// validate manifest files, where the namespace's labels are unknown.
 pub(crate) fn could_allow_namespace(group: &GetVpnGroup, namespace: &str) -> bool {
     allows_namespace_with_matcher(group, namespace, |_| true)
 }

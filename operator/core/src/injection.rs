@@ -50,8 +50,9 @@ const NO_NODE_AGENT_MESSAGE: &str =
 /// URL path of the pod mutation webhook.
 pub const WEBHOOK_PATH: &str = "/mutate-pods";
 
-/// URL path of the webhook for namespaces labelled [`labels::INJECTION_PROTECT`]. The webhook
-/// infers the namespace label from this path, which avoids a watch on namespaces.
+/// URL path of the webhook for namespaces labelled [`labels::INJECTION_PROTECT`]. An admission
+/// request does not include the namespace's labels. With a separate path, the webhook knows the
+/// label without watching namespaces.
 pub const PROTECT_WEBHOOK_PATH: &str = "/mutate-protected-pods";
 
 /// An index of one namespace's GroupMembers, groups and SecurityAssociations. It avoids a full scan

@@ -69,8 +69,8 @@ pub const RECONCILE_ANNOTATION: &str = "getvpn.dev/reconcile";
 /// The [`RECONCILE_ANNOTATION`] value that pauses reconciliation.
 pub const RECONCILE_PAUSED: &str = "paused";
 
-/// GroupMember annotation that silences the lockout warning when set to [`NO_MANAGEMENT_ACCESS`].
-/// The warning says that a gateway or VM blocks SSH and HTTPS until its first registration.
+/// GroupMember annotation that silences one warning when set to [`NO_MANAGEMENT_ACCESS`]: that the
+/// gateway or VM will block SSH and HTTPS until it first registers.
 pub const MANAGEMENT_ACCESS_ANNOTATION: &str = "getvpn.dev/management-access";
 
 /// The [`MANAGEMENT_ACCESS_ANNOTATION`] value that suppresses the warning about blocked SSH and

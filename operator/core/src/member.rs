@@ -15,8 +15,10 @@ use crate::list_utils::sorted_unique;
 const NAT_TRAVERSAL_PORT: u16 = 4500;
 pub(crate) const DNS_PORT: u16 = 53;
 
-/// The addresses and ports needed to expand presets. A preset is a named exemption from encryption,
-/// such as `KubeletProbes`. Gateways set only `key_servers`, and test labs set no fields.
+/// The addresses and ports needed to turn presets into flows. A preset is a named exemption from
+/// encryption, such as `KubeletProbes`.
+///
+/// Most fields apply only to pods. Gateways set only `key_servers`, and test labs set none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberEnvironment {
     /// Addresses of the pod's node, which are the sources of kubelet probes.
@@ -33,8 +35,9 @@ pub struct MemberEnvironment {
     pub dns_endpoints: Vec<(IpAddr, u16)>,
     /// Addresses and port of the Kubernetes API server.
     pub api_servers: Vec<(IpAddr, u16)>,
-    /// The key servers that other members reach through this gateway. They can be on either side of
-    /// the gateway. Empty if this member does not forward traffic.
+    /// The key servers whose registration traffic this gateway forwards for other members. They may
+    /// be on the gateway's local network or a remote one. Empty unless this member forwards
+    /// traffic.
     pub key_servers: Vec<SocketAddr>,
     /// The NetworkPolicy rules for the pod, or `None` if getvpn does not enforce NetworkPolicies
     /// for this pod.
@@ -103,8 +106,8 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
         destination_ports: ports(remote_ports),
     };
     match preset {
-        // Match the pod's responses to kubelet probes. A flow describes outbound packets and
-        // implicitly allows the reverse direction.
+        // Flows are written in the outbound direction, and the reverse direction is implied. This
+        // flow therefore describes the pod's responses to the kubelet.
         Preset::KubeletProbes if environment.probe_ports.is_empty() => Vec::new(),
         Preset::KubeletProbes => {
             let nodes = environment.node_addresses.iter().enumerate();

@@ -130,8 +130,8 @@ pub fn build_pod_config(
             &expand_all_presets(&membership.member, environment),
         );
     }
-    // Allow unencrypted NodePort traffic only if every GroupMember also allows kubelet probes.
-    // Omitting `KubeletProbes` means that the pod must reject plaintext from nodes.
+    // NodePort traffic arrives unencrypted from node addresses, just like kubelet probes. Allow it
+    // only if every GroupMember accepts plaintext from nodes (the `KubeletProbes` preset).
     if memberships
         .iter()
         .all(|it| allows_kubelet_probes(&it.member))
@@ -182,8 +182,8 @@ pub fn build_pod_config(
             listen: SocketAddr::new(unspecified, pod_layout::METRICS_PORT),
         }),
         allow_clear: to_config_entries(&plaintext_flows)?,
-        // Use `Exclude` to avoid duplicates. `allow_clear` already contains the `bypass` flows of
-        // each GroupMember with `localBypass: Include`.
+        // `Include` would make the member add its `bypass` flows to `allow_clear`. The operator has
+        // already added them, for each GroupMember that has `localBypass: Include`.
         local_bypass: LocalBypass::Exclude,
         ike: IkeConfig {
             port: if memberships.iter().any(is_external) {
@@ -200,9 +200,9 @@ pub fn build_pod_config(
     let origins = memberships.iter().filter_map(|membership| {
         let uid_of = |group: &GetVpnGroup| group.metadata.uid.clone();
         let mut origin = vec![uid_of(membership.group), uid_of(membership.host)];
-        // Hash the number of times that the key servers have lost their Raft state. A changed hash
-        // makes members reset their own state. Omit a count of zero, so that the hash stays
-        // compatible with older operators.
+        // A member discards its saved group state when the `origin` hash changes. It must do so
+        // whenever the key servers lose their Raft state, so the hash covers the number of losses.
+        // Zero is left out to match the hashes of older operator versions.
         let key_servers = membership.host.status.as_ref();
         let key_servers = key_servers.and_then(|status| status.key_servers.as_ref());
         let lost = key_servers.map_or(0, |key_servers| key_servers.formations_lost);
@@ -225,11 +225,11 @@ pub fn build_pod_config(
     })
 }
 
-/// Builds the flows that allow the kubelet's readiness probe of the sidecar. Returns nothing if
-/// `failClosed.presets` already includes `KubeletProbes`.
+/// Builds the flows that exempt the sidecar's own readiness probe from encryption. Returns nothing
+/// if the `KubeletProbes` preset already exempts all probes.
 ///
-/// A user may remove `KubeletProbes` while the pod is running. The pod keeps its HTTP probe, so
-/// without these flows it would never become ready again.
+/// A user can remove that preset while the pod runs, but the pod's HTTP probe cannot change.
+/// Without these flows, the pod would never become ready again.
 fn build_sidecar_probe_flows(
     memberships: &[Membership<'_>],
     environment: &MemberEnvironment,
@@ -286,8 +286,8 @@ fn build_pod_group_config(
     Ok(build_group_config(membership.group, member, local)?)
 }
 
-/// Returns the destinations for head-end replication of multicast: the other members' addresses,
-/// sorted and deduplicated.
+/// Returns the other members' addresses, sorted and deduplicated. The pod sends each of them a
+/// unicast copy of every multicast packet (head-end replication).
 fn multicast_receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
     let others = all
         .iter()

@@ -23,7 +23,7 @@ use crate::{fingerprint, labels};
 /// Reason used in the `Migrated` condition while a migration is in progress.
 pub const REASON_MIGRATING: &str = "Migrating";
 
-/// The `waitingFor` value of a paused migration.
+/// The text of `status.migration.waitingFor` while the migration is paused.
 const PAUSED_MESSAGE: &str = "`migration.mode` of the group is 'Paused'";
 
 /// The reasons why a migration cannot leave its current step. Each field holds a status message
@@ -48,8 +48,11 @@ pub struct MigrationPlanner<'a> {
 }
 
 impl MigrationPlanner<'_> {
-    /// Returns the initial migration status. If unencrypted traffic is already flowing, the
-    /// migration starts at `InboundOnly`. Otherwise it starts at the target step.
+    /// Returns the status with which a migration to encryption begins.
+    ///
+    /// Existing plaintext traffic must not be interrupted, so members start by only accepting
+    /// encrypted packets (`InboundOnly`). Without such traffic, they go straight to the target
+    /// step.
     pub fn initial_status(&self, has_plaintext_traffic: bool) -> MigrationStatus {
         match has_plaintext_traffic {
             true => self.build_status_for_step(InboundOnly, Some(InboundOnly)),
@@ -98,8 +101,8 @@ impl MigrationPlanner<'_> {
         if current.failure.is_some() {
             return self.build_status_for_step(step, Some(from));
         }
-        // Wait until all members have applied the current migration step. Skip the wait when
-        // leaving `Strict`, because unblocking non-members needs no coordination.
+        // Wait until all members have confirmed the current step. Going back from `Strict` needs no
+        // wait: it only makes members accept connections from non-members again.
         if let Some(reason) = blockers
             .not_applied
             .filter(|_| step != Strict || goal == Strict)

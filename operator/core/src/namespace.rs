@@ -29,8 +29,8 @@ pub struct GroupValidation<'a> {
     pub host: Option<&'a GetVpnGroup>,
     /// The validated group, or the validation errors.
     ///
-    /// Always `Err` for a group with `externalKeyServers`, because the operator builds no policy
-    /// for such a group. The list then has one error per SecurityAssociation and may be empty.
+    /// A group with `externalKeyServers` gets its policy from those servers, so this is `Err` even
+    /// if the group is valid. Each of its SecurityAssociations, if any, is listed as rejected.
     pub outcome: Result<ValidatedGroup<'a>, Vec<Rejection>>,
     /// The accepted GroupMembers.
     pub members: Vec<&'a GroupMember>,

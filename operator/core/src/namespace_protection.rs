@@ -45,7 +45,7 @@ impl FromStr for GroupName {
         let parts = text.split_once('/').filter(|(namespace, name)| {
             has_dns_label_chars(namespace) && has_dns_label_chars(name)
         });
-        let (namespace, name) = parts.ok_or("must be NAMESPACE/NAME, for example platform/shop")?;
+        let (namespace, name) = parts.ok_or("the group must be NAMESPACE/NAME, for example platform/shop")?;
         Ok(Self {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
@@ -255,8 +255,8 @@ fn build_allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value
     })
 }
 
-/// Builds a companion NetworkPolicy for `policy` that allows getvpn's encrypted packets. An owner
-/// reference makes Kubernetes delete the companion together with `policy`.
+/// Builds an additional NetworkPolicy that allows getvpn's encrypted packets for the pods that
+/// `policy` isolates. An owner reference makes Kubernetes delete it together with `policy`.
 pub fn build_owned_vpn_traffic_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let mut transport = build_vpn_traffic_policy(policy, &VpnTrafficPolicyOptions::default())?;
     let transport_labels = transport.metadata.labels.insert(labels::for_operator());

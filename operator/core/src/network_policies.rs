@@ -77,7 +77,7 @@ pub fn compute_allowed_traffic<'a>(
     allowed
 }
 
-/// Returns whether `policy` applies to `pod` and has rules that depend on the pods in `namespace`.
+/// Returns whether a change to the pods in `namespace` can affect what `policy` allows for `pod`.
 pub fn depends_on_namespace(
     pod: &Pod,
     policy: &NetworkPolicy,

@@ -48,7 +48,7 @@ pub enum BuildError {
     /// The multicast rekey address is not a valid IP address.
     #[error("`rekey.multicast.address` is `{0}`, which is not an IP address")]
     Address(String),
-    #[error("`{0}` is required")]
+    #[error("cannot build the group policy: `{0}` is required")]
     Missing(&'static str),
     #[error("the key servers would reject the policy: {}", join(.0, "; "))]
     InvalidPolicy(Vec<PolicyError>),
@@ -67,8 +67,8 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
         .iter()
         .map(|association| build_sa_policy(validated, association))
         .collect::<Result<Vec<_>, _>>()?;
-    // Exempt the multicast rekey address from ESP in the first rule. A rekey must never be
-    // encrypted with the traffic keys that it delivers.
+    // Put a rule first that keeps multicast rekeys out of ESP. Members must be able to read a rekey
+    // without the traffic keys that it delivers.
     if let (RekeyTransport::Multicast { address, .. }, Some(first)) =
         (&rekey.transport, associations.first_mut())
     {
@@ -100,11 +100,11 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
     Ok(policy)
 }
 
-/// Builds the group policy like [`build`], and also denies operator-issued certificates of other
+/// Like [`build`], but the policy also rejects certificates that the operator issued for other
 /// groups.
 ///
-/// Shared key servers trust the CAs of all their groups. Without this restriction, one group's
-/// certificate could authorize access to another group.
+/// A key server that serves several groups trusts the CAs of all of them. A member of one group
+/// could otherwise use its certificate to join another.
 pub fn build_with_group_isolation(
     validated: &ValidatedGroup<'_>,
 ) -> Result<GroupPolicy, BuildError> {

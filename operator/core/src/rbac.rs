@@ -48,8 +48,8 @@ pub const SERVING_CERT_SECRET_NAME: &str = "getvpn-operator-serving";
 pub const RULES: &[Rule] = &[
     // Permissions on the custom resources.
     Rule {
-        // Grant this permission cluster-wide, so that the operator can always remove GetVpnGroup
-        // finalizers. Namespace deletion could remove a Role while finalizers remain.
+        // Deleting a namespace can remove the operator's Role before the GetVpnGroups are gone. A
+        // ClusterRole lets the operator still remove their finalizers.
         scope: Scope::Cluster,
         group: "getvpn.dev",
         resources: &["getvpngroups"],

@@ -1,5 +1,5 @@
-//! Finds the Services and endpoints for member-side DNAT. Members translate these Service addresses
-//! themselves, in place of kube-proxy.
+//! Finds the Services that members load-balance themselves, in place of kube-proxy. A member must
+//! translate a Service IP to an endpoint (DNAT) before it encrypts the packet.
 //!
 //! [`find_services_for_dnat`] scans each namespace once. [`build_streamed_services`] prepares the
 //! result for streaming to members. Members that run an older release get a per-pod table from
@@ -50,8 +50,8 @@ pub struct PodLocation {
     pub node_addresses: Vec<IpAddr>,
 }
 
-/// A Service for which members may have to perform DNAT. Its endpoints are not yet filtered by node
-/// or zone.
+/// A Service that members may have to load-balance (DNAT) themselves, in place of kube-proxy. Lists
+/// all endpoints, regardless of node or zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnatCandidateService {
     name: String,
@@ -83,7 +83,8 @@ struct DnatCandidatePort {
     protocol: ServiceProtocol,
     port: u16,
     node_port: Option<u16>,
-    /// The endpoints behind this Service port. `PortMapping::frontends` is left empty.
+    /// The endpoints behind this Service port. Only the backend half of the `PortMapping` is filled
+    /// in.
     backends: feed::PortMapping,
 }
 
@@ -328,10 +329,11 @@ pub(crate) fn port_number(port: i32) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
-/// Builds a pod's Service DNAT table. Chooses endpoints by the pod's node and zone.
+/// Builds the table with which a pod translates Service IPs to endpoints (DNAT). The endpoints
+/// depend on the pod's node and zone.
 ///
-/// Omits Services with an address in `node_translated`, so that the node performs their DNAT.
-/// Services backed by member pods are never omitted.
+/// A Service with an address in `node_translated` is left to kube-proxy, unless member pods back
+/// it.
 pub fn build_pod_dnat_table(
     candidates: &[DnatCandidateService],
     location: &PodLocation,

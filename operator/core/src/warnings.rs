@@ -33,8 +33,8 @@ const NON_PUBLIC_IPV6_PREFIXES: [([u16; 2], u8); 4] = [
     ([0x2001, 0x0db8], 32),
 ];
 
-/// Threshold for suggesting prefix aggregation. A SecurityAssociation must have at least this many
-/// permit rules.
+/// Number of permit rules in a SecurityAssociation from which the operator suggests merging
+/// adjacent prefixes.
 const MIN_RULES_TO_AGGREGATE: usize = 4;
 
 /// The traffic rules of one accepted SecurityAssociation, including the generated reverse-direction

@@ -33,15 +33,15 @@ struct ImportedGroup<'a> {
     servers: Vec<(&'a Device, &'a GdoiGroupBlock, &'a ServerLocalBlock)>,
     /// Key server addresses, indexed by StatefulSet ordinal. An unknown address is `None`.
     addresses: Vec<Option<IpAddr>>,
-    /// The group's ACLs, split into permit and deny rules because GDOI distributes only permit
-    /// rules. Set only if Cisco routers will join the group.
+    /// The group's ACLs, split into the permit rules that the key server sends over GDOI and the
+    /// deny rules that each router configures locally. `None` unless Cisco routers will join the
+    /// group.
     split: Option<routers::PermitAndDenyRules>,
 }
 
 impl<'a> ImportedGroup<'a> {
     /// Returns the first key server, whose configuration provides the group's policy.
     fn first_server(&self) -> (&'a Device, &'a GdoiGroupBlock, &'a ServerLocalBlock) {
-        // Take the first element. This cannot panic, because `servers` is never empty.
         self.servers[0]
     }
 }

@@ -209,8 +209,8 @@ pub(super) fn is_global_keyword(word: &str, exact: bool) -> bool {
 /// Returns whether a known GET VPN command lacks required arguments. Returns `false` if the command
 /// is complete in at least one IOS configuration mode.
 pub(super) fn is_incomplete_command(words: &[String]) -> bool {
-    // Skip the IKEv2 keyring mode. Its `peer NAME` pattern would make a truncated command such as
-    // `peer address` look complete.
+    // Do not match against `crypto ikev2 keyring` subcommands. A truncated `peer address` line
+    // would match the keyring's `peer NAME` and look complete.
     let matched: Vec<MatchedCommand> = ConfigMode::ALL
         .iter()
         .filter(|mode| **mode != ConfigMode::Ikev2Keyring)

@@ -170,8 +170,8 @@ fn expand_acl_entry(
         (false, _) => (Severity::Lost, DENY_OMITTED_NOTE),
     };
     let mut widened = false;
-    // Report an unsupported part of the ACL entry. The closure returns whether to import the rest
-    // of the entry.
+    // Tells the user that part of the entry is unsupported. Returns `true` for a `permit` entry,
+    // which is imported without that part.
     let mut note_and_keep = |problem: &str| {
         let message = format!("`{text}`: {problem}; {effect}");
         notes.add(device.source, entry.line, severity, message);
@@ -295,7 +295,7 @@ fn flatten_object_group<T: Clone>(
         };
         if let Some((line, problem)) = group.parse_errors.first() {
             return Err(format!(
-                "line {line} of the object group `{name}`: {problem}"
+                "cannot parse line {line} of the object group `{name}`: {problem}"
             ));
         }
         for item in &group.items {
@@ -303,7 +303,7 @@ fn flatten_object_group<T: Clone>(
         }
         if items.len() > MAX_RULES_PER_ACL {
             return Err(format!(
-                "the object group `{name}` has too many entries to import"
+                "the object group `{name}` has too many entries to import; the limit is {MAX_RULES_PER_ACL}"
             ));
         }
         stack.extend(group.groups.iter().rev().map(|it| (it.as_str(), depth + 1)));

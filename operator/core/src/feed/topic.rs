@@ -1,6 +1,7 @@
-//! Publishes a group's member pods and their addresses to sidecars and node agents.
+//! Publishes the addresses of a group's pods to sidecars and node agents.
 //!
-//! Before a new pod may start, it waits for the other members to acknowledge its addresses.
+//! Members must learn a new pod's addresses to encrypt traffic to it. The new pod therefore waits
+//! until they have acknowledged the update. The operator then lets it start ("admits" it).
 
 mod member_pods;
 mod reports;
@@ -24,17 +25,17 @@ pub use reports::PodState;
 /// timeout, the new pod announces itself to those members directly.
 const ADDRESS_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Delay between the operator's leader election and the first admission of a pod to a group. Node
-/// agents use this time to connect and report pod addresses. The API server may not have these
-/// addresses yet.
+/// Time for which a newly elected operator leader keeps new pods from starting.
+///
+/// The leader's list of pod addresses may be incomplete at first, because the API server can lag
+/// behind the node agents. The delay lets the agents connect and report their addresses.
 const ADMISSION_DELAY_AFTER_ELECTION: Duration = Duration::from_secs(3);
 
-/// Interval between checks for lagging members. A member lags if it has not acknowledged a new
-/// pod's addresses.
+/// Interval for rechecking which members have not yet acknowledged a new pod's addresses.
 const LAGGING_MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Limit on pending requests to join the group. All subscriber streams share one budget of this
-/// value times the number of streams. A request is pending until the operator has seen the pod.
+/// Limit on queued join requests from pods that the operator has not yet seen in the API server.
+/// Only the total is enforced: this value times the number of subscriber streams.
 const MAX_PENDING_JOINS_PER_STREAM: usize = 4096;
 
 /// An authenticated sidecar or node agent that receives membership updates.
@@ -58,8 +59,8 @@ pub struct MembershipTopic {
     /// UIDs of the pods with unpublished changes to their addresses or migration step. The flag is
     /// `true` if the pod has a new address.
     changed: Vec<(String, bool)>,
-    /// Pending requests to join the group, keyed by stream ID and pod UID. A request is pending
-    /// while the operator does not know the pod.
+    /// Join requests from pods that the operator has not yet seen in the API server, keyed by
+    /// stream ID and pod UID.
     joins: BTreeMap<(u64, String), JoinRequest>,
     /// New pods whose addresses are not yet acknowledged by all members, keyed by pod UID.
     pending_address_acks: BTreeMap<String, AddressAckWait>,
@@ -97,11 +98,11 @@ struct MemberPodEntry {
 
 #[derive(Debug)]
 struct AddressAckWait {
-    /// The time at which to stop waiting for acknowledgements and admit the new pod to the group.
-    /// After admission, the time of the next check for missing acknowledgements.
+    /// Deadline for the other members to acknowledge the new pod. Once the pod has been allowed to
+    /// start, this is the time of the next check for missing acknowledgements.
     due: Instant,
-    /// Addresses of the members that have not acknowledged the new pod. This is the list that the
-    /// operator last sent to the new pod. `None` until the pod is admitted to the group.
+    /// Addresses of the members that have not acknowledged the new pod, as last reported to that
+    /// pod. `None` while the pod is still waiting for permission to start.
     behind: Option<Vec<IpAddr>>,
 }
 
@@ -246,16 +247,18 @@ impl MembershipTopic {
         }
     }
 
-    /// Admits waiting pods to the group and queues a heartbeat if one is due. Returns all queued
-    /// messages as `(stream ID, message)`.
+    /// Lets new pods start once the other members have acknowledged their addresses, or after a
+    /// timeout. Also queues a heartbeat if one is due.
+    ///
+    /// Returns all queued messages as `(stream ID, message)`.
     pub fn poll(&mut self, now: Instant) -> Vec<(u64, EncodedMessage)> {
         if now >= self.last_sent + HEARTBEAT_INTERVAL {
             let line = self.publisher.publish_update(Update::default());
             self.broadcast(line, now);
         }
         let (pods, publisher) = (&self.pods, &self.publisher);
-        // Find the last update that all connected members have acknowledged. New pods do not wait
-        // for disconnected members, which cannot acknowledge anything.
+        // A new pod may start once every connected member has acknowledged the update with the
+        // pod's addresses. Find the sequence number that the slowest of these members has reached.
         let slowest = publisher
             .subscribers()
             .map(|id| publisher.last_acked_sequence(id))
@@ -267,8 +270,8 @@ impl MembershipTopic {
             all.filter(|(applied, ..)| *applied < publisher.last_sequence())
                 .collect::<Vec<_>>()
         });
-        // Schedule the next acknowledgement check at the same time for all new pods. One scan of
-        // the members then serves all of these pods.
+        // Use one shared timer to recheck which members have not acknowledged each new pod. The
+        // member list is then scanned once per interval, not once per pod.
         if self.next_refresh <= now {
             self.next_refresh = now + LAGGING_MEMBERS_REFRESH_INTERVAL;
         }

@@ -1,8 +1,7 @@
-//! Detects GroupMembers that represent a gateway or VM. Pods must not use the name of such a
-//! GroupMember.
+//! Detects GroupMembers that represent a gateway or VM. Pods cannot use such a GroupMember.
 //!
-//! A GroupMember without a selector is ambiguous, because pods can also reference it by name. It
-//! counts as a gateway or VM if it gets a certificate while it has no pods.
+//! A missing `podSelector` is not enough evidence, because a pod can also name its GroupMember in
+//! an annotation. The GroupMember must also have been issued a certificate while it had no pods.
 
 use crds::v1alpha1::GroupMember;
 

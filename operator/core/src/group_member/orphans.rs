@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 use crds::admin::status::MemberRow;
 use crds::pod;
 
-/// Finds deleted pods that are still registered. Returns each pod's name and its entry in `rows`.
-/// `rows` is the key servers' member list, keyed by lowercase host name.
+/// Finds deleted pods that are still registered. Returns each pod's name and its entry in `rows`,
+/// the key servers' member list keyed by lowercase host name.
 ///
-/// Pods, gateways and VMs use the same identity format. A member counts as a pod in two cases:
-///
-/// - Its source port is [`pod::IKE_PORT`].
-/// - `seen(name)` is true. This covers registration through a Service, where NAT changes the port.
+/// An identity does not show whether a member is a pod, gateway or VM. Pods are recognised by their
+/// source port, [`pod::IKE_PORT`]. NAT changes that port if a pod registers through a Service, so
+/// `seen(name)` can also identify `name` as a pod.
 ///
 /// `exists(name)` must return true if `name` is an existing pod, gateway or VM.
 pub fn find_orphaned_members<'a>(

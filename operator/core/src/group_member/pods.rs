@@ -46,8 +46,8 @@ pub struct MemberPod {
 
 /// Returns the GroupMembers that `pod` belongs to.
 ///
-/// The webhook records GroupMembers in the pod's labels, and those are always included. If the pod
-/// has the member role label, GroupMembers that currently select the pod are included too.
+/// These are the GroupMembers that the webhook wrote to the pod's labels at injection. A pod that
+/// is labelled as a member also belongs to every GroupMember that selects it now.
 pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
     let mut matched = if labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER) {
         find_members_selecting_pod(&pod.metadata, members)
@@ -302,11 +302,11 @@ impl MemberPod {
         })
     }
 
-    /// Returns whether the pod is registered with a key server and has keys (is ready).
+    /// Returns whether the pod is ready (has keys) and is registered with a key server.
     ///
-    /// `listed` is whether the pod appears in the key servers' member list, or `None` if that list
-    /// is unavailable. The pod's own status report is not used, because another operator replica
-    /// may have received a newer one.
+    /// `listed` is whether the key servers list the pod as a member, or `None` if that is unknown.
+    /// Pods also report their own state, but may send each report to a different operator replica.
+    /// This replica's copy could be stale, so it is not used.
     pub fn is_registered(&self, listed: Option<bool>) -> bool {
         self.ready && listed.unwrap_or(true)
     }

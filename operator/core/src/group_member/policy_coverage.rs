@@ -54,11 +54,11 @@ pub struct UncoveredPod<'a> {
     pub fully_uncovered: bool,
 }
 
-/// Finds pods with an address that no permit rule matches. The result is sorted by name.
+/// Finds pods whose traffic is unencrypted because no permit rule matches one of their addresses.
+/// The result is sorted by name.
 ///
-/// Ignores traffic that is deliberately left unencrypted by a Deny rule, `spec.bypass` or
-/// `spec.direction`. Finds nothing if the group encrypts no traffic. Also finds nothing if the
-/// group encrypts only multicast, which any member may receive.
+/// Deliberate plaintext is not reported: Deny rules, `spec.bypass`, `spec.direction`, and groups
+/// that encrypt nothing or only multicast.
 pub fn find_uncovered_pods<'a>(
     policy: &GroupPolicy,
     member: &GroupMember,

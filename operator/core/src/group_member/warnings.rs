@@ -69,8 +69,9 @@ fn contains_any_port(ranges: &[PortRange], ports: &[u16]) -> bool {
     ranges.is_empty() || ranges.iter().any(contains)
 }
 
-/// Warns about `bypass` flows that fail-closed mode blocks. These flows work only after the
-/// member's first registration.
+/// Warns about `bypass` (unencrypted) flows that are dropped until the member first registers. This
+/// happens in fail-closed mode with `localBypass: Exclude`, unless `allowClear` also lists the
+/// flow.
 fn build_blocked_bypass_warnings(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
     let Some(fail_closed) = &spec.fail_closed else {

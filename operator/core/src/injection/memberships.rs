@@ -19,11 +19,11 @@ pub struct PodMemberships<'a> {
     pub skipped: Vec<&'a GroupMember>,
 }
 
-/// Decides which of the candidate GroupMembers in `selecting` apply to a running pod.
+/// Decides which of the GroupMembers that select a running pod take effect.
 ///
-/// A GroupMember always applies if the webhook recorded it in the pod's labels. The remaining
-/// candidates are checked oldest first. A candidate is skipped if the running pod cannot join the
-/// candidate's group. A misconfigured GroupMember therefore cannot affect the pod's other groups.
+/// Those that the pod was injected with always do. The rest are tried oldest first, and skipped if
+/// the pod cannot join their group. A misconfigured new GroupMember therefore cannot break the
+/// pod's existing groups.
 pub fn resolve_memberships<'a>(
     pod: &Pod,
     selecting: &[&'a GroupMember],

@@ -10,7 +10,8 @@ use crate::pod_selection::group_member_name;
 
 /// A JSON Patch operation. Locations are JSON Pointers (RFC 6901).
 ///
-/// A patch must not copy values from the pod, because the webhook parses only some of its fields.
+/// The webhook deserializes only some of a pod's fields. Never use part of the parsed pod as a
+/// patch value, because the other fields would be lost.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "op", rename_all = "lowercase")]
 pub enum PatchOperation {

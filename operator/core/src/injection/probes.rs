@@ -14,9 +14,9 @@ const PROBE_TIMEOUT_SECONDS: u32 = 10;
 /// Builds the sidecar's startup probe, which delays the other containers until the sidecar has
 /// keys.
 ///
-/// The probe uses `exec` because `httpGet` would fail. The sidecar's firewall drops kubelet
-/// requests until enrolment completes. Also, Istio routes HTTP probes through its proxy, which
-/// starts after the sidecar.
+/// An `httpGet` probe would fail, so this one uses `exec`. The sidecar drops the kubelet's requests
+/// until it has enrolled with the operator. Istio would also route them through its proxy, which
+/// has not started yet.
 pub(super) fn build_startup_probe() -> Value {
     json!({
         "exec": build_exec_action("startup"),

@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
 
 /// Returns the default resource requests of the sidecar. A GroupMember can override them.
 ///
-/// Without requests, a busy node can starve the sidecar for seconds. Receivers then drop the
-/// delayed packets as too old. CPU-based autoscaling also fails if any container has no CPU
-/// request.
+/// Without requests, a busy node can starve the sidecar of CPU for seconds. The delayed packets
+/// then fail the receivers' time-based anti-replay check. CPU-based autoscaling also needs a CPU
+/// request on every container.
 pub fn default_sidecar_resources() -> Resources {
     let requests = [("cpu", "50m"), ("memory", "32Mi")];
     Resources {

@@ -22,7 +22,8 @@ pub struct InjectionInputs<'a> {
     /// Whether the injection webhook is enabled. Without the webhook, users add the sidecar to
     /// their manifests.
     pub webhook: bool,
-    /// The result of [`super::find_quota_conflict`].
+    /// The message to report if a ResourceQuota would reject pods that have the sidecar. See
+    /// [`super::find_quota_conflict`].
     pub quota_conflict: Option<&'a str>,
     /// Number of selected pods that use the host network.
     pub host_network: usize,

@@ -27,11 +27,10 @@ pub struct KeyServerRestrictions {
 /// Checks a group's key server settings against `restrictions` and returns the violations.
 ///
 /// `host` is the group that owns the key servers. `default_image` is the operator's default key
-/// server image. `certificate_names` lists the DNS names in the user-provided certificate, if one
-/// was found.
+/// server image. `certificate_names` lists the DNS names in the user-provided certificate, if any.
 ///
-/// Groups with `keyServersFrom` need no check. Validation already requires them to enable
-/// authorization.
+/// Other groups can share these key servers through `keyServersFrom`. They are not checked here,
+/// because they are rejected anyway if they disable `spec.authorization`.
 pub fn find_violations(
     host: &GetVpnGroup,
     inputs: &KeyServerInputs,

@@ -172,8 +172,8 @@ fn push_failure_events(
             current,
         ));
     }
-    // Emit no `Stalled` Event if the `PolicyAccepted` condition has the same message. That
-    // condition has its own Event.
+    // A rejected policy can appear in both the `Stalled` and `PolicyAccepted` conditions. Skip the
+    // `Stalled` Event if their messages are equal, to avoid a duplicate.
     let policy_message = find_condition(&after.conditions, CONDITION_POLICY_ACCEPTED)
         .map_or("", |policy| policy.message.as_str());
     if let Some(current) = transition(CONDITION_STALLED, "True")

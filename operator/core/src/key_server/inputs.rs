@@ -169,12 +169,12 @@ impl KeyServerInputs {
     }
 }
 
-/// Finds the groups that use the key servers of the group `host` through `keyServersFrom`. Returns
-/// the compatible groups, oldest first, and an error for each incompatible group.
+/// Finds the groups whose `keyServersFrom` names the group `host`. Returns the accepted groups,
+/// oldest first, and an error for each rejected group.
 ///
-/// Groups are compatible if their authentication settings match. Key servers support only one
-/// server certificate, and only one pre-shared key per member. In a conflict, `host` always wins.
-/// Otherwise the older group wins.
+/// Groups that share key servers also share one server certificate and one pre-shared key per
+/// member. A group is rejected if its authentication settings conflict with those of `host` or of
+/// an older group.
 pub fn find_groups_sharing_key_servers<'a>(
     host: &'a GetVpnGroup,
     groups: &'a [impl Borrow<GetVpnGroup>],
@@ -258,7 +258,10 @@ fn ike_certificate_source(groups: &[&GetVpnGroup]) -> Result<Option<IkeCertifica
         (CertificateIssuer::Secret, Some(reference)) => {
             Ok(Some(IkeCertificateSource::Secret(reference.name)))
         }
-        (CertificateIssuer::Secret, None) => Err("issuer 'Secret' requires `secretRef`".to_owned()),
+        (CertificateIssuer::Secret, None) => Err(
+            "certificate issuer 'Secret' requires `secretRef`; set it to the Secret that holds the key servers' certificate"
+                .to_owned(),
+        ),
         (CertificateIssuer::CertManager, _) => Err(
             "'CertManager' is not supported by this version; use issuer 'Internal', or use issuer 'Secret' and point `secretRef` at a cert-manager Secret"
                 .to_owned(),

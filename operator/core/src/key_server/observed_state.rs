@@ -134,9 +134,9 @@ impl ObservedKeyServers {
 
     /// Returns the pod ordinal and status of the primary (Raft leader).
     ///
-    /// Several key servers may claim to be the leader, for example if one has mounted another
-    /// group's volume. The server that the fewest peers reject is then chosen. Ties go to the
-    /// highest Raft term.
+    /// Several key servers can claim to be the leader, for example if one has mounted another
+    /// group's volume. The others refuse such a server as a Raft peer. This method picks the leader
+    /// with the fewest refusals, then the one with the highest Raft term.
     pub fn primary(&self) -> Option<(usize, &ServerStatus)> {
         let rejection_count = |name: &str| {
             let rejects = |status: &&ServerStatus| {
@@ -154,8 +154,8 @@ impl ObservedKeyServers {
             .max_by_key(|(_, status)| (Reverse(rejection_count(&status.name)), status.term))
     }
 
-    /// Returns the peers that the Raft leader refuses to admit. If there is no leader, returns the
-    /// peers that any key server refuses.
+    /// Returns the key servers that are refused as Raft peers, according to the leader. If there is
+    /// no leader, combines the lists of all key servers.
     pub fn rejected_peers(&self) -> impl Iterator<Item = &RefusedPeer> {
         let primary = self.primary().map(|(ordinal, _)| ordinal);
         let reporters = self

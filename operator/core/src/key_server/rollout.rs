@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use super::observed_state::{ObservedKeyServers, PodState, PodView, RaftCluster, RaftMember};
 
-/// Replication lag limit, in Raft log entries. A key server within this limit counts as caught up.
+/// Number of Raft log entries by which a key server may trail the leader and still count as caught
+/// up.
 const MAX_REPLICATION_LAG_ENTRIES: u64 = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,8 +84,9 @@ pub enum WaitReason {
 pub fn plan_rollout(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServers) -> RolloutPlan {
     let Some(set) = &observed.set else {
         return RolloutPlan {
-            // Start one key server per leftover persistent volume, because Raft may need all of the
-            // old servers for a quorum. Later steps remove surplus servers one at a time.
+            // The StatefulSet does not exist, but volumes from an earlier one may. Start a key
+            // server for each of them, because the stored Raft cluster may need them all for a
+            // quorum. Any surplus servers are later removed one at a time.
             replicas: goal.replicas.max(goal.retained_replicas),
             step: RolloutStep::Wait(WaitReason::StatefulSet),
         };
@@ -271,11 +273,10 @@ fn find_server_missing_from_raft(goal: &RolloutGoal, cluster: &RaftCluster) -> O
     (0..goal.replicas).find(|ordinal| cluster.member(*ordinal).is_none())
 }
 
-/// Plans a Raft leadership transfer. Returns `Wait` if no successor has caught up with the Raft
-/// log.
+/// Plans a Raft leadership transfer. Returns `Wait` if no successor has caught up with the log.
 ///
-/// A two-server cluster has only one voter, the leader. In such a cluster, the voter role moves to
-/// the successor too.
+/// The successor must normally be a voter. Two key servers run as one voter and one learner, so in
+/// that case the learner qualifies and becomes the voter.
 fn plan_leader_transfer(cluster: &RaftCluster, primary: usize) -> RolloutStep {
     let single_voter = cluster.voters().count() == 1;
     let has_successor = cluster.members.iter().any(|member| {

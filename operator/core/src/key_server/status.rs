@@ -48,8 +48,8 @@ pub fn compute_status(inputs: &GroupStatusInputs<'_>) -> GetVpnGroupStatus {
 
 /// Computes a group's status and adds `extra_conditions`.
 ///
-/// An extra condition is dropped if the status already has a condition of that type. However, an
-/// extra `Ready` condition replaces `Ready=True`.
+/// If a computed and an extra condition have the same type, the computed one is kept. The exception
+/// is a computed `Ready=True`, which the extra condition overrides.
 pub fn compute_status_with_conditions(
     inputs: &GroupStatusInputs<'_>,
     extra_conditions: Vec<ConditionUpdate>,
@@ -117,12 +117,12 @@ pub fn was_bootstrapped(status: &GetVpnGroupStatus) -> bool {
     key_servers.is_some_and(|key_servers| key_servers.term.is_some())
 }
 
-/// Returns the Raft cluster ID for the group's status. Also returns how often the Raft state has
-/// been lost.
+/// Returns the Raft cluster ID to store in the group's status, and the number of times that the
+/// Raft state has been lost.
 ///
-/// The ID changes only after a new cluster serves the group and the old ID has disappeared from all
-/// key servers. A single key server with a new ID may merely have lost its volume or mounted the
-/// wrong one.
+/// Key servers that lose all state bootstrap a cluster with a new ID. That counts as a loss only
+/// once the new cluster serves the group and no key server reports the old ID. A single server with
+/// another ID may just have an empty or wrong volume.
 fn track_cluster_id(
     inputs: &GroupStatusInputs<'_>,
     previous: Option<&KeyServersStatus>,
@@ -288,11 +288,10 @@ fn build_keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Ti
     }
 }
 
-/// Returns whether a generated signing key is due for rotation.
+/// Returns whether a generated signing key is at least `days` old. Zero disables rotation.
 ///
-/// `days` is the rotation interval, where 0 disables rotation. `known` is the group's
-/// `status.signingKey`. `active` is the fingerprint of the key in use. Returns false if `known` has
-/// a different fingerprint.
+/// The key's age comes from `known`, the group's `status.signingKey`. Returns false if that status
+/// does not describe the key in use, whose fingerprint is `active`.
 pub fn is_signing_key_rotation_due(
     known: &SigningKeyStatus,
     days: i32,

@@ -157,8 +157,8 @@ pub(super) fn build_base_member_config(
 
 /// Builds the configuration for a gateway, VM or other member that is not a pod.
 ///
-/// The flows in `transit` are allowed unencrypted before registration, even with
-/// `localBypass: Exclude`.
+/// `transit` is the registration traffic that a gateway forwards for other members. It passes
+/// unencrypted before the gateway itself has registered, even with `localBypass: Exclude`.
 ///
 /// # Errors
 /// Fails on an invalid CIDR or port range. In a cluster, the API server rejects such values.

@@ -33,8 +33,10 @@ pub fn migration_status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
         .and(group.status.as_ref()?.migration.as_ref())
 }
 
-/// Returns a group's initial migration status, or `None` if the policy has no permit rule yet. If
-/// the group's previous policy already had permit rules, the migration starts at its target step.
+/// Returns the status with which a group's migration to encryption begins, or `None` if the policy
+/// has no permit rule yet.
+///
+/// A group that already had permit rules needs no gradual transition and starts at the target step.
 pub fn initial_status(
     controller: &MigrationPlanner<'_>,
     group: &GetVpnGroup,

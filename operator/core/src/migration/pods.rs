@@ -23,8 +23,8 @@ use crate::list_utils::sorted_unique;
 const MIN_PROBE_ROUNDS: u32 = 3;
 /// Number of seconds without a probe response after which a peer counts as failed.
 const PROBE_TIMEOUT_SECONDS: u32 = 8;
-/// Maximum age in seconds at which a pod counts as new. If a migration step takes too long, the
-/// operator stops waiting for new pods.
+/// Age in seconds below which a pod counts as newly created. Once a migration step has lasted twice
+/// this long, it stops waiting for such pods, so that pod churn cannot block it.
 const NEW_POD_MAX_AGE_SECONDS: i64 = 15;
 /// Maximum age of a pod's status report. Older reports are ignored. During a migration, each pod
 /// reports every second.
@@ -45,10 +45,11 @@ pub fn target_step(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
     }
 }
 
-/// Returns the `direction` setting for a GroupMember's pods, normally `spec.direction`.
+/// Returns the `direction` to put in the pods' configuration, normally the GroupMember's
+/// `spec.direction`.
 ///
-/// Returns `Inherit` while the pods are migrating back towards plaintext. Applying `spec.direction`
-/// at once would skip the intermediate migration steps.
+/// If that field turns encryption off, it must not take effect at once. The pods first go back
+/// through the migration steps, and use the group's direction (`Inherit`) until they are done.
 pub fn direction_for_pod_config(group: &GetVpnGroup, member: &GroupMember) -> MemberDirection {
     match member.migration() {
         Some(status) if status.step.min(Bidirectional) > target_step(group, member) => {
@@ -131,8 +132,8 @@ impl MemberMigrationInputs<'_> {
             InboundOnly => {
                 let not_joined = self.not_joined.iter().map(|name| format!("`{name}`"));
                 let not_adopted = "open connections would break; close them, or set `migration.openConnections: Reset`";
-                // Wait a few seconds before leaving the first migration step. A pod that has just
-                // joined the group may not be visible to the operator yet.
+                // Wait a few seconds before the pods start to encrypt. The operator may not yet
+                // have seen every pod that has just joined the group.
                 let is_early =
                     self.controller.seconds_at_step(self.status) < MIN_PROBE_ROUNDS.into();
                 let waits = self.controller.spec.open_connections == OpenConnections::Wait;
@@ -212,8 +213,8 @@ impl MemberMigrationInputs<'_> {
         if step == Strict {
             return self.describe_unconfirmed_pods(description, own_pods, |it| it.denies_outsiders);
         }
-        // Skip pods that joined the group after the current migration step was published. Those
-        // pods received the step when they joined.
+        // Find the members that have not acknowledged the update that announced this migration
+        // step. Skip pods that joined later, because their initial state already included the step.
         let sequence = own_pods.iter().map(|it| it.step_since).max()?;
         let lagging = self.roster.iter().filter(|it| {
             it.addresses_since <= sequence && it.applied < sequence && !it.is_terminating
@@ -235,7 +236,7 @@ impl MemberMigrationInputs<'_> {
 
     fn describe_unfinished_prerequisite(&self) -> Option<String> {
         if networks::migration_status(self.group).is_some_and(|it| it.from.is_some()) {
-            return Some("the rules with networks migrate first".to_owned());
+            return Some("the group's CIDR-based rules must migrate first".to_owned());
         }
         let first = self
             .members_pending_encryption()
@@ -245,9 +246,9 @@ impl MemberMigrationInputs<'_> {
             .then(|| format!("wave {first} is not complete"))
     }
 
-    /// Collects the connectivity problems between this GroupMember's pods and their peers.
-    /// `own_pods` holds the UIDs of this GroupMember's pods. A peer counts only if it encrypts
-    /// already or will start in the next migration step.
+    /// Collects the connectivity problems between this GroupMember's pods (the UIDs in `own_pods`)
+    /// and other members. Ignores peers that will still send plaintext after the next migration
+    /// step.
     fn collect_peer_problems(&self, own_pods: &BTreeSet<&str>) -> Vec<(String, MigrationProblem)> {
         let wave = self.controller.spec.wave(self.namespace());
         let concurrent = self.members_pending_encryption().filter(|(_, other, it)| {
@@ -270,8 +271,9 @@ impl MemberMigrationInputs<'_> {
                 let Some(peer) = by_address.get(address) else {
                     continue;
                 };
-                // Ignore probe failures reported by other GroupMembers' pods, which must not roll
-                // back this migration. This GroupMember's pods run their own probes.
+                // Pods probe their peers to test encrypted connectivity. Count only the failures
+                // that this GroupMember's pods report, so that other pods cannot roll back its
+                // migration.
                 let pair = match problem {
                     MigrationProblem::NotAdopted { port, service }
                         if own_pods.contains(pod.uid) || own_pods.contains(peer.uid) =>

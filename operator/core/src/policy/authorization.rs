@@ -29,8 +29,8 @@ pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, 
             build_identity_patterns(IdentityKind::FqdnByPreSharedKey, &authorization.hostnames)
         }
     };
-    // Also allow every IKE identity that is an IP address. GDOI routers use such identities with
-    // pre-shared keys. This wildcard never matches a certificate-authenticated member.
+    // Cisco routers (GDOI) use their IP address as IKE identity, with a pre-shared key. Allow every
+    // identity of that type. This does not let in any member that uses a certificate.
     if !identities.is_empty() && group.spec.registration.gdoi.mode != GdoiMode::Disabled {
         identities.extend(build_identity_patterns(
             IdentityKind::Address,
@@ -110,8 +110,8 @@ fn restrict_subject_patterns_to_group(
     build_identity_patterns(IdentityKind::DistinguishedName, &subjects)
 }
 
-/// Restricts a wildcard pattern to strings that end with `suffix`. The result may need several
-/// patterns.
+/// Intersects a wildcard pattern with `*{suffix}`. Returns a list, because one pattern cannot
+/// always express the intersection.
 fn restrict_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
     let mut found: Vec<String> = pattern
         .char_indices()
@@ -127,8 +127,8 @@ fn restrict_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
         })
         .collect();
     if found.is_empty() {
-        // Add a placeholder pattern that matches no certificate of this group. An empty pattern
-        // list would authorize everyone.
+        // No subject matches both `pattern` and `suffix`. An empty list would authorize everyone,
+        // so return a pattern that matches none of this group's certificates.
         found.push(format!("{pattern}{suffix}"));
     }
     found

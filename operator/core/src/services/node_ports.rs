@@ -18,11 +18,10 @@ use crate::bypass_pods::MAX_NETWORKS_PER_FLOW;
 use crate::group_member::pods::all_containers;
 use crate::labels;
 
-/// Builds encryption exemptions for external Service traffic, which nodes forward to the pod as
-/// plaintext.
+/// Builds the flows that let a pod accept unencrypted NodePort and LoadBalancer traffic from nodes.
 ///
-/// Only externally exposed pod ports are exempt. The peer must be a node address inside `networks`.
-/// At most `MAX_NETWORKS_PER_FLOW` node addresses are included.
+/// The flows cover only the pod ports that such Services expose. They list the node addresses in
+/// `networks` (the CIDRs of the traffic rules), up to `MAX_NETWORKS_PER_FLOW`.
 pub fn build_node_port_bypass_flows<'a>(
     pod: &Pod,
     services: impl IntoIterator<Item = &'a Service>,

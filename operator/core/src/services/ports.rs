@@ -18,7 +18,8 @@ use crate::fingerprint;
 /// with an IP address, even if no endpoint is a member.
 #[derive(Clone, Debug)]
 pub struct StreamedService {
-    /// Whether [`super::find_services_for_dnat`] selected this Service.
+    /// Whether members may have to perform this Service's DNAT in place of kube-proxy. See
+    /// [`super::find_services_for_dnat`].
     pub(crate) is_candidate: bool,
     /// Whether member pods in the Service's namespace are current or potential endpoints.
     pub(crate) targets_members: bool,

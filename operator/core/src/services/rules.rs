@@ -18,8 +18,10 @@ pub const ALL_NETWORKS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0),
 ];
 
-/// Returns the source and destination CIDRs of all traffic rules, including Deny rules. A member
-/// must perform Service DNAT before it can tell which rule matches a packet.
+/// Returns the source and destination CIDRs of all traffic rules.
+///
+/// Members perform DNAT for the Services in these CIDRs. Deny rules count too, because a member
+/// knows which rule matches a packet only after DNAT.
 pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<IpNet> {
     let networks = associations
         .iter()
@@ -30,8 +32,8 @@ pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<I
 
 /// Returns whether any IP address or endpoint of a Service is in `networks`.
 ///
-/// Also returns true for a Service without endpoints, unless `networks` is empty. kube-proxy could
-/// otherwise forward traffic to a new endpoint that members do not know yet.
+/// A Service without endpoints matches any non-empty `networks`. Its first endpoint might need
+/// encryption, and kube-proxy could forward traffic there before members learn of it.
 pub(super) fn service_matches_networks(
     networks: &[IpNet],
     addresses: &[IpAddr],

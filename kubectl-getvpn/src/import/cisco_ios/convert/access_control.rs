@@ -13,8 +13,7 @@ use crate::import::yaml::YamlNode;
 /// Maximum number of addresses or subjects in an authorization list.
 pub(super) const MAX_AUTHORIZATION_ENTRIES: usize = 64;
 const MAX_SUBJECT_LEN: usize = 256;
-/// Warning that the group has no access restriction, because its IOS authorization setting could
-/// not be converted.
+/// Warning shown when an IOS authorization setting cannot be converted.
 const NO_AUTHORIZATION_WARNING: &str = "any authenticated member may join the imported group";
 
 pub(super) struct AccessControl {

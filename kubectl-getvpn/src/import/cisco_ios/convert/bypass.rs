@@ -10,11 +10,11 @@ use crate::import::yaml::YamlNode;
 
 pub(super) const MAX_BYPASS_FLOWS: usize = 64;
 
-/// Builds a GroupMember's `bypass` list, which exempts flows from encryption. As on a router, the
-/// member's own flows (`local`) precede the group's flows.
+/// Builds a GroupMember's `bypass` list, which exempts flows from encryption. The member's own
+/// exemptions (`local`) come first, followed by the group's.
 ///
-/// Omits any flow that another of the member's groups encrypts. The list applies to all of the
-/// member's groups, so it would disable that encryption.
+/// A member can be in several groups, and `bypass` affects all of them. A flow is therefore omitted
+/// if one of the other groups encrypts it.
 pub(super) fn build_bypass_list(
     plan: &ImportedGroup<'_>,
     plans: &[ImportedGroup<'_>],

@@ -4,8 +4,7 @@ use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::{ImportNotes, Severity};
 use crate::import::yaml::YamlNode;
 
-/// Minimum and maximum lifetime of a registration IKE SA, in seconds. The minimum does not depend
-/// on the number of key servers.
+/// Minimum and maximum lifetime of a registration IKE SA, in seconds.
 const IKE_SA_LIFETIME_RANGE_SECONDS: (i64, i64) = (60, 86_400);
 const DEFAULT_KEY_SERVER_LIFETIME_SECONDS: i64 = 86_400;
 const DEFAULT_MEMBER_LIFETIME_SECONDS: i64 = 3_600;

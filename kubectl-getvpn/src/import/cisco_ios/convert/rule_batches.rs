@@ -53,8 +53,8 @@ impl RuleBudget {
 /// Splits rules into batches, one per SecurityAssociation. Omits rules that exceed the group's
 /// limits, and returns their line numbers.
 ///
-/// Every SecurityAssociation needs a permit rule. A redundant permit rule is therefore added to a
-/// batch that has only deny rules. The added rule matches only traffic that is already encrypted.
+/// A SecurityAssociation without a permit rule is invalid. A batch of only deny rules therefore
+/// gets a placeholder permit rule, for traffic that is encrypted anyway.
 pub(super) fn split_into_batches(
     rules: Vec<GroupRule>,
     budget: &mut RuleBudget,
@@ -100,8 +100,9 @@ pub(super) fn split_into_batches(
     (batches, omitted_lines)
 }
 
-/// Builds a host-to-host permit rule that does not change what is encrypted. The rule is a subset
-/// of an existing permit rule and overlaps no deny rule.
+/// Builds a placeholder permit rule for a SecurityAssociation that has only deny rules.
+///
+/// The rule matches one pair of hosts whose traffic is already encrypted, so it has no effect.
 fn build_redundant_permit(all: &[AclRule]) -> Option<GroupRule> {
     let (permits, denies): (Vec<&AclRule>, Vec<&AclRule>) =
         all.iter().partition(|rule| rule.permit);
@@ -153,8 +154,7 @@ pub(super) fn aggregate_rules(rules: Vec<AclRule>) -> Vec<AclRule> {
 /// Merges rules that differ only in one prefix. `side` selects either the source prefix or the
 /// destination prefix.
 fn merge_prefixes(rules: &[AclRule], side: fn(&mut AclRule) -> &mut IpNet) -> Vec<AclRule> {
-    /// A set of rules that differ only in one address prefix. Holds the position of the first such
-    /// rule in `rules`, and each rule with its prefix.
+    /// Rules that differ only in one prefix, as `(index of the first rule, [(prefix, rule)])`.
     type MergeableRules<'a> = (usize, Vec<(IpNet, &'a AclRule)>);
     let mut groups: BTreeMap<String, MergeableRules<'_>> = BTreeMap::new();
     for (index, rule) in rules.iter().enumerate() {

@@ -24,8 +24,8 @@ impl GroupRule {
         Self { rule, one_way }
     }
 
-    /// Returns how many rules this rule occupies in the group policy. The result is 2 if the
-    /// reverse direction gets a separate rule, and 1 otherwise.
+    /// Returns the number of one-way policy rules that this expands to: 2 if the reverse direction
+    /// needs its own rule, otherwise 1.
     pub(super) fn policy_rule_count(&self) -> usize {
         1 + usize::from(!self.one_way && self.rule.needs_reverse_rule())
     }

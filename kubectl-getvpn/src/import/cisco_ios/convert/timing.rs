@@ -36,11 +36,11 @@ pub(super) struct TimingSettings {
 }
 
 impl TimingSettings {
-    /// Shortens the rekey lead time if it does not fit in the key lifetime. Used for groups that do
-    /// not distribute future keys in advance.
+    /// Reduces the rekey lead time if the traffic keys expire too soon for it. The lead time is how
+    /// long before a key expires that its replacement is sent.
     ///
     /// The lead time plus the key activation and deactivation delays must be less than the shortest
-    /// traffic key lifetime.
+    /// traffic key lifetime. This applies to groups that do not distribute future keys in advance.
     pub(super) fn fit_lead_time_to_key_lifetime(
         mut self,
         device: &Device,
@@ -136,9 +136,8 @@ pub(super) fn convert(
         .iter()
         .map(|association| resolve_sa_lifetimes(device, association, notes).0)
         .collect();
-    // Check whether every SA overrides the default TEK lifetime. If so, the default can safely be
-    // lowered. That avoids raising the KEK lifetime, which must be at least as long as every TEK
-    // lifetime.
+    // The KEK lifetime must be at least as long as every TEK lifetime, including the group's
+    // default. If no SA uses that default, lower it instead of raising the KEK lifetime.
     let unused = traffic_seconds.is_none()
         && !sa_lifetimes.is_empty()
         && sa_lifetimes.iter().all(Option::is_some);

@@ -7,8 +7,8 @@ use super::DeviceParser;
 use crate::import::cisco_ios::device::{CryptoIdentity, DeadPeerDetectionSettings, IkePolicy};
 use crate::import::cisco_ios::statement::Statement;
 
-/// Base priority number for IKEv2 proposals, because IOS does not number them. The high value sorts
-/// the proposals after ISAKMP policies.
+/// Starting priority number for IKEv2 proposals, which have none in IOS. Lower numbers are tried
+/// first, so the proposals come after the ISAKMP policies.
 const FALLBACK_IKE_POLICY_PRIORITY: u32 = 100_000;
 
 /// Returns the peer in `crypto isakmp key KEY address ADDRESS [MASK]`, or `None` if the key applies

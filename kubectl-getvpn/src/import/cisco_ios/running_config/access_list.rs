@@ -38,8 +38,9 @@ impl RunningConfig {
         let last = entries.last().map_or(0, |entry| entry.sequence);
         let sequence = number.unwrap_or(last.saturating_add(ACL_SEQUENCE_INCREMENT));
         let at = entries.partition_point(|entry| entry.sequence <= sequence);
-        // If two ACL entries have the same sequence number, prefer `permit` over `deny`. IOS
-        // releases differ in which entry they keep, and `permit` never allows more plaintext.
+        // IOS releases disagree on which entry wins if two share a sequence number. Keep the
+        // `permit` entry. That is the safe choice, because only `deny` lets traffic through
+        // unencrypted.
         let duplicate = at.checked_sub(1).filter(|index| {
             number.is_some()
                 && entries

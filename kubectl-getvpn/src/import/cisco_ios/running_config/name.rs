@@ -2,8 +2,8 @@
 
 use crate::import::cisco_ios::grammar::ConfigMode;
 
-/// Returns the words that identify an IOS configuration block. Within one mode, commands with the
-/// same identifier refer to the same block.
+/// Returns the words that identify an IOS configuration block, such as the name in `interface
+/// NAME`. A later command with the same mode and identifier reopens that block.
 pub(super) fn config_block_id(mode: ConfigMode, words: &[String]) -> Vec<String> {
     let tail = |from: usize| words.get(from..).unwrap_or_default().to_vec();
     match mode {

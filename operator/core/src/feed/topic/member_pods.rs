@@ -18,7 +18,8 @@ pub(super) struct NamespaceMemberPods {
     uids: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) host_ports: Vec<(String, PortMapping)>,
-    /// Whether any pod in the namespace has not yet reached the `Bidirectional` migration step.
+    /// Whether any pod in the namespace is still migrating to encryption, and so accepts plaintext
+    /// from other members.
     pub(super) has_migrating_pods: bool,
 }
 
@@ -132,9 +133,8 @@ impl MembershipTopic {
         (entry.addresses, entry.step, entry.is_terminating) = (addresses, step, pod.is_terminating);
     }
 
-    /// Maps pod addresses to their steps in the migration from plaintext to encryption. Omits
-    /// addresses that have reached `Bidirectional`. If two pods share an address, the later step
-    /// wins.
+    /// Returns the migration step of each pod that is still moving from plaintext to encryption,
+    /// keyed by pod address. If two pods share an address, the more advanced step is used.
     pub(super) fn migration_steps_by_address(&self) -> BTreeMap<IpAddr, MigrationStep> {
         let all = || {
             self.pods

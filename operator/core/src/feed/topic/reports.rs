@@ -19,7 +19,7 @@ pub struct PodState<'a> {
     pub addresses: &'a [IpAddr],
     pub is_terminating: bool,
     /// The pod's step in the migration from plaintext to encryption, as published to other members.
-    /// The value is capped at `Bidirectional`.
+    /// The `Strict` step affects only non-members, so it is published as `Bidirectional`.
     pub step: MigrationStep,
     /// Sequence number of the membership update that first announced the pod's addresses.
     pub addresses_since: u64,

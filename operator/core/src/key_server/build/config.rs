@@ -47,8 +47,8 @@ pub(super) fn build_config_map(inputs: &KeyServerInputs) -> ConfigMap {
 /// # Panics
 /// Never panics in practice, because every value is representable in YAML.
 pub fn render_yaml(inputs: &KeyServerInputs) -> String {
-    // Convert to a JSON value first, which sorts the fields by name. Existing deployments have this
-    // field order, and their files should not change.
+    // Serialize through a JSON value, which sorts the fields by name. Deployed ConfigMaps use this
+    // order, so an operator upgrade leaves them unchanged.
     let document =
         serde_json::to_value(build_config(inputs)).expect("the configuration has only string keys");
     serde_saphyr::to_string(&document).expect("a JSON document can be written as YAML")

@@ -39,7 +39,8 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
     // Allow egress to all UDP ports, because rekeys must reach members behind NAT.
     let mut outbound = vec![build_policy_port("UDP", None)];
     match inputs.traces {
-        // Allow all TCP ports, because the trace collector's Service may have any target port.
+        // Allow all TCP ports for trace export. A NetworkPolicy matches the `targetPort` behind the
+        // collector's Service, which could be any port.
         Some(_) => outbound.push(build_policy_port("TCP", None)),
         // Allow DNS and Raft over TCP. OpenShift's DNS pods listen on port 5353.
         None => outbound.extend([53, 5353, RAFT_PORT].map(|port| build_policy_port("TCP", port))),

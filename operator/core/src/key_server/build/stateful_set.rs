@@ -98,8 +98,9 @@ pub fn template_hash(inputs: &KeyServerInputs) -> String {
         match &inputs.certificate {
             None => json!(null),
             Some(IkeCertificateSource::Internal) => json!(""),
-            // Add a constant string to change the hash. This forces the replacement of older pods,
-            // which trust the user's CAs but not the operator's CAs.
+            // The string "trust" exists only to make the hash differ from that of older operator
+            // versions. Their key server pods trust only the user's CAs, not the operator's, and
+            // must be replaced.
             Some(IkeCertificateSource::Secret(name)) => json!([name, "trust"]),
         },
         json!(inputs.pre_shared_keys.is_some()),

@@ -13,8 +13,8 @@ pub const REASON_KEY_SERVER_MISMATCH: &str = "KeyServerMismatch";
 /// Condition type: rekeys happen on schedule.
 pub const CONDITION_KEYS_CURRENT: &str = "KeysCurrent";
 
-/// Sender-ID usage that triggers the `SenderSpaceLow` status, in tenths of the group's Sender-ID
-/// space.
+/// Fraction of the group's Sender-IDs in use at which the status reports `SenderSpaceLow`, in
+/// tenths (9 means 90%).
 const SENDER_ID_USAGE_THRESHOLD_TENTHS: u64 = 9;
 /// Grace period before a late rekey is reported as overdue, in milliseconds. It leaves time for a
 /// Raft leader election.

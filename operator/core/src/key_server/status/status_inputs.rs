@@ -46,8 +46,8 @@ pub struct GroupStatusInputs<'a> {
     pub signing_key_error: Option<(&'static str, String)>,
     /// The pod selectors of the group's GroupMembers.
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
-    /// The key servers' list of members that were evicted from the group. `None` if the list is
-    /// unavailable.
+    /// The members that are banned from registering (evicted), as reported by the key servers.
+    /// `None` if the list is unavailable.
     pub evicted: Option<EvictedStatus>,
     /// The rekey request that was just handled, if any. The value comes from the
     /// `getvpn.dev/rekey-requested-at` annotation.
@@ -96,8 +96,8 @@ pub struct MemberCounts {
 }
 
 impl MemberCounts {
-    /// Adds a member pod to the counts. Takes the registration state from `registered`, because
-    /// `report` may be stale.
+    /// Adds a member pod to the counts. `registered` decides whether the pod counts as registered.
+    /// The pod's own status report (`report`) is not used for that, because it may be stale.
     pub fn add_pod(
         &mut self,
         pod: &MemberPod,

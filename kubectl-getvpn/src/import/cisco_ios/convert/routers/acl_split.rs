@@ -1,8 +1,8 @@
-//! Splits a key server's ACLs into permit rules and deny rules (exemptions). GDOI distributes the
-//! permit rules. Each member must configure the deny rules locally.
+//! Splits a key server's ACLs into permit rules (encrypt) and deny rules (do not encrypt).
 //!
-//! A member evaluates its local ACL before the downloaded policy, so the split moves deny rules to
-//! the front. A deny rule is moved only if it overlaps no earlier permit rule.
+//! The getvpn key server sends only permit rules over GDOI, so the deny rules go into each router's
+//! local ACL. A router evaluates that ACL first, which changes the order of the rules. A deny rule
+//! is therefore kept only if no earlier permit rule overlaps it.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -189,8 +189,10 @@ fn collect_acl_rules(
     lists.collect()
 }
 
-/// Removes each ACL rule that an earlier rule fully shadows. Keeps a deny rule that only permit
-/// rules shadow, so that the importer can report it to the user.
+/// Removes each ACL rule that can never match because an earlier rule covers it.
+///
+/// As an exception, an earlier permit rule does not remove a deny rule. The importer reports such a
+/// deny rule to the user later.
 fn remove_shadowed_rules(rules: Vec<(usize, AclRule)>) -> Vec<(usize, AclRule)> {
     let mut kept: Vec<(usize, AclRule)> = Vec::new();
     for (sa_index, rule) in rules {

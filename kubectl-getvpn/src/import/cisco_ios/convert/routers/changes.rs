@@ -12,8 +12,8 @@ use crate::import::cisco_ios::device::{
 };
 use crate::import::cisco_ios::rule::AclRule;
 
-/// First priority number to try for the new ISAKMP policy. A high number means low priority, so the
-/// router's other IKE peers keep their existing policies.
+/// Priority number of the ISAKMP policy that is added to the router, unless that number is taken.
+/// IOS tries lower numbers first, so other IKE peers keep using their existing policies.
 const FIRST_ISAKMP_POLICY_NUMBER: u32 = 848;
 
 /// Returns whether a router's existing IKE policy can be reused with the new key servers. It must
@@ -219,8 +219,8 @@ impl ChangeBuilder<'_> {
                 vec![format!("no {policy}")],
             );
         }
-        // Use the key server's ISAKMP identity type as a fallback if the router's configuration is
-        // unknown.
+        // Look up the router's `crypto isakmp identity` setting. If its configuration was not
+        // provided, assume that it has the same setting as the old key server.
         let key_server_device = found.memberships.first().map(|it| it.plan.first_server().0);
         let identity = found
             .device

@@ -15,8 +15,8 @@ use crate::import::cisco_ios::device::ReplayProtection;
 use crate::import::cisco_ios::note::{ImportNotes, Severity};
 use crate::import::yaml::YamlNode;
 
-/// Increment of the `order` field between consecutive SecurityAssociations. Exactly 100
-/// SecurityAssociations fit in the field's range.
+/// Gap between the `order` values of consecutive SecurityAssociations. `order` is at most 10,000,
+/// so this gap allows 100 of them.
 const SA_ORDER_SPACING: i64 = 100;
 
 /// Builds a GetVpnGroup that accepts GDOI members.
