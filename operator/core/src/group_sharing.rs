@@ -107,18 +107,18 @@ fn effective_allowed_namespaces(group: &GetVpnGroup) -> Option<&AllowedNamespace
 
 /// Returns whether pods in `namespace` may join the group. `labels` holds the namespace's labels.
 pub fn allows_namespace(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
-    allows_namespace_with_matcher(group, namespace, |selector| {
+    is_namespace_allowed(group, namespace, |selector| {
         crate::labels::to_kube_selector(selector).matches(labels)
     })
 }
 
 /// Like [`allows_namespace`], but assumes that the group's namespace selector matches. Used to
 /// validate manifest files, where the namespace's labels are unknown.
-pub(crate) fn could_allow_namespace(group: &GetVpnGroup, namespace: &str) -> bool {
-    allows_namespace_with_matcher(group, namespace, |_| true)
+pub(crate) fn allows_namespace_ignoring_labels(group: &GetVpnGroup, namespace: &str) -> bool {
+    is_namespace_allowed(group, namespace, |_| true)
 }
 
-fn allows_namespace_with_matcher(
+fn is_namespace_allowed(
     group: &GetVpnGroup,
     namespace: &str,
     selects: impl Fn(&LabelSelector) -> bool,

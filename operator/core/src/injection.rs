@@ -321,7 +321,7 @@ pub fn decide_injection(
                 &members,
             );
         }
-        return decision_from_patch(
+        return injection_decision_from_patch(
             node_placement::build_patch(pod, &members, template),
             &members,
         );
@@ -350,7 +350,7 @@ pub fn decide_injection(
     if annotations.contains_key(labels::INJECTED_ANNOTATION) && sidecar::has_sidecar_container(pod)
     {
         return match find_sidecar_defect(pod) {
-            None | Some(SidecarDefect::NotFirst) => decision_from_patch(
+            None | Some(SidecarDefect::NotFirst) => injection_decision_from_patch(
                 patch::move_init_container_to_front(pod, crds::pod::CONTAINER),
                 &members,
             ),
@@ -358,14 +358,14 @@ pub fn decide_injection(
         };
     }
     match patch::build_patch(pod, &members, catalog, template) {
-        Ok(patch) => decision_from_patch(patch, &members),
+        Ok(patch) => injection_decision_from_patch(patch, &members),
         Err(taken) => reject_pod(InjectionFailureReason::NameTaken, taken, &members),
     }
 }
 
 /// Returns `InjectionDecision::Inject` with `patch`, or `InjectionDecision::AlreadyInjected` if the
 /// patch is empty.
-fn decision_from_patch(patch: Vec<PatchOperation>, members: &[&GroupMember]) -> InjectionDecision {
+fn injection_decision_from_patch(patch: Vec<PatchOperation>, members: &[&GroupMember]) -> InjectionDecision {
     if patch.is_empty() {
         return InjectionDecision::AlreadyInjected;
     }

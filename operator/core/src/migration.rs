@@ -120,7 +120,7 @@ impl MigrationPlanner<'_> {
             let hold = self.spec.hold_seconds;
             let paused =
                 (self.spec.mode == MigrationMode::Paused).then(|| PAUSED_MESSAGE.to_owned());
-            let holding = (is_monitoring && self.seconds_at_step(current) <= hold.into())
+            let holding = (is_monitoring && self.seconds_since_step_started(current) <= hold.into())
                 .then(|| format!("watching the encrypted traffic for {hold} s"));
             if let Some(reason) = paused.or(blockers.not_ready).or(holding) {
                 return wait(reason);
@@ -150,7 +150,7 @@ impl MigrationPlanner<'_> {
         }
     }
 
-    fn seconds_at_step(&self, status: &MigrationStatus) -> i64 {
+    fn seconds_since_step_started(&self, status: &MigrationStatus) -> i64 {
         self.now.0.as_second() - status.since_time.0.as_second()
     }
 }

@@ -126,7 +126,7 @@ pub fn validate_with_shared_groups<'a>(
             let member_namespace = group_sharing::namespace_or_default(&member.metadata);
             let mut shared = shared.iter().map(Borrow::borrow);
             let group = given
-                .filter(|group| group_sharing::could_allow_namespace(group, member_namespace))
+                .filter(|group| group_sharing::allows_namespace_ignoring_labels(group, member_namespace))
                 .or_else(|| shared.find(|group| GroupKey::from_group(group) == group_ref));
             group_sharing::check_cross_namespace_ref(member, group)
         } else {
@@ -176,7 +176,7 @@ fn validate_group<'a>(
             (None, Err(rejections.collect()))
         }
         Ok(host) => {
-            let shared = require_authorization_if_shared(groups, group);
+            let shared = require_authorization_on_shared_key_servers(groups, group);
             let outcome =
                 shared.and_then(|()| group::validate_with_associations(group, associations));
             (Some(host), outcome)
@@ -231,7 +231,7 @@ fn find_key_server_owner<'a>(
 
 /// Rejects a group that shares its key servers but has authorization disabled. Shared key servers
 /// need authorization rules for each group.
-fn require_authorization_if_shared(
+fn require_authorization_on_shared_key_servers(
     groups: &[&GetVpnGroup],
     group: &GetVpnGroup,
 ) -> Result<(), Vec<Rejection>> {

@@ -117,7 +117,7 @@ pub fn find_services_for_dnat(
             let slices = by_service.get(name).map(Vec::as_slice).unwrap_or_default();
             let endpoints = endpoint_addresses(slices);
             let targets_members = endpoints.iter().any(|one| member_addresses.contains(one))
-                || may_target_members(service, pods, members);
+                || may_have_member_endpoints(service, pods, members);
             let covered_by_rules = || {
                 !is_key_server_service(service)
                     && rules::service_matches_networks(
@@ -162,7 +162,7 @@ fn is_key_server_service(service: &Service) -> bool {
     labels::contains_all(labels::get_all(&service.metadata), &labels::for_operator())
 }
 
-fn may_target_members(service: &Service, pods: &[MemberPod<'_>], members: &[&GroupMember]) -> bool {
+fn may_have_member_endpoints(service: &Service, pods: &[MemberPod<'_>], members: &[&GroupMember]) -> bool {
     let selector = service.spec.as_ref().and_then(|it| it.selector.as_ref());
     let Some(selector) = selector.filter(|selector| !selector.is_empty()) else {
         return false;

@@ -35,7 +35,7 @@ const NON_PUBLIC_IPV6_PREFIXES: [([u16; 2], u8); 4] = [
 
 /// Number of permit rules in a SecurityAssociation from which the operator suggests merging
 /// adjacent prefixes.
-const MIN_RULES_TO_AGGREGATE: usize = 4;
+const AGGREGATION_WARNING_THRESHOLD: usize = 4;
 
 /// The traffic rules of one accepted SecurityAssociation, including the generated reverse-direction
 /// rules.
@@ -144,7 +144,7 @@ fn build_prefix_aggregation_warning(permits: &[Rule]) -> Option<String> {
         .map(|rule| rule.source)
         .collect();
     let aggregated = IpNet::aggregate(&networks);
-    let is_worthwhile = networks.len() >= MIN_RULES_TO_AGGREGATE
+    let is_worthwhile = networks.len() >= AGGREGATION_WARNING_THRESHOLD
         && aggregated.len().saturating_mul(2) <= networks.len();
     is_worthwhile.then(|| {
         format!(

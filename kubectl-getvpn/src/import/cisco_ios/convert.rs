@@ -41,7 +41,7 @@ struct ImportedGroup<'a> {
 
 impl<'a> ImportedGroup<'a> {
     /// Returns the first key server, whose configuration provides the group's policy.
-    fn first_server(&self) -> (&'a Device, &'a GdoiGroupBlock, &'a ServerLocalBlock) {
+    fn first_key_server(&self) -> (&'a Device, &'a GdoiGroupBlock, &'a ServerLocalBlock) {
         self.servers[0]
     }
 }

@@ -190,7 +190,7 @@ pub(super) fn expand_keyword<'a>(
 }
 
 /// Returns whether `word` starts a global command that is unrelated to GET VPN.
-pub(super) fn is_unrelated_command(word: &str, on_interface: bool) -> bool {
+pub(super) fn is_non_getvpn_command(word: &str, on_interface: bool) -> bool {
     let word = word.to_ascii_lowercase();
     let among = |words: &str| words.split(' ').any(|it| it == word);
     among(NON_GETVPN_KEYWORDS) && !(on_interface && among(NON_GETVPN_INTERFACE_KEYWORDS))
@@ -224,7 +224,7 @@ pub(super) fn is_command_start(words: &[String]) -> bool {
     let Some(first) = words.first() else {
         return false;
     };
-    is_unrelated_command(first, false)
+    is_non_getvpn_command(first, false)
         || matches_any_keyword(first, &["no", "default", "exit", "end", "do", "quit"])
         || ConfigMode::ALL
             .iter()

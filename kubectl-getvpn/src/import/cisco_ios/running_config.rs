@@ -188,10 +188,10 @@ impl RunningConfig {
         }
         let outermost = self.enclosing_block_at_depth(1).mode;
         let on_interface = outermost == ConfigMode::Interface;
-        if grammar::is_unrelated_command(word, on_interface) && !(on_interface && deeper)
+        if grammar::is_non_getvpn_command(word, on_interface) && !(on_interface && deeper)
             || self.mode_path.is_empty()
         {
-            if self.mode_path.is_empty() && !self.in_unrelated_mode && is_misplaced_command(bare) {
+            if self.mode_path.is_empty() && !self.in_unrelated_mode && is_subcommand_outside_its_block(bare) {
                 self.push_statement(line, words, ConfigMode::Global);
             }
             if !(self.in_unrelated_mode && deeper) {
@@ -318,7 +318,7 @@ impl RunningConfig {
 
 /// Returns whether a GET VPN subcommand appears outside its configuration block. IOS rejects such a
 /// command at the top level.
-fn is_misplaced_command(words: &[String]) -> bool {
+fn is_subcommand_outside_its_block(words: &[String]) -> bool {
     words.len() > 1
         && [
             ConfigMode::Group,

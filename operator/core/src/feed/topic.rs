@@ -29,7 +29,7 @@ const ADDRESS_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// The leader's list of pod addresses may be incomplete at first, because the API server can lag
 /// behind the node agents. The delay lets the agents connect and report their addresses.
-const ADMISSION_DELAY_AFTER_ELECTION: Duration = Duration::from_secs(3);
+const POD_START_DELAY_AFTER_ELECTION: Duration = Duration::from_secs(3);
 
 /// Interval for rechecking which members have not yet acknowledged a new pod's addresses.
 const LAGGING_MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ pub struct MembershipTopic {
     /// stream ID and pod UID.
     joins: BTreeMap<(u64, String), JoinRequest>,
     /// New pods whose addresses are not yet acknowledged by all members, keyed by pod UID.
-    pending_address_acks: BTreeMap<String, AddressAckWait>,
+    pending_address_acks: BTreeMap<String, PendingAddressAck>,
     /// Each pod's latest status report and its arrival time, keyed by stream ID and then by pod
     /// UID.
     reports: HashMap<u64, HashMap<String, (TrafficReport, Instant)>>,
@@ -97,7 +97,7 @@ struct MemberPodEntry {
 }
 
 #[derive(Debug)]
-struct AddressAckWait {
+struct PendingAddressAck {
     /// Deadline for the other members to acknowledge the new pod. Once the pod has been allowed to
     /// start, this is the time of the next check for missing acknowledgements.
     due: Instant,
@@ -121,7 +121,7 @@ impl MembershipTopic {
             pending_address_acks: BTreeMap::new(),
             reports: HashMap::new(),
             new_flows: BTreeSet::new(),
-            admits_from: elected + ADMISSION_DELAY_AFTER_ELECTION,
+            admits_from: elected + POD_START_DELAY_AFTER_ELECTION,
             last_sent: now,
             next_refresh: now,
             outputs: Vec::new(),

@@ -114,7 +114,7 @@ pub fn compute_status_with_conditions(
     let health: Vec<PodHealth<'_>> = inputs
         .pods
         .iter()
-        .map(|pod| evaluate_pod(inputs, pod))
+        .map(|pod| evaluate_pod_health(inputs, pod))
         .collect();
     let count = |predicate: fn(&PodHealth<'_>) -> bool| {
         i32::try_from(health.iter().filter(|pod| predicate(pod)).count()).unwrap_or(i32::MAX)
@@ -157,7 +157,7 @@ fn pod_addresses_for_status(pods: &[MemberPod]) -> Vec<String> {
     first.map(|(_, address)| address.to_string()).collect()
 }
 
-fn evaluate_pod<'a>(inputs: &MemberStatusInputs<'_>, pod: &'a MemberPod) -> PodHealth<'a> {
+fn evaluate_pod_health<'a>(inputs: &MemberStatusInputs<'_>, pod: &'a MemberPod) -> PodHealth<'a> {
     let namespace = inputs.member.metadata.namespace.as_deref();
     let identity =
         crds::pod::identity(&pod.name, namespace.unwrap_or_default()).to_ascii_lowercase();
@@ -285,7 +285,7 @@ fn build_registered_condition(
     inputs: &MemberStatusInputs<'_>,
     pods: &[PodHealth<'_>],
 ) -> ConditionUpdate {
-    let injected = check_injected_pods_registered(inputs, pods);
+    let injected = build_injected_pods_registered_condition(inputs, pods);
     let names = inputs.without_sidecar.iter();
     let Some(names) = join_truncated(names.map(|name| format!("`{name}`"))) else {
         return injected;
@@ -311,7 +311,7 @@ fn build_registered_condition(
     ConditionUpdate::new(CONDITION_REGISTERED, false, REASON_NO_SIDECAR, message)
 }
 
-fn check_injected_pods_registered(
+fn build_injected_pods_registered_condition(
     inputs: &MemberStatusInputs<'_>,
     pods: &[PodHealth<'_>],
 ) -> ConditionUpdate {
@@ -346,7 +346,7 @@ fn check_injected_pods_registered(
         .any(|pod| pod.reason.as_deref() == Some(REASON_NOT_AUTHORIZED));
     // Keep `Registered` true while new pods are starting, because Jobs and rollouts create pods
     // constantly.
-    let previously_registered = was_registered(inputs);
+    let previously_registered = were_all_pods_registered(inputs);
     let is_starting = |pod: &&PodHealth<'_>| {
         (previously_registered || pod.pod.runs_to_completion)
             && pod.pod.is_in_startup_grace_period(&inputs.now)
@@ -373,7 +373,7 @@ fn check_injected_pods_registered(
 }
 
 /// Returns whether the previous status reported all pods as registered.
-fn was_registered(inputs: &MemberStatusInputs<'_>) -> bool {
+fn were_all_pods_registered(inputs: &MemberStatusInputs<'_>) -> bool {
     let before = inputs.member.status.as_ref();
     before.is_some_and(|status| {
         find_condition(&status.conditions, CONDITION_REGISTERED)

@@ -103,7 +103,7 @@ pub fn find_conflict(
                 number: one_group.spec.group_id,
             });
         }
-        if let Some(field) = find_differing_field(one, other) {
+        if let Some(field) = find_conflicting_pod_setting(one, other) {
             return Some(MembershipConflict::SettingMismatch {
                 one: group_member_name(one),
                 other: group_member_name(other),
@@ -139,7 +139,7 @@ pub fn find_conflict(
 }
 
 /// Returns the first pod-wide field in which two GroupMembers differ.
-fn find_differing_field(one: &GroupMember, other: &GroupMember) -> Option<&'static str> {
+fn find_conflicting_pod_setting(one: &GroupMember, other: &GroupMember) -> Option<&'static str> {
     let (one, other) = (&one.spec, &other.spec);
     let sorted = |interfaces: &[String]| {
         let mut interfaces = interfaces.to_vec();

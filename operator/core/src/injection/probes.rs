@@ -29,17 +29,17 @@ pub(super) fn build_startup_probe() -> Value {
 }
 
 pub(super) fn build_readiness_probe(members: &[&GroupMember]) -> Value {
-    build_periodic_probe(members, "ready", 5, 2)
+    build_readiness_or_liveness_probe(members, "ready", 5, 2)
 }
 
 pub(super) fn build_liveness_probe(members: &[&GroupMember]) -> Value {
-    build_periodic_probe(members, "live", 30, 3)
+    build_readiness_or_liveness_probe(members, "live", 30, 3)
 }
 
 /// Builds a readiness or liveness probe. Uses `httpGet` if kubelet probes are exempt from
 /// encryption. Otherwise falls back to `exec`, which costs the container runtime about 50 ms of CPU
 /// time per probe.
-fn build_periodic_probe(
+fn build_readiness_or_liveness_probe(
     members: &[&GroupMember],
     check: &str,
     period_seconds: u32,

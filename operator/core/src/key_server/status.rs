@@ -123,7 +123,7 @@ pub fn was_bootstrapped(status: &GetVpnGroupStatus) -> bool {
 /// Key servers that lose all state bootstrap a cluster with a new ID. That counts as a loss only
 /// once the new cluster serves the group and no key server reports the old ID. A single server with
 /// another ID may just have an empty or wrong volume.
-fn track_cluster_id(
+fn raft_cluster_id_and_loss_count(
     inputs: &GroupStatusInputs<'_>,
     previous: Option<&KeyServersStatus>,
 ) -> (Option<String>, i32) {
@@ -192,7 +192,7 @@ fn build_key_servers_status(
         })
         .collect();
     let ready = observed.ready_count();
-    let (formation, formations_lost) = track_cluster_id(inputs, previous);
+    let (formation, formations_lost) = raft_cluster_id_and_loss_count(inputs, previous);
     Some(KeyServersStatus {
         formation,
         formations_lost,

@@ -105,7 +105,7 @@ impl GroupMigrationInputs<'_> {
             unacknowledged.map(|(name, _)| format!("`{name}`")),
         );
         let is_sending = self.last_rekey.is_some_and(|it| !it.complete)
-            || self.controller.seconds_at_step(self.status)
+            || self.controller.seconds_since_step_started(self.status)
                 <= self.group.spec.traffic.activation_delay_seconds.into();
         let is_registered = |member: &GroupMember| {
             let Some(status) = &member.status else {

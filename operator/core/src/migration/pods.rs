@@ -84,7 +84,7 @@ impl MemberMigrationInputs<'_> {
     pub fn find_blockers(&self) -> MigrationBlockers {
         // Ignore newly created pods once the migration step is overdue. Otherwise constant pod
         // churn could block the migration forever.
-        let is_overdue = self.controller.seconds_at_step(self.status) > 2 * NEW_POD_MAX_AGE_SECONDS;
+        let is_overdue = self.controller.seconds_since_step_started(self.status) > 2 * NEW_POD_MAX_AGE_SECONDS;
         let is_new = |pod: &Pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
             created.is_some_and(|it| {
@@ -102,7 +102,7 @@ impl MemberMigrationInputs<'_> {
             .iter()
             .filter(|it| uids.contains(it.uid))
             .collect();
-        let problems = self.collect_peer_problems(&uids);
+        let problems = self.collect_connectivity_problems(&uids);
         let describe_pairs = |description, matches: fn(&MigrationProblem) -> bool| {
             format_problem_with_names(
                 description,
@@ -118,7 +118,7 @@ impl MemberMigrationInputs<'_> {
                 matches!(it, MigrationProblem::Unanswered(2..))
             })
             .or_else(|| {
-                self.describe_unconfirmed_pods("waiting for keys and probes", &own_pods, |it| {
+                self.describe_pods_without_matching_report("waiting for keys and probes", &own_pods, |it| {
                     it.probe_rounds >= MIN_PROBE_ROUNDS
                 })
             })
@@ -135,13 +135,13 @@ impl MemberMigrationInputs<'_> {
                 // Wait a few seconds before the pods start to encrypt. The operator may not yet
                 // have seen every pod that has just joined the group.
                 let is_early =
-                    self.controller.seconds_at_step(self.status) < MIN_PROBE_ROUNDS.into();
+                    self.controller.seconds_since_step_started(self.status) < MIN_PROBE_ROUNDS.into();
                 let waits = self.controller.spec.open_connections == OpenConnections::Wait;
                 format_problem_with_names(
                     "pods have no member yet (a sidecar needs a restart)",
                     not_joined,
                 )
-                .or_else(|| self.describe_unfinished_prerequisite())
+                .or_else(|| self.describe_earlier_migration_in_progress())
                 .or_else(|| is_early.then(|| "waiting for the pods to join".to_owned()))
                 .or_else(probe_blocker)
                 .or_else(|| {
@@ -159,7 +159,7 @@ impl MemberMigrationInputs<'_> {
             Bidirectional | Strict => self.find_strict_mode_blocker(&own_pods),
         };
         MigrationBlockers {
-            not_applied: self.explain_why_step_is_not_applied(&own_pods, uids.len()),
+            not_applied: self.describe_unconfirmed_migration_step(&own_pods, uids.len()),
             not_ready,
             failure: describe_pairs(probes_lost, |it| {
                 matches!(it, MigrationProblem::Unanswered(PROBE_TIMEOUT_SECONDS..))
@@ -187,7 +187,7 @@ impl MemberMigrationInputs<'_> {
 
     /// Returns a message that lists the pods without a recent, matching status report. `predicate`
     /// decides whether a report matches.
-    fn describe_unconfirmed_pods(
+    fn describe_pods_without_matching_report(
         &self,
         description: &str,
         pods: &[&PodState<'_>],
@@ -200,7 +200,7 @@ impl MemberMigrationInputs<'_> {
         format_problem_with_names(description, unconfirmed.map(|it| self.display_name(it)))
     }
 
-    fn explain_why_step_is_not_applied(
+    fn describe_unconfirmed_migration_step(
         &self,
         own_pods: &[&PodState<'_>],
         expected: usize,
@@ -211,7 +211,7 @@ impl MemberMigrationInputs<'_> {
             return Some("the migration step has not been published to the members yet".to_owned());
         }
         if step == Strict {
-            return self.describe_unconfirmed_pods(description, own_pods, |it| it.denies_outsiders);
+            return self.describe_pods_without_matching_report(description, own_pods, |it| it.denies_outsiders);
         }
         // Find the members that have not acknowledged the update that announced this migration
         // step. Skip pods that joined later, because their initial state already included the step.
@@ -224,7 +224,7 @@ impl MemberMigrationInputs<'_> {
 
     /// Lists the GroupMembers that are still migrating towards encryption, as
     /// `(namespace, wave, status)`. A wave is a numbered batch of namespaces that migrate together.
-    fn members_pending_encryption(&self) -> impl Iterator<Item = (&str, usize, &MigrationStatus)> {
+    fn members_migrating_to_encryption(&self) -> impl Iterator<Item = (&str, usize, &MigrationStatus)> {
         self.members.iter().filter_map(|member| {
             let status = member
                 .migration()
@@ -234,12 +234,12 @@ impl MemberMigrationInputs<'_> {
         })
     }
 
-    fn describe_unfinished_prerequisite(&self) -> Option<String> {
+    fn describe_earlier_migration_in_progress(&self) -> Option<String> {
         if networks::migration_status(self.group).is_some_and(|it| it.from.is_some()) {
             return Some("the group's CIDR-based rules must migrate first".to_owned());
         }
         let first = self
-            .members_pending_encryption()
+            .members_migrating_to_encryption()
             .map(|(_, wave, _)| wave)
             .min()?;
         (first < self.controller.spec.wave(self.namespace()))
@@ -249,9 +249,9 @@ impl MemberMigrationInputs<'_> {
     /// Collects the connectivity problems between this GroupMember's pods (the UIDs in `own_pods`)
     /// and other members. Ignores peers that will still send plaintext after the next migration
     /// step.
-    fn collect_peer_problems(&self, own_pods: &BTreeSet<&str>) -> Vec<(String, MigrationProblem)> {
+    fn collect_connectivity_problems(&self, own_pods: &BTreeSet<&str>) -> Vec<(String, MigrationProblem)> {
         let wave = self.controller.spec.wave(self.namespace());
-        let concurrent = self.members_pending_encryption().filter(|(_, other, it)| {
+        let concurrent = self.members_migrating_to_encryption().filter(|(_, other, it)| {
             self.status.step == InboundOnly && *other == wave && it.failure.is_none()
         });
         let concurrent: BTreeSet<&str> = concurrent.map(|(namespace, ..)| namespace).collect();
@@ -336,7 +336,7 @@ impl MemberMigrationInputs<'_> {
             peers,
         )
         .or_else(|| {
-            self.describe_unconfirmed_pods("waiting for a complete list of flows", own_pods, |it| {
+            self.describe_pods_without_matching_report("waiting for a complete list of flows", own_pods, |it| {
                 it.seconds_since_overflow.is_none_or(|it| it >= hold)
             })
         })

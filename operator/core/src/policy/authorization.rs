@@ -104,7 +104,7 @@ fn restrict_subject_patterns_to_group(
         subjects.extend(
             allowed
                 .iter()
-                .flat_map(|it| restrict_to_suffix(&it.value, suffix)),
+                .flat_map(|it| restrict_pattern_to_suffix(&it.value, suffix)),
         );
     }
     build_identity_patterns(IdentityKind::DistinguishedName, &subjects)
@@ -112,7 +112,7 @@ fn restrict_subject_patterns_to_group(
 
 /// Intersects a wildcard pattern with `*{suffix}`. Returns a list, because one pattern cannot
 /// always express the intersection.
-fn restrict_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
+fn restrict_pattern_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
     let mut found: Vec<String> = pattern
         .char_indices()
         .map(|(index, _)| pattern.split_at(index))
@@ -173,7 +173,7 @@ mod tests {
             ),
             ("CN=*,O=Example", "CN=*,O=Example,OU=wan.b,O=getvpn"),
         ] {
-            let found: BTreeSet<String> = restrict_to_suffix(pattern, group_suffix)
+            let found: BTreeSet<String> = restrict_pattern_to_suffix(pattern, group_suffix)
                 .into_iter()
                 .collect();
             let found: Vec<&str> = found.iter().map(String::as_str).collect();

@@ -43,7 +43,7 @@ fn build_yaml_with_mode_field(mode: &str) -> YamlNode {
 /// Converts a group's authentication and authorization settings. They are read from the first key
 /// server's configuration.
 pub(super) fn convert(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> AccessControl {
-    let (device, _, server) = plan.first_server();
+    let (device, _, server) = plan.first_key_server();
     let ike = &device.ike;
     let policy_methods: Vec<(usize, bool)> = ike
         .policies

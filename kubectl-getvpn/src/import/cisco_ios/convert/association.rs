@@ -26,7 +26,7 @@ pub(super) fn build_associations(
     names: &mut NameAllocator,
     notes: &mut ImportNotes,
 ) -> Vec<YamlNode> {
-    let (device, group, server) = plan.first_server();
+    let (device, group, server) = plan.first_key_server();
     let mut nodes = Vec::new();
     let mut orders = BTreeSet::new();
     if server.associations.is_empty() {

@@ -27,7 +27,7 @@ pub(super) fn build_bypass_list(
         other.identity != plan.identity && groups.any(|it| it.identity == Some(other.identity))
     };
     let other_groups = || plans.iter().filter(is_other).flat_map(|it| &it.split);
-    let server = plan.first_server().0;
+    let server = plan.first_key_server().0;
     let local = local.iter().map(|rule| (member.unwrap_or(server), rule));
     let exemptions = plan.split.iter().flat_map(|split| &split.exemptions);
     let mut flows: Vec<AclRule> = Vec::new();

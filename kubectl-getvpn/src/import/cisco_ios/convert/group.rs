@@ -27,7 +27,7 @@ pub(super) fn key_server_addresses(
     plan: &ImportedGroup<'_>,
     notes: &mut ImportNotes,
 ) -> Vec<Option<IpAddr>> {
-    let (device, group, server) = plan.first_server();
+    let (device, group, server) = plan.first_key_server();
     let mut addresses = vec![server.address];
     for peer in &server.peers {
         if !addresses.contains(&Some(*peer)) {
@@ -51,7 +51,7 @@ pub(super) fn build_group(
     devices: &[Device],
     notes: &mut ImportNotes,
 ) -> YamlNode {
-    let (device, _, server) = plan.first_server();
+    let (device, _, server) = plan.first_key_server();
     let timing = timing::convert(device, server, notes);
     if let Some((line, label)) = &server.signing_key {
         let message = format!(
@@ -65,7 +65,7 @@ pub(super) fn build_group(
     let is_member = |device: &&Device| device.groups.iter().any(joins);
     let members: Vec<&Device> = devices.iter().filter(is_member).collect();
     let redundant = plan.addresses.len() > 1;
-    let spec = build_base_spec(plan, notes)
+    let spec = build_base_group_spec(plan, notes)
         .with_field("keyServers", build_key_servers_field(plan, notes))
         .with_field("authentication", access.authentication)
         .with_optional_field("identity", access.identity)
@@ -92,8 +92,8 @@ pub(super) fn identity_to_group_id(identity: GroupIdentity) -> u32 {
 }
 
 /// Starts a GetVpnGroup `spec` with the fields `groupID`, `description` and `direction`.
-pub(super) fn build_base_spec(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> YamlNode {
-    let (device, group, server) = plan.first_server();
+pub(super) fn build_base_group_spec(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> YamlNode {
+    let (device, group, server) = plan.first_key_server();
     let original = match plan.identity {
         GroupIdentity::Number(number) => number.to_string(),
         GroupIdentity::Address(address) => address.to_string(),
@@ -122,7 +122,7 @@ pub(super) fn add_traffic_key_lifetimes(node: YamlNode, timing: &TimingSettings)
 }
 
 fn build_key_servers_field(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) -> YamlNode {
-    let (device, _, first) = plan.first_server();
+    let (device, _, first) = plan.first_key_server();
     let mut priorities = Vec::new();
     for (server_device, _, server) in &plan.servers {
         let ordinal = plan

@@ -133,7 +133,7 @@ fn reject_reused_addresses(
     addresses: &MigrationAddresses,
     notes: &mut ImportNotes,
 ) {
-    let (device, _, server) = plan.first_server();
+    let (device, _, server) = plan.first_key_server();
     for address in &addresses.key_servers {
         if plan.addresses.contains(&Some(IpAddr::V4(*address))) {
             let message = format!(

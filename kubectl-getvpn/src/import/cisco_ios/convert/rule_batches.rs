@@ -85,7 +85,7 @@ pub(super) fn split_into_batches(
         if has_permit(batch) || batch.is_empty() {
             continue;
         }
-        let filler = any_permit.then(|| build_redundant_permit(&all)).flatten();
+        let filler = any_permit.then(|| build_placeholder_permit_rule(&all)).flatten();
         match filler.filter(|rule| budget.reserve_capacity(rule).is_some()) {
             Some(rule) => batch.push(rule),
             None => {
@@ -103,7 +103,7 @@ pub(super) fn split_into_batches(
 /// Builds a placeholder permit rule for a SecurityAssociation that has only deny rules.
 ///
 /// The rule matches one pair of hosts whose traffic is already encrypted, so it has no effect.
-fn build_redundant_permit(all: &[AclRule]) -> Option<GroupRule> {
+fn build_placeholder_permit_rule(all: &[AclRule]) -> Option<GroupRule> {
     let (permits, denies): (Vec<&AclRule>, Vec<&AclRule>) =
         all.iter().partition(|rule| rule.permit);
     permits.into_iter().find_map(|permit| {

@@ -62,7 +62,7 @@ impl TimingSettings {
 }
 
 /// Clamps a setting to its allowed range. Tells the user if the value changed.
-fn clamp_with_note(
+fn clamp_and_warn(
     (line, value): (usize, i64),
     limits: SettingLimits,
     source: usize,
@@ -97,21 +97,21 @@ fn clamp_lifetimes(
     source: usize,
     notes: &mut ImportNotes,
 ) -> (Option<i64>, Option<i64>) {
-    let seconds = |it| clamp_with_note(it, TEK_LIFETIME_LIMITS, source, notes);
+    let seconds = |it| clamp_and_warn(it, TEK_LIFETIME_LIMITS, source, notes);
     let seconds = configured.seconds.map(seconds);
     let volume = configured
         .kilobytes
-        .map(|it| clamp_kilobytes(it, source, notes));
+        .map(|it| clamp_kilobyte_lifetime(it, source, notes));
     (seconds, volume)
 }
 
-fn clamp_kilobytes(
+fn clamp_kilobyte_lifetime(
     (line, value): (usize, Option<i64>),
     source: usize,
     notes: &mut ImportNotes,
 ) -> i64 {
     match value {
-        Some(value) => clamp_with_note((line, value), KILOBYTE_LIFETIME_LIMITS, source, notes),
+        Some(value) => clamp_and_warn((line, value), KILOBYTE_LIFETIME_LIMITS, source, notes),
         None => {
             let (.., max) = KILOBYTE_LIFETIME_LIMITS;
             let message = format!(
@@ -150,7 +150,7 @@ pub(super) fn convert(
         .or(traffic_seconds);
     let traffic = traffic_seconds.unwrap_or(DEFAULT_TEK_LIFETIME_SECONDS);
     let max_lifetime = max_sa_lifetime.map_or(traffic, |max_lifetime| max_lifetime.max(traffic));
-    let mut kek = clamp_with_note(
+    let mut kek = clamp_and_warn(
         (kek_line, rekey_seconds),
         KEK_LIFETIME_LIMITS,
         source,
@@ -164,13 +164,13 @@ pub(super) fn convert(
         kek = max_lifetime;
     }
     let (retransmit_line, period, number) = server.retransmit.unwrap_or((server.line, 10, 2));
-    let mut attempts = clamp_with_note(
+    let mut attempts = clamp_and_warn(
         (retransmit_line, number),
         RETRANSMIT_ATTEMPT_LIMITS,
         source,
         notes,
     );
-    let period = clamp_with_note(
+    let period = clamp_and_warn(
         (retransmit_line, period),
         RETRANSMIT_INTERVAL_LIMITS,
         source,

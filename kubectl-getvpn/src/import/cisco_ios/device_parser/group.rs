@@ -6,7 +6,7 @@ use crate::import::cisco_ios::device::{
 };
 use crate::import::cisco_ios::statement::Statement;
 
-const GIKEV2_ONLY_NOTE: &str = "key servers use G-IKEv2 (RFC 9838) only";
+const GIKEV2_ONLY_MESSAGE: &str = "key servers use G-IKEv2 (RFC 9838) only";
 
 impl DeviceParser<'_> {
     /// Parses a `crypto gdoi group [ipv6] NAME` block.
@@ -124,9 +124,9 @@ impl DeviceParser<'_> {
                 ),
                 ("gikev2", profile) if !profile.is_empty() => {
                     server.ikev2_profile = Some(line.word(1).to_owned());
-                    self.report_hint(line, GIKEV2_ONLY_NOTE);
+                    self.report_hint(line, GIKEV2_ONLY_MESSAGE);
                 }
-                ("gikev2" | "gdoi", _) => self.report_hint(line, GIKEV2_ONLY_NOTE),
+                ("gikev2" | "gdoi", _) => self.report_hint(line, GIKEV2_ONLY_MESSAGE),
                 ("pfs", _) => self.report_hint(
                     line,
                     "an eviction always replaces the keys so that the evicted member cannot decrypt later traffic",

@@ -9,7 +9,7 @@ use crate::import::cisco_ios::statement::Statement;
 
 /// Starting priority number for IKEv2 proposals, which have none in IOS. Lower numbers are tried
 /// first, so the proposals come after the ISAKMP policies.
-const FALLBACK_IKE_POLICY_PRIORITY: u32 = 100_000;
+const IKEV2_PROPOSAL_BASE_PRIORITY: u32 = 100_000;
 
 /// Returns the peer in `crypto isakmp key KEY address ADDRESS [MASK]`, or `None` if the key applies
 /// to a whole network.
@@ -54,7 +54,7 @@ impl DeviceParser<'_> {
             line: statement.line,
             number: statement
                 .parse_word(3)
-                .unwrap_or(FALLBACK_IKE_POLICY_PRIORITY),
+                .unwrap_or(IKEV2_PROPOSAL_BASE_PRIORITY),
             // Default to certificate authentication, as IOS does.
             pre_shared: Some(false),
             ..IkePolicy::default()
@@ -86,7 +86,7 @@ impl DeviceParser<'_> {
     pub(super) fn parse_ikev2_proposal(&mut self, statement: &Statement) {
         let mut policy = IkePolicy {
             line: statement.line,
-            number: FALLBACK_IKE_POLICY_PRIORITY
+            number: IKEV2_PROPOSAL_BASE_PRIORITY
                 .saturating_add(u32::try_from(statement.line).unwrap_or(0)),
             ..IkePolicy::default()
         };

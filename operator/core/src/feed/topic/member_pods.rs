@@ -8,7 +8,7 @@ use std::time::Instant;
 use crds::feed::{JoinRequest, PortMapping};
 use crds::v1alpha1::MigrationStep;
 
-use super::{ADDRESS_ACK_TIMEOUT, AddressAckWait, MemberPodEntry, MembershipTopic, Subscriber};
+use super::{ADDRESS_ACK_TIMEOUT, PendingAddressAck, MemberPodEntry, MembershipTopic, Subscriber};
 use crate::feed::{ClusterState, PublishedMemberPod};
 
 /// A group's member pods in one namespace.
@@ -111,7 +111,7 @@ impl MembershipTopic {
             if !join.confirmed {
                 let due = now + ADDRESS_ACK_TIMEOUT;
                 self.pending_address_acks
-                    .insert(pod.uid.clone(), AddressAckWait { due, behind: None });
+                    .insert(pod.uid.clone(), PendingAddressAck { due, behind: None });
             }
         }
         let claimed = entry

@@ -44,7 +44,7 @@ impl PermitAndDenyRules {
         key_servers: &[Ipv4Addr],
         notes: &mut ImportNotes,
     ) -> Self {
-        let (device, group, server) = plan.first_server();
+        let (device, group, server) = plan.first_key_server();
         let rules = remove_shadowed_rules(collect_acl_rules(device, server, notes));
         let mut split = Self {
             permits: split_permit_rules_by_port(&rules, device.source, notes),
@@ -65,7 +65,7 @@ impl PermitAndDenyRules {
             notes.add_fatal_error(device.source, server.line, message);
             return Self::default();
         }
-        split.collect_exemptions(&rules, device.source, notes);
+        split.collect_encryption_exemptions(&rules, device.source, notes);
         let registrations = key_servers
             .iter()
             .flat_map(|it| build_gdoi_bypass_rules(*it));
@@ -91,7 +91,7 @@ impl PermitAndDenyRules {
         permits.all(|(_, rule)| rule.source.addr().is_ipv6())
     }
 
-    fn collect_exemptions(
+    fn collect_encryption_exemptions(
         &mut self,
         rules: &[(usize, AclRule)],
         source: usize,

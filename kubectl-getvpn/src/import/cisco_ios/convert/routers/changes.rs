@@ -121,7 +121,7 @@ pub(super) fn build_router_changes(
     for ((name, ipv6), entries) in &by_map {
         router.add_fail_close_acl(name, *ipv6, entries);
     }
-    router.add_registration_settings(found, key_servers);
+    router.add_isakmp_and_replay_settings(found, key_servers);
     for it in &joined {
         for map in &it.maps {
             router.add_deny_rules_to_local_acl(it, map);
@@ -195,7 +195,7 @@ impl ChangeBuilder<'_> {
 
     /// Adds the IKE phase 1 policy, identity and pre-shared key, and disables counter-based
     /// anti-replay.
-    fn add_registration_settings(
+    fn add_isakmp_and_replay_settings(
         &mut self,
         found: &DiscoveredRouter<'_>,
         key_servers: &[Ipv4Addr],
@@ -221,7 +221,7 @@ impl ChangeBuilder<'_> {
         }
         // Look up the router's `crypto isakmp identity` setting. If its configuration was not
         // provided, assume that it has the same setting as the old key server.
-        let key_server_device = found.memberships.first().map(|it| it.plan.first_server().0);
+        let key_server_device = found.memberships.first().map(|it| it.plan.first_key_server().0);
         let identity = found
             .device
             .or(key_server_device)

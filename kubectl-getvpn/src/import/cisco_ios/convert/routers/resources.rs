@@ -26,7 +26,7 @@ pub(super) fn build_group(
     routers: &[DiscoveredRouter<'_>],
     notes: &mut ImportNotes,
 ) -> YamlNode {
-    let (device, _, server) = plan.first_server();
+    let (device, _, server) = plan.first_key_server();
     let timing =
         timing::convert(device, server, notes).fit_lead_time_to_key_lifetime(device, server, notes);
     add_migration_notes(plan, notes);
@@ -41,7 +41,7 @@ pub(super) fn build_group(
         YamlNode::new_mapping().with_field("prestagedKeys", 0),
         &timing,
     );
-    let spec = group::build_base_spec(plan, notes)
+    let spec = group::build_base_group_spec(plan, notes)
         .with_field(
             "keyServers",
             YamlNode::new_mapping().with_field("replicas", replicas),
@@ -66,7 +66,7 @@ pub(super) fn build_group(
 /// Adds import notes that tell the user how registration and rekeying will differ after the
 /// migration.
 fn add_migration_notes(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) {
-    let (device, _, server) = plan.first_server();
+    let (device, _, server) = plan.first_key_server();
     let mut add = |line, severity, message: &str| notes.add(device.source, line, severity, message);
     let ike = &device.ike;
     if let Some(line) = ike.pre_shared_key_lines.first() {
@@ -105,7 +105,7 @@ fn build_authorization(
     routers: &[DiscoveredRouter<'_>],
     notes: &mut ImportNotes,
 ) -> Option<YamlNode> {
-    let (device, _, server) = plan.first_server();
+    let (device, _, server) = plan.first_key_server();
     let by_address = server.authorization_address.as_ref();
     let by_name = server.authorization_identity.as_ref();
     let (line, _) = by_name.or(by_address)?;
@@ -157,7 +157,7 @@ pub(super) fn build_associations(
     names: &mut NameAllocator,
     notes: &mut ImportNotes,
 ) -> Vec<YamlNode> {
-    let (device, _, server) = plan.first_server();
+    let (device, _, server) = plan.first_key_server();
     let permits = plan.split.iter().flat_map(|split| &split.permits);
     let mut nodes = Vec::new();
     for ((sa_index, rule), count) in permits.zip(1..) {
