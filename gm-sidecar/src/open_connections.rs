@@ -1,9 +1,11 @@
 //! Keeps a running pod's TCP connections open while the pod joins or leaves a group (ADR 19).
 //!
-//! Service connections normally rely on DNAT in the node, which cannot translate encrypted packets.
-//! On joining, [`start_connection_tracking`] pins open connections to their current endpoints.
-//! [`take_over_node_nat`] then moves the NAT entries into the pod. On leaving,
-//! [`stop_connection_tracking`] keeps those entries in place.
+//! The node normally applies DNAT to Service connections, but it cannot translate encrypted
+//! packets. A member pod therefore applies DNAT itself, before encryption.
+//!
+//! When a pod joins, [`start_connection_tracking`] pins open connections to their current
+//! endpoints. [`take_over_node_nat`] then moves their conntrack entries from the node into the pod.
+//! When the pod leaves, [`stop_connection_tracking`] keeps those entries.
 
 mod keepalive;
 mod sockets;
@@ -28,10 +30,12 @@ use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpConntrackEntry, TcpTupl
 pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::TcpSockets;
 
-/// Name of the nftables table that pauses connections while their NAT entries are moved.
+/// Name of the nftables table that briefly blocks connections while their conntrack entries move
+/// from the node into the pod.
 const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
 
-/// Maximum number of connections that are paused at once while their NAT entries are moved.
+/// Batch size for moving conntrack entries from the node into the pod. The connections in a batch
+/// are paused during the move.
 const MAX_PAUSED_CONNECTIONS: usize = 16;
 
 fn table_name(member: &str) -> String {
@@ -82,8 +86,10 @@ pub(crate) fn start_connection_tracking(member: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Undoes [`start_connection_tracking`]. Keeps conntrack enabled if an open connection still needs
-/// the pod's NAT entries.
+/// Undoes [`start_connection_tracking`] when the pod leaves its groups.
+///
+/// A member pod applies Service DNAT in its own network namespace. Conntrack stays enabled there if
+/// an open TCP connection still relies on that DNAT.
 pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError> {
     let is_needed = || {
         // Delete the conntrack entries of DNATed UDP flows. Without a member, these flows would
@@ -101,7 +107,7 @@ pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError
     Ok(())
 }
 
-/// Returns the `connections` that have no NAT entry in the pod.
+/// Returns the `connections` for which the pod's own conntrack table has no NAT mapping.
 pub(crate) fn connections_without_nat(
     connections: impl Iterator<Item = TcpTuple>,
 ) -> io::Result<Vec<TcpTuple>> {
@@ -114,12 +120,12 @@ pub(crate) fn connections_without_nat(
     Ok(found)
 }
 
-/// Moves the NAT entries of Service connections from the node into the pod. Must run in the pod's
-/// network namespace. Returns any Service connections whose NAT entry was not found.
+/// Moves the DNAT of open Service connections from the node's conntrack table to the pod's, because
+/// the node cannot translate encrypted packets. Must run in the pod's network namespace. Returns
+/// the Service connections for which no NAT entry was found.
 ///
-/// Also disables conntrack's TCP window checks on the node, for all of the pod's connections.
-/// Encryption hides the sequence numbers from the node. If a connection returned to plaintext, its
-/// packets would otherwise look invalid.
+/// Also disables the node's TCP window checks for all of the pod's connections. The node cannot
+/// track encrypted sequence numbers, so a connection that returned to plaintext would look invalid.
 pub(crate) fn take_over_node_nat(
     node: &ConntrackTable,
     addresses: &[IpAddr],
@@ -145,8 +151,8 @@ pub(crate) fn take_over_node_nat(
             _ => node.disable_window_check(after_pod_nat)?,
         }
         match on_node.filter(|it| it.original == after_pod_nat && it.has_nat()) {
-            // Do not move the NAT entry of a masqueraded connection. The server does not see the
-            // pod's address, so it treats the client as a non-member.
+            // Leave a masqueraded connection's NAT on the node. The server never sees the pod's
+            // address, so it does not treat the client as a group member.
             Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {}
             // Move the NAT entries of both Service and direct pod-to-pod connections. A direct
             // connection has a NAT entry if the node changed its source port to avoid a collision.

@@ -46,8 +46,10 @@ pub(crate) const POD_WAS_RUNNING_ENV_VAR: &str = "GETVPN_POD_WAS_RUNNING";
 /// time to obtain keys without dropping requests.
 const PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// How long a running pod may keep using plaintext if it joins during the first step of a migration
-/// to encryption. The period is long, because in that step the pod sends plaintext even with keys.
+/// How long a running pod may use plaintext while it waits for keys, if it joins a group in
+/// receive-only mode (`InboundOnly`).
+///
+/// The period can be long, because a receive-only member sends plaintext even if it has keys.
 const MIGRATION_PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Settings that a pod's member reads from its environment.
@@ -195,8 +197,9 @@ pub async fn install_initial_firewall(
         host_has_nat: false,
         uplinks: Default::default(),
     };
-    // Temporarily allow plaintext if a running pod is joining a group. If firewall rules already
-    // exist, the member is only restarting, so do not allow plaintext.
+    // A running pod that joins a group may use plaintext while it waits for keys. Existing firewall
+    // rules mean that the pod joined earlier and the member is restarting, so it gets no grace
+    // period.
     let is_joining = pod_env.was_running && matches!(firewall.is_active(), Ok(false));
     let closed = pod_env.failure_mode == FailureMode::FailClosed && !is_joining;
     let plan = TrafficPlan::for_unregistered_member(closed, Vec::new());

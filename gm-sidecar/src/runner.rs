@@ -44,13 +44,15 @@ pub use handover::{Handover, HandoverState};
 pub(crate) use start::check_interfaces_and_install_firewall;
 pub use start::{RunError, install_fallback_firewall, install_initial_firewall, run};
 
-/// Number of timer ticks to keep encrypting after flows switch to plaintext. This drains the
-/// packets still queued in the TUN device. Two ticks guarantee at least one full interval.
+/// Number of timer ticks for which encryption continues after a policy change switches flows to
+/// plaintext. Their packets may still be queued in the TUN device. The first tick can come at any
+/// moment, so a full interval takes two.
 const TUN_DRAIN_TICKS: u8 = 2;
 
-/// Debounce delay for firewall and route updates, used while the firewall blocks all traffic.
+/// Delay for batching firewall and route updates while the firewall blocks all traffic.
 ///
-/// It speeds up startup with many groups, because every update rewrites the rules of all groups.
+/// Each update rewrites the rules of all groups, so batching speeds up the start of a member with
+/// many groups.
 const KERNEL_UPDATE_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Timeout for leaving the groups at shutdown.
@@ -64,7 +66,8 @@ pub struct RunOptions {
     pub open_until: Option<Instant>,
     /// Additional HTTP routes for the metrics server.
     pub extra_routes: axum::Router,
-    /// State received from the previous process, which is still handling packets.
+    /// The TUN device, sockets and routing state of the member process that this one replaces. That
+    /// process is still handling packets.
     pub inherited: Option<HandoverState>,
     /// Receiver for the handover connection. It resolves when a replacement member process
     /// connects.
@@ -111,8 +114,8 @@ struct Runner {
     event_log: EventLog,
     /// Protected interfaces that do not support multicast.
     without_multicast: Vec<String>,
-    /// Timer ticks until the data path stops encrypting flows that switched to plaintext. The delay
-    /// drains the TUN queue.
+    /// Countdown that starts when a policy change switches flows to plaintext. Until it reaches
+    /// zero, packets still queued in the TUN device are encrypted as before.
     drain_ticks: u8,
     /// Deadline for applying pending policy changes to the firewall and routes. `None` if nothing
     /// is pending.
@@ -303,8 +306,8 @@ impl Runner {
         let mut control_ports = self.ike.ports();
         control_ports.extend(rekey_groups.iter().map(SocketAddr::port));
         if !self.tables.install_member_addresses(&plan, control_ports) {
-            // Fail closed and retry later, because the member addresses could not be installed in
-            // nftables. Without them, member-to-member traffic cannot be recognized.
+            // The firewall recognizes member-to-member traffic by an nftables set of member
+            // addresses. That set could not be installed, so fail closed and retry later.
             plan.closed = true;
             self.enforce_at = Some(clock::now() + KERNEL_UPDATE_BATCH_DELAY);
         }
@@ -348,8 +351,8 @@ impl Runner {
         self.block_readiness_if("membership", "excluded from group", Membership::is_excluded);
     }
 
-    /// Fails a readiness check if any group satisfies the predicate, and passes it otherwise.
-    /// `blocker` is the name of the check.
+    /// Sets the readiness check named `blocker`. The check fails if `affected` returns true for any
+    /// group.
     fn block_readiness_if(
         &self,
         blocker: &'static str,

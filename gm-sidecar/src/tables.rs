@@ -62,7 +62,7 @@ pub(crate) struct PodInfo {
     pub(crate) name: String,
     /// The pod's UID, if the node agent runs the member.
     pub(crate) uid_on_node: Option<String>,
-    /// Whether the pod has been running without a member until now.
+    /// Whether the pod was already running, unencrypted, when it was added to a group.
     pub(crate) is_joining: bool,
 }
 
@@ -75,11 +75,11 @@ struct TablesState {
     replicas: BTreeMap<u32, GroupReplica>,
     /// Services listed in the configuration.
     configured_services: FeedState,
-    /// IDs of the groups whose member addresses must be in nftables. These are the groups with a
-    /// member-to-member rule.
+    /// IDs of the groups whose policy has a rule for traffic between any two members. Such a rule
+    /// needs the member addresses in nftables.
     member_to_member_groups: BTreeSet<u32>,
-    /// Whether address announcements and path probes may be sent to other members. This is true
-    /// only when they can be encrypted.
+    /// Whether this pod may send hellos (address announcements) and connectivity probes to other
+    /// members. They must be encrypted, so this is false until encryption works.
     can_send_control_datagrams: bool,
     /// MTU of the TUN device. Path probes have this size, including the IP header.
     mtu: usize,
@@ -257,8 +257,8 @@ impl NftablesTables {
         let _ = self.update_state_and_nftables(|state| {
             let is_new = !groups.is_subset(&state.member_to_member_groups);
             state.member_to_member_groups.extend(&groups);
-            // If a group was added, pause control datagrams to other members. They resume once the
-            // new group's routes are installed.
+            // Hellos and probes to other members must be encrypted. Pause them until the routes of
+            // a newly added group are installed.
             state.can_send_control_datagrams &= !is_new;
             if let Some(kernel) = &mut state.kernel {
                 let rules = Some(FlowRuleParams {

@@ -19,8 +19,10 @@ use super::routing_plan::{
     MAIN_TABLE_ID, Route, RouteKind, RoutingPlan, RoutingRule, default_route_prefix,
 };
 
-/// Parity of the routing table IDs in use. Updates alternate between even and odd IDs, so that an
-/// active table is never modified.
+/// Whether our routing tables have even or odd IDs.
+///
+/// Each routing update builds new tables with the opposite parity, so it never modifies a table
+/// that is in use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum TableParity {
     #[default]
@@ -38,13 +40,14 @@ impl TableParity {
 }
 
 impl RoutingPlan {
-    /// Merges consecutive routing rules into routing tables.
+    /// Replaces each run of rules that differ only in destination with one rule and one routing
+    /// table.
     ///
-    /// `tunnel_table` is the ID of the table that routes into the TUN device. New tables get IDs of
-    /// at least `tunnel_table + 2`, because the ID in between is reserved.
+    /// `tunnel_table` is the ID of the table that routes into the TUN device. The next ID is
+    /// reserved, so new tables start at `tunnel_table + 2` or above.
     ///
-    /// Set `has_later_rules` if third-party rules follow ours. Each unencrypted destination then
-    /// keeps its own `lookup main` rule.
+    /// Set `has_later_rules` if third-party rules follow ours. The `lookup main` rules for
+    /// plaintext destinations are then kept.
     pub(super) fn merge_rules_into_tables(
         mut self,
         tunnel_table: u32,
@@ -65,9 +68,9 @@ impl RoutingPlan {
                 self.merge_rules_of_family(list, tunnel_table, &mut tables, has_later_rules)
             };
             let known = compact_family(&by_source);
-            // `known` holds the rules for packets that already have a source address. If there are
-            // any, the other list never sees such packets, so omit its rules that match on a
-            // source.
+            // If `known` is not empty, it handles every packet that has a source address. `list`
+            // then sees only packets from unbound sockets, so its rules with a source prefix can
+            // never match.
             let is_reachable = |rule: &&RoutingRule| known.is_empty() || rule.source.is_none();
             let list: Vec<RoutingRule> = list.iter().filter(is_reachable).cloned().collect();
             let unknown = compact_family(&list);
@@ -94,9 +97,11 @@ impl RoutingPlan {
         tables: &mut impl Iterator<Item = u32>,
         has_later_rules: bool,
     ) -> Vec<RoutingRule> {
-        // Reorder the rules so that more of them can be merged. Order does not matter within a run
-        // of rules that select the same table, so sort each run by source prefix. Rules that can
-        // merge with the previous run go first. Other mergeable rules go last, beside the next run.
+        // Only adjacent rules with the same source prefix can be merged, so sort by source prefix.
+        // Sorting is safe within a run of rules that select the same table.
+        //
+        // Rules that can merge with the previous run go first. Other mergeable rules go last, where
+        // they may merge with the next run.
         let mut previous_source = None;
         let mut remaining = list.len();
         for same in list.chunk_by_mut(|one, next| one.table == next.table) {
@@ -158,8 +163,8 @@ impl RoutingPlan {
     /// Converts consecutive routing rules into routes in `table`. Returns the rules that are still
     /// needed.
     ///
-    /// Each unencrypted destination gets a `throw` route. Its original rule is also kept if
-    /// `matched_later` reports an overlap with a later rule.
+    /// A plaintext destination becomes a `throw` route, so the kernel continues with the next rule.
+    /// If a later rule could capture that traffic (`matched_later`), the original rule is kept too.
     fn convert_rules_to_routes(
         &mut self,
         run: &[RoutingRule],
@@ -209,9 +214,10 @@ impl RoutingPlan {
 }
 
 impl RoutingRule {
-    /// Returns `Some(source prefix)` if the rule can be converted to a route. Such a rule matches
-    /// only on addresses, and selects `tunnel_table` or the main table. `Some(None)` means any
-    /// source.
+    /// Returns the rule's optional source prefix, or `None` if the rule cannot become a route.
+    ///
+    /// A rule can become a route if it matches only on addresses and selects `tunnel_table` or the
+    /// main table.
     fn source_if_mergeable(&self, tunnel_table: u32) -> Option<Option<IpNet>> {
         let by_addresses = Self {
             source: self.source,

@@ -12,8 +12,8 @@ use crate::netlink;
 /// (`RTNLGRP_*` in `linux/rtnetlink.h`).
 const RTNETLINK_GROUPS: [u32; 9] = [1, 5, 7, 8, 24, 9, 11, 19, 25];
 
-/// CPU budget for checking the network configuration, as a divisor: 20 allows 5% of one CPU. The
-/// budget matters if routes change constantly, as in a full Internet table.
+/// Limits the CPU time for rechecking the network configuration to 1/20 (5%) of one CPU. The limit
+/// matters if routes change constantly, as in a full Internet table.
 const CPU_BUDGET_DIVISOR: u32 = 20;
 /// Token bucket size of the rate limiter. It lets a few rapid network changes be handled without
 /// delay.

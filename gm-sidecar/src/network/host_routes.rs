@@ -9,7 +9,8 @@ use super::egress_map::EgressRoute;
 
 pub(super) const MAIN_TABLE_ID: u32 = 254;
 
-/// Maximum number of routes per rule that are checked for a conflict with the policy.
+/// Maximum number of routes to examine in each third-party rule's table, when checking whether the
+/// rule lets traffic bypass encryption.
 const MAX_CHECKED_ROUTES: usize = 256;
 
 /// A routing rule of the host that matches only on addresses.

@@ -13,11 +13,11 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::routing_plan::{MAIN_TABLE_ID, RoutingRule};
 
-/// Joins two lists of routing rules, adding `goto` rules that select between them.
+/// Joins two lists of routing rules, adding `goto` rules that send each packet to one of them.
 ///
-/// `known` applies if the packet has a source address, and `unknown` applies otherwise. `unknown`
-/// also applies if the fwmark is `translated_mark`, because SNAT will give that packet a local
-/// source address.
+/// Packets with a source address use `known`. Packets from unbound sockets have none yet and use
+/// `unknown`. So do packets with the fwmark `translated_mark`, because SNAT will replace their
+/// source with a local address.
 pub(super) fn combine_rule_lists(
     family: Family,
     unknown: Vec<RoutingRule>,

@@ -14,8 +14,8 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::AddressRange;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
-/// Size limit for joining every multicast group in an address range up front. In a larger range,
-/// the member joins a group only after an application does.
+/// Maximum size of a protected multicast range whose groups the member joins in advance. In a
+/// larger range, the member joins a group only after an application does.
 const MAX_EAGER_JOIN_GROUPS: u128 = 16;
 
 /// A multicast membership: group address and interface index.

@@ -31,8 +31,10 @@ pub(super) const LOCAL_TABLE_ID: u32 = 255;
 /// Protocols whose ports routing rules can match: TCP, UDP, DCCP and SCTP.
 const PROTOCOLS_WITH_PORTS: [u8; 4] = [6, 17, 33, 132];
 
-/// Maximum number of routing rules added by splitting networks into smaller prefixes. Without this
-/// cap, splitting could exceed `MAX_ROUTING_RULES` and make the whole routing update fail.
+/// Maximum number of extra routing rules for excluding subnets from a network.
+///
+/// Excluding a subnet splits the network into smaller prefixes, and each needs a rule. Too many
+/// would exceed `MAX_ROUTING_RULES` and fail the whole routing update.
 const MAX_RULES_FROM_PREFIX_SPLITTING: usize = 256;
 
 /// A policy routing rule. Its position in the list determines its preference.
@@ -109,8 +111,11 @@ pub(super) struct HostNetwork {
     pub(super) has_later_rules: bool,
     /// Map from destination prefix to the kind of egress interface, protected or unprotected.
     pub(super) egress: EgressMap,
-    /// Routes of the main table, which can be very large on a gateway. They are loaded only if the
-    /// policy has a member-to-member rule, or if `has_full_tunnel` is set.
+    /// Routes of the main table, which are copied into a separate table for the member's ESP
+    /// packets.
+    ///
+    /// The main table can be very large. This list is therefore empty unless the policy has a
+    /// member-to-member rule or `has_full_tunnel` is set.
     pub(super) main_routes: Vec<Route>,
     /// Whether another VPN captures all traffic. The member's own packets bypass that VPN.
     pub(super) has_full_tunnel: bool,
@@ -132,8 +137,8 @@ pub(super) struct RoutingParams {
 impl HostNetwork {
     /// Builds the routes that send a protected network into the TUN device.
     ///
-    /// Subnets behind unprotected interfaces get `throw` routes instead. The routing rules that
-    /// exclude those subnets are not enough, because an earlier rule may match first.
+    /// Subnets behind unprotected interfaces get `throw` routes, which keep them out of the device.
+    /// Routing rules exclude those subnets too, but an earlier rule may select this table first.
     fn build_tunnel_routes(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
         let whole = self
             .unprotected_networks
@@ -159,12 +164,11 @@ impl RoutingParams {
         self.table.saturating_add(1)
     }
 
-    /// Returns the ID of the routing table for the member's own packets, such as ESP. The table is
-    /// a copy of the main table.
+    /// Returns the ID of the routing table for the member's own packets, such as ESP.
     ///
-    /// The copy gives ESP a separate path MTU cache. Application traffic to another member caches
-    /// the TUN device's smaller MTU in the main table. If ESP used that value, the inner and outer
-    /// MTUs would keep shrinking each other.
+    /// The table is a copy of the main table, so that ESP has its own path MTU cache. With a shared
+    /// cache, ESP would pick up the TUN device's smaller MTU from application traffic to the same
+    /// peer. The inner and outer MTUs would then shrink in a feedback loop.
     fn own_traffic_table_id(&self) -> u32 {
         self.table.saturating_sub(1)
     }
@@ -279,8 +283,10 @@ impl RoutingPlan {
     }
 }
 
-/// Builds the routing rules for one IP version. Set `match_source` to get the rules for packets
-/// that already have a source address.
+/// Builds the routing rules for one IP version.
+///
+/// If `match_source` is false, the rules also match packets from unbound sockets, which have no
+/// source address yet.
 fn build_rules(
     plan: &TrafficPlan,
     params: &RoutingParams,
@@ -388,11 +394,11 @@ pub(super) fn build_acl_entry_rules(
     rules
 }
 
-/// Returns the source prefixes for the routing rules of `selector`. A `None` entry matches any
-/// source. The list is empty if this host never routes such packets.
+/// Returns the `from` prefixes for the routing rules of `selector`, where `None` means `from all`.
+/// The list is empty if this host never routes such packets.
 ///
-/// If `match_source` is false, a selector that covers a local source address yields `[None]`. This
-/// lets the rules match unbound sockets, which have no source address yet.
+/// Packets from unbound sockets have no source address yet, so they match only `from all`. Unless
+/// `match_source` is set, a selector that covers a local address therefore yields `[None]`.
 pub(super) fn source_prefixes_to_match(
     selector: &Selector,
     host: &HostNetwork,
@@ -417,10 +423,10 @@ pub(super) fn source_prefixes_to_match(
         .collect()
 }
 
-/// Returns whether a second list of routing rules is needed to match on source addresses.
+/// Returns whether packets that have a source address need a separate list of routing rules.
 ///
-/// Rules that match only the destination can capture packets whose source is outside the policy.
-/// This affects forwarded packets and packets from other local addresses.
+/// The default list omits local source prefixes, so that it matches unbound sockets. It can
+/// therefore wrongly match forwarded packets, and packets from local addresses outside the policy.
 fn needs_source_rules(plan: &TrafficPlan, host: &HostNetwork, family: Family) -> bool {
     let own = || host.addresses.iter().chain(&host.other_addresses);
     plan.outbound_rules().any(|(_, selector)| {
@@ -447,8 +453,10 @@ pub(super) fn is_link_local(address: IpAddr) -> bool {
     }
 }
 
-/// Subtracts the protected subnets from each unprotected network, so that the longest prefix wins.
-/// A network stays whole if the result would need too many routing rules.
+/// Returns prefixes that cover the `unprotected` networks except for their `protected` subnets.
+///
+/// Each prefix needs a routing rule. A network is returned unchanged if splitting it would add too
+/// many rules.
 pub(super) fn subtract_protected_subnets(unprotected: &[IpNet], protected: &[IpNet]) -> Vec<IpNet> {
     let mut budget = MAX_RULES_FROM_PREFIX_SPLITTING;
     let split = |network: &IpNet| {

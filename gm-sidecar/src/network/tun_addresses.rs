@@ -17,8 +17,9 @@ impl RoutingManager {
         addresses: &[IpAddr],
     ) -> Result<(), NetworkError> {
         if self.pod_has_nat {
-            // Copy the pod's addresses to the TUN device. The iptables `REDIRECT` target rewrites a
-            // packet's destination to the first address of the ingress device.
+            // Copy the pod's addresses to the TUN device, so that iptables `REDIRECT` works for
+            // decrypted packets. `REDIRECT` sends a packet to the first address of its ingress
+            // device.
             let has_ipv6 = !sysctl::is_ipv6_disabled(&self.params.tun);
             for address in addresses.iter().filter(|it| it.is_ipv4() || has_ipv6) {
                 self.kernel.add_host_address(tun_index, *address).await?;

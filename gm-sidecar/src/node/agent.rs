@@ -34,8 +34,8 @@ const SOCKET_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_INSTALL_INTERVAL: Duration = Duration::from_millis(200);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the replacement agent may be unreachable. After that, this agent restarts and resumes
-/// running the members.
+/// How long an old agent tolerates an unreachable replacement after handing over its pods. The old
+/// agent then restarts and takes the pods back.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// State shared by the agent's threads.
@@ -117,8 +117,8 @@ impl Agent {
             })
         });
 
-        // Ask the previous agent, if any, to hand over its members. In a rolling update, the old
-        // agent runs until the new one is ready.
+        // During a rolling update, the old agent runs until this one is ready. Request that it hand
+        // over its member processes.
         let has_predecessor =
             agent_api::call_node_agent::<()>(&Request::HandOver, SOCKET_READ_TIMEOUT)
                 .inspect_err(|error| tracing::debug!(%error, "found no previous agent"))
@@ -220,8 +220,9 @@ impl Agent {
         }
     }
 
-    /// Shuts this agent down if the replacement agent disappears, for example in a rollback. The
-    /// kubelet then restarts this agent, which takes over the members again.
+    /// Monitors the newer agent that took over this node's pods, and shuts this agent down if the
+    /// newer one disappears, as in a rollback. The kubelet then restarts this agent, which takes
+    /// the pods back.
     fn watch_successor(&self) {
         let mut last_seen = Instant::now();
         while last_seen.elapsed() < SUCCESSOR_TIMEOUT {

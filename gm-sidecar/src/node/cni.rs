@@ -126,7 +126,9 @@ pub(super) enum CniError {
     UnknownCommand(String),
     #[error("CNI_ARGS has no {0}; upgrade the container runtime")]
     MissingArgument(&'static str),
-    #[error("CNI_NETNS is not the path of a named network namespace")]
+    #[error(
+        "cannot identify the pod sandbox: the container runtime must set CNI_NETNS to a named network namespace, such as /run/netns/NAME"
+    )]
     InvalidNetns,
     #[error("cannot read the network configuration: {0}")]
     ReadConfig(#[source] io::Error),

@@ -82,7 +82,7 @@ impl NodeError {
 /// Error adding getvpn's plugin to the node's CNI plugin chain.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CniConfigError {
-    #[error("no network plugin is configured yet")]
+    #[error("cannot install getvpn's CNI plugin until the node has a primary CNI configuration")]
     NotFound,
     #[error(
         "this CNI configuration file overrides getvpn's, because its name sorts before {0}; rename the file so that it sorts later"
@@ -90,7 +90,7 @@ pub(crate) enum CniConfigError {
     SortsBefore(&'static str),
     #[error("invalid JSON: {0}")]
     Json(#[from] serde_json::Error),
-    #[error("the CNI configuration has neither `type` nor `plugins`")]
+    #[error("invalid CNI configuration: expected a `type` or `plugins` field")]
     NoPlugins,
     #[error(
         "Multus is not supported in node mode, because it would mistake getvpn's CNI configuration file for the default network; use sidecars instead of the node agent"

@@ -47,8 +47,9 @@ impl CniInstaller {
             "capabilities": { POD_ANNOTATIONS_CAPABILITY: true },
             "copyOf": runtime::tls::fingerprint(json!([list, plugins]).to_string().as_bytes()),
         });
-        // Also accept the plugin entry that earlier releases wrote. They computed `copyOf` from the
-        // raw configuration file instead of the parsed JSON.
+        // `copyOf` is a hash of the primary CNI configuration, which shows whether our copy is
+        // outdated. Earlier releases hashed the raw file instead of the parsed JSON, so accept that
+        // hash too.
         let mut legacy_entry = entry.clone();
         legacy_entry["copyOf"] = runtime::tls::fingerprint(&json).into();
         let copy = self.config_directory.join(CONFIG_FILE);
@@ -134,10 +135,10 @@ impl CniInstaller {
         self.config_directory.join(CONFIG_FILE).exists()
     }
 
-    /// Removes the CNI plugin's configuration file.
+    /// Removes getvpn's CNI configuration file, but not the plugin binary.
     ///
-    /// The binary stays, because it may still be invoked. CRI-O deletes a pod with the same plugins
-    /// that created the pod. Other CNI plugins may also have copied our configuration.
+    /// The binary may still be invoked. CRI-O deletes a pod with the plugins that created it, and
+    /// other CNI plugins may have copied our configuration.
     pub(super) fn remove(&self) -> Result<(), NodeError> {
         remove_file(&self.config_directory.join(CONFIG_FILE))
     }

@@ -38,8 +38,8 @@ pub(super) struct Supervisor {
 pub(super) struct Member {
     sandbox: Sandbox,
     state: Mutex<MemberProcessState>,
-    /// Condition variable that wakes the supervisor from its backoff sleep when restarts are
-    /// disabled.
+    /// Condition variable that is signalled when restarts are disabled. It interrupts the
+    /// supervisor's sleep between restarts.
     restarts_disabled: Condvar,
 }
 

@@ -92,8 +92,10 @@ impl Members {
         }
     }
 
-    /// Starts a new member process for each of the previous agent's pods. If that agent is still
-    /// running, waits until the new processes have keys or a timeout expires.
+    /// Starts a new member process for each pod that the previous node agent managed.
+    ///
+    /// Set `has_predecessor` if that agent is still running. The call then blocks until the new
+    /// processes have keys or a timeout expires.
     pub(super) fn take_over_members(&self, has_predecessor: bool) {
         self.remove_orphaned_members();
         let mut takeover = RollingRestart::<Arc<Member>>::new(Instant::now(), has_predecessor);
@@ -142,9 +144,11 @@ impl Members {
     }
 }
 
-/// Moves the NAT entries of a pod's Service connections from the node into the pod
-/// ([`open_connections::take_over_node_nat`]). The agent does this because the member cannot read
-/// the node's conntrack table.
+/// Copies the DNAT state of a pod's open Service connections into the pod's conntrack table, and
+/// removes it from the node ([`open_connections::take_over_node_nat`]).
+///
+/// The node cannot apply DNAT once the packets are encrypted. The agent makes the move, because the
+/// member cannot read the node's conntrack table.
 pub(super) fn move_nat_entries_into_pod(
     uid: &str,
     services: &BTreeSet<SocketAddr>,

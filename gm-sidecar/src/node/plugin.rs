@@ -17,8 +17,8 @@ use super::cni::{
 use super::{netns, state};
 use crate::agent_api::{self, Request, Sandbox};
 
-/// Timeout for the node agent's response. It exceeds the time that the agent waits for a member's
-/// keys. It stays below the kubelet's timeout for creating a pod sandbox.
+/// Timeout for the node agent's response. It is longer than the agent's own timeout for a member to
+/// get keys, and shorter than the kubelet's timeout for creating a pod sandbox.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// The `CNI_*` environment variables. An unset variable is empty.
@@ -96,7 +96,8 @@ fn run(environment: &CniEnvironment, stdin: impl io::Read) -> Option<CniOutput> 
     })
 }
 
-/// Executes the CNI command. An invalid `config` fails only ADD, so DEL always works.
+/// Executes the CNI command. Only ADD fails on an invalid `config`, so that pods can always be
+/// deleted.
 fn dispatch_command(
     environment: &CniEnvironment,
     config: Result<CniConfig, CniError>,

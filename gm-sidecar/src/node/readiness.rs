@@ -14,8 +14,8 @@ use crate::agent_api::{Response, read_message};
 use crate::messages;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Window for counting deletions of getvpn's CNI configuration file. After two deletions in this
-/// window, the agent reports not ready.
+/// Time window for detecting that another program keeps deleting getvpn's CNI configuration file.
+/// Two deletions within the window make the agent unready.
 const CONFIG_REMOVAL_WINDOW: Duration = Duration::from_secs(60);
 
 /// Returns the abstract socket address for the readiness probe. The name includes the PID

@@ -39,8 +39,9 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 enum DaemonSetState {
     Present,
     Deleted,
-    /// The API server rejected the service account token. Either the service account or this
-    /// agent's pod was deleted. In the second case, a replacement agent will start.
+    /// The API server rejected the service account token. This does not prove an uninstall: the
+    /// token becomes invalid if either the service account or just this pod is deleted. A deleted
+    /// pod gets a replacement.
     Unauthorized,
     /// The response does not show whether the DaemonSet exists. A retry may succeed.
     Inconclusive,

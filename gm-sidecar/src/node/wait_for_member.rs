@@ -20,8 +20,8 @@ const MAX_RESPONSE_BYTES: u64 = 4096;
 
 /// Blocks until the member in this network namespace is ready. Fails on SIGTERM or SIGINT.
 pub(crate) fn run() -> Result<(), NodeError> {
-    // Skip the wait if the pod has left all groups. This init container can still run in such a
-    // pod, after a node restart.
+    // Init containers run again after a node restart. If the pod has since left all groups, there
+    // is no member to wait for.
     if std::env::var_os(WAIT_VARIABLE).is_some_and(|member| member.is_empty()) {
         return Ok(());
     }

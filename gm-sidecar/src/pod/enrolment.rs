@@ -33,8 +33,7 @@ const MAX_STARTUP_BACKOFF: Duration = Duration::from_secs(2);
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum delay before a changed status report is sent to the operator.
 const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum certificate age for an early renewal. The member renews early if a key server rejects
-/// the certificate.
+/// Minimum age at which a certificate is renewed because a key server rejected it.
 const MIN_AGE_FOR_EARLY_RENEWAL: Duration = Duration::from_secs(60);
 /// Timeout for the operator to send each group's member addresses and Services. It leaves time for
 /// the operator replicas to elect a leader.
@@ -52,8 +51,8 @@ pub(super) struct Enrolment {
     key: KeyPair,
     csr_pem: String,
     revision: String,
-    /// The origin of each configured group. An origin is an opaque ID that changes when the group
-    /// is deleted and recreated.
+    /// An opaque ID for each configured group. Like a Kubernetes UID, it changes when the group is
+    /// deleted and recreated.
     origins: Vec<GroupOrigin>,
     renew_at: Option<Instant>,
     enrolled_at: Instant,
@@ -316,8 +315,8 @@ impl Enrolment {
     }
 }
 
-/// Returns whether the member should renew its certificate early, after an authentication failure
-/// at a key server. Holding valid traffic keys does not delay the renewal.
+/// Returns whether to renew the certificate ahead of schedule because authentication with a key
+/// server failed. This applies even if the member still has valid traffic keys.
 fn should_renew_early(report: &Report, age: Duration) -> bool {
     let rejected = Some(FailureKind::AuthenticationFailed.label());
     let mut groups = report.groups.iter();

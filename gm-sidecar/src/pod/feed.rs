@@ -173,8 +173,8 @@ impl Subscription {
                 Ok(())
             },
         );
-        // Send the `Join` request only after the member has started applying updates to nftables.
-        // After `Join`, the operator assumes that every acknowledged update is in effect.
+        // The `Join` request promises the operator that every update this member acknowledges is in
+        // effect. Delay the request until the member has started applying updates to nftables.
         let join = async {
             acknowledged.notified().await;
             self.tables.wait_until_started().await;

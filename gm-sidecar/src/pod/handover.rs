@@ -12,10 +12,11 @@ use crate::runner::{HandoverState, RunOptions};
 /// File name of the handover socket. It lives in the member's private state directory.
 const HANDOVER_SOCKET_FILE: &str = "successor.sock";
 
-/// Sets up handover between member processes. Requires a tokio runtime.
+/// Sets up the handover of a pod's traffic from an old member process to a new one. Requires a
+/// tokio runtime.
 ///
-/// First requests the state of the previous member process, if one is running. Then listens for a
-/// future replacement process. A connection from the replacement triggers `shutdown`.
+/// If an older process is running, requests its TUN device and sockets. Then listens for this
+/// process's own replacement, whose connection triggers `shutdown`.
 pub(super) fn set_up_handover(
     pod_env: &PodEnvironment,
     config: &Config,

@@ -105,11 +105,10 @@ impl OperatorClient {
         lock(&self.trust).update_pins(ca_fingerprints)
     }
 
-    /// Returns a watch channel for the operator's address. The value is `None` until the client
-    /// sends a request.
+    /// Returns a watch channel for the operator's address, which is `None` until the first request.
     ///
-    /// The address changes if the operator is reinstalled. The caller must then update the
-    /// firewall, which allows only one operator address.
+    /// Reinstalling the operator changes its address. The caller must then allow the new address in
+    /// the pod's firewall.
     pub(super) fn watch_operator_address(&self) -> watch::Receiver<Option<SocketAddr>> {
         self.address.subscribe()
     }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::control::client;
 
-/// How long the startup probe waits for the member to become ready. Failing immediately would cause
-/// more probe runs and Kubernetes warning events.
+/// How long the startup probe waits for the member to become ready. Waiting avoids failed probes,
+/// each of which causes a retry and a Kubernetes warning event.
 const DEFAULT_STARTUP_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

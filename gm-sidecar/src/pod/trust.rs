@@ -1,8 +1,8 @@
-//! Pins the operator's identity, the protected interfaces and the failure mode.
+//! Security settings that are fixed at pod creation: the operator's identity, the protected
+//! interfaces and the failure mode.
 //!
-//! The admission webhook injects these values as environment variables, so they are fixed for the
-//! pod's lifetime. The files in the enrolment directory are less trusted. They come from a
-//! ConfigMap that many accounts can edit.
+//! The admission webhook injects them as environment variables, which cannot change later. They are
+//! more trustworthy than the mounted enrolment files, whose ConfigMap many accounts can edit.
 
 use std::path::Path;
 

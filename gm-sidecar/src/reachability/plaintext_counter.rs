@@ -74,8 +74,8 @@ fn render_ruleset(table: &str, probe: &ReachabilityProbe, device: &str) -> Strin
         IpAddr::V4(_) => ("ip", "icmp"),
         IpAddr::V6(_) => ("ip6", "icmpv6"),
     };
-    // Render the nftables expression that matches probe packets in one direction. The closure's
-    // arguments are the keywords `sport` and `dport`.
+    // Render the nftables match for probe packets in one direction. The remote port is `dport` in
+    // outbound packets and `sport` in inbound packets.
     let flow = |remote_port_field: &str, local_port_field: &str| {
         let protocol = match probe.kind {
             ProbeKind::Tcp => "tcp",

@@ -33,8 +33,8 @@ const ROUTES_READINESS_CHECK: &str = "routes";
 /// keeps changing the rules could starve the event loop.
 const MAX_RESTORES_PER_CHECK: u32 = 100;
 
-/// Maximum number of unmatched flows to record and log. A flow is unmatched if a permit rule covers
-/// its destination but none covers its source. Each flow is logged once.
+/// Maximum number of flows to log whose destination matches a permit rule but whose source does
+/// not. Each flow is logged once.
 const MAX_UNMATCHED_FLOW_SAMPLES: usize = 64;
 
 pub(super) struct PolicyEnforcer {
@@ -63,8 +63,8 @@ pub(super) struct PolicyEnforcer {
     previous_counts: BTreeMap<String, u64>,
     /// Packet counts of the installed ruleset, as last read.
     current_counts: BTreeMap<String, u64>,
-    /// Sample `(source, destination)` pairs of unmatched flows. A permit rule covers the
-    /// destination of such a flow, but no rule covers the source.
+    /// Sample `(source, destination)` pairs of flows whose destination matches a permit rule but
+    /// whose source does not.
     unmatched: BTreeSet<(IpAddr, IpAddr)>,
     /// Hosts that sent protected traffic in plaintext.
     plaintext_sources: PlaintextSourceTracker,
@@ -170,8 +170,8 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Updates the firewall's list of key server ports. The list restricts where packets with the
-    /// member's fwmark may go. Does nothing if the firewall has no such restriction.
+    /// Updates the key server ports to which the firewall allows the member's own (fwmarked)
+    /// packets. Does nothing if the firewall does not filter those packets by port.
     pub(super) fn set_key_server_ports(&mut self, key_servers: &[SocketAddr]) {
         let ports = key_servers.iter().map(SocketAddr::port).collect();
         if let Some(known) = &mut self.firewall.restrict_mark_to_ports
@@ -203,11 +203,10 @@ impl PolicyEnforcer {
         self.desired_plan.could_lose_encryption_in(plan)
     }
 
-    /// Reads the firewall counters. Returns `false` if the rules turn out to be missing or
-    /// modified.
+    /// Reads the firewall counters. Returns `false` if the rules are missing or modified.
     ///
-    /// Some rules also record the source addresses of packets. If their counters changed, reads the
-    /// whole nftables table to get those addresses.
+    /// Some rules also add each packet's source address to an nftables set. If such a rule has
+    /// matched new packets, this function lists the whole table to read those addresses.
     pub(super) fn refresh_counters(&mut self) -> bool {
         let counted = match self.firewall.counters() {
             Ok(counted) => counted,

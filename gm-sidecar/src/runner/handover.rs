@@ -23,10 +23,11 @@ use super::{Runner, sleep_until};
 use crate::datapath::{DatapathFds, Handle};
 use crate::network::RoutingIdsInUse;
 
-/// Time allowed for the new member process to register during a handover.
+/// How long a new member process may spend registering before it replaces the old process, with or
+/// without keys.
 ///
-/// After that, the new process takes over even without keys. The old process cannot keep running,
-/// because it no longer receives rekeys or evictions.
+/// The old process forwards packets in the meantime. The wait is bounded because that process no
+/// longer receives rekeys or evictions.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Read timeout on the handover socket, for both processes.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(40);
@@ -43,11 +44,11 @@ pub struct HandoverState {
 }
 
 impl HandoverState {
-    /// Requests a handover from the previous member process. `mark` is the fwmark of the ESP
-    /// sockets.
+    /// Requests the TUN device and ESP sockets of the member process that this one replaces. `mark`
+    /// is the sockets' fwmark.
     ///
-    /// The old TUN device cannot be reused if its queue count differs from `queues`. This function
-    /// then waits for the previous process to exit and returns `None`.
+    /// If the device's queue count differs from `queues`, it cannot be reused. The function then
+    /// waits for the old process to exit and returns `None`.
     pub fn request_from_previous_process(
         socket: &Path,
         mark: u32,

@@ -22,8 +22,8 @@ const POLL_INTERVAL_TICKS: u64 = 5;
 /// produced no netlink event.
 const FULL_CHECK_INTERVAL_TICKS: u64 = 300;
 
-/// Threshold for IV exhaustion. The member replaces its Sender-ID when any SA has fewer IVs left
-/// than this.
+/// Low-water mark for an SA's unused IVs. Below it, the member obtains a new Sender-ID, which gives
+/// it a fresh IV range.
 const MIN_REMAINING_IVS: u64 = 1 << 24;
 
 /// Netlink event subscriptions. A field is `None` if its subscription failed.

@@ -79,8 +79,8 @@ pub async fn install_initial_firewall(
         }
         result?;
     } else if firewall.is_active()? {
-        // Keep the existing firewall rules for now. Installing the fail-open rules here would
-        // remove the protection even if startup then fails.
+        // Do not replace the existing firewall rules with fail-open rules yet. If startup then
+        // failed, the host would be left unprotected.
         check_interfaces(&config.interfaces).await?;
     } else {
         check_interfaces_and_install_firewall(&firewall, &plan).await?;

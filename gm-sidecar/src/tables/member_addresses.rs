@@ -23,8 +23,11 @@ use crate::netfilter::set_elements::{ElementBatch, SetElementClient};
 /// Maximum number of member addresses learned from decrypted packets, per IP version.
 const MAX_LEARNED_ADDRESSES: usize = 16_384;
 
-/// Name of the nftables set that lists members that still send plaintext (migration step
-/// `InboundOnly`). It is a subset of `ACCEPTS_PLAINTEXT_SET`, which also covers `InboundOptional`.
+/// Name of the nftables set of members in receive-only mode (`InboundOnly`), which decrypt ESP but
+/// still send plaintext.
+///
+/// `ACCEPTS_PLAINTEXT_SET` holds these members too, plus those that encrypt but still accept
+/// plaintext (`InboundOptional`).
 const SENDS_PLAINTEXT_SET: &str = "sends_plain";
 const ACCEPTS_PLAINTEXT_SET: &str = "accepts_plain";
 
@@ -149,11 +152,11 @@ fn update_migration_step_sets(
     }
 }
 
-/// Renders the nftables rules that set the fwmark on member-to-member packets, for one direction.
-/// Appends helper chains to `chains`.
+/// Renders the nftables rules that set the fwmark on packets between members, for one direction.
+/// Helper chains are appended to `chains`.
 ///
-/// `own_field` is the keyword for this pod's address (`saddr` or `daddr`), and `peer_field` is the
-/// keyword for the peer's address. No mark is set if either address is in `plaintext_set`.
+/// `own_field` and `peer_field` are `saddr` and `daddr` for outbound packets, and the reverse for
+/// inbound packets. A packet stays unmarked if either address is in `plaintext_set`.
 fn render_marking_rules(
     chains: &mut String,
     own_field: &str,
@@ -197,8 +200,8 @@ fn render_chains(
             format!("{ip} saddr @members_{version}"),
             format!("update @learned_{version} {{ {ip} saddr }}"),
         );
-        // Set the member-to-member fwmark on path probes from other members, so that the
-        // NetworkPolicy rules accept them.
+        // Members probe each other to test the encrypted path. Set `MEMBER_TRAFFIC_MARK` on
+        // incoming probes, because the NetworkPolicy rules exempt only marked probes.
         for field in ["saddr", "daddr"] {
             let _ = writeln!(
                 hellos,
@@ -209,8 +212,9 @@ fn render_chains(
         let _ = writeln!(members, "{is_member} accept");
         let _ = writeln!(learn, "{update}");
     }
-    // Do not record a packet's source as a member if the packet matches a subnet-based policy rule.
-    // The source could be an ordinary host behind a gateway.
+    // The source of a decrypted packet is normally learned as a member address. Skip packets that
+    // match a subnet-based policy rule, since their source may be an ordinary host behind a
+    // gateway.
     let mut by_networks = String::new();
     for selector in plan
         .protected_selectors()
@@ -221,9 +225,9 @@ fn render_chains(
     let mut marking = String::new();
     let outbound = render_marking_rules(&mut marking, "saddr", "daddr", SENDS_PLAINTEXT_SET);
     let inbound = render_marking_rules(&mut marking, "daddr", "saddr", ACCEPTS_PLAINTEXT_SET);
-    // Set the fwmark on outbound packets twice. First, the chain named `route` sets it after
-    // Service DNAT. Then the chain named `leaving` sets it just before the firewall. The second
-    // chain covers forwarded packets and overwritten marks.
+    // Two chains set the fwmark on outbound packets. `route` runs after Service DNAT. `leaving`
+    // runs just before the firewall, and catches packets that were forwarded or whose mark was
+    // overwritten.
     format!(
         "{marking}chain outbound {{\n\
          meta mark {own_mark:#x} udp dport 4500 accept\nmeta mark {own_mark:#x} meta l4proto esp accept\n{outbound}}}\n\

@@ -38,8 +38,10 @@ const NODE_AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct FlowMonitor {
     probes: ProbeTracker,
-    /// Open Service connections whose NAT entries could not be moved from the node into the pod.
-    /// Their endpoints are unknown.
+    /// Open Service connections whose endpoint is unknown.
+    ///
+    /// The node cannot apply DNAT to encrypted packets, so each connection's conntrack entry must
+    /// move from the node into the pod. For these connections, the move failed.
     unmoved_connections: Vec<TcpTuple>,
     tun: TunWriter,
     remaining_keepalive_rounds: u8,
@@ -122,8 +124,8 @@ impl NftablesTables {
 }
 
 impl TablesState {
-    /// Returns whether to exchange probes with other members. This pod must be able to encrypt, and
-    /// at least one member must still be migrating.
+    /// Returns whether to test the encrypted path to other members. Probing requires that this pod
+    /// can encrypt and that some member is still migrating from plaintext to encryption.
     fn should_exchange_probes(&self) -> bool {
         self.can_send_control_datagrams
             && self
@@ -147,8 +149,8 @@ impl TablesState {
             .unwrap_or_default()
     }
 
-    /// Returns the migration step that applies between this pod and a peer. Whichever side is less
-    /// advanced determines the step. Returns `None` if the peer is not a member.
+    /// Returns how far traffic with a peer has migrated from plaintext to encryption. This is the
+    /// earlier of the two members' steps. Returns `None` if the peer is not a member.
     fn effective_migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
         let mut active = self
             .member_to_member_groups
@@ -174,8 +176,11 @@ impl TablesState {
         })
     }
 
-    /// Starts sending TCP keepalives if any connections may have switched to plaintext. Idle
-    /// connections need them to regain their conntrack entries on the nodes.
+    /// Starts sending TCP keepalives if any connections may have switched from encryption to
+    /// plaintext.
+    ///
+    /// Nodes cannot track a connection while it is encrypted. The keepalives make them create
+    /// conntrack entries for idle connections.
     pub(super) fn start_keepalives(&mut self) {
         let mut steps = self.kernel.iter().flat_map(|it| it.roster.steps.values());
         if steps.any(|it| *it == MigrationStep::InboundOnly) {
@@ -240,8 +245,9 @@ impl TablesState {
         Ok(peers)
     }
 
-    /// Asks the node agent to move the NAT entries of open connections into the pod. Call this
-    /// after a Service or a member's migration step changes.
+    /// Requests that the node agent move the DNAT of open connections into the pod, because the
+    /// node cannot translate encrypted packets. Call this after a Service or a member's migration
+    /// step changes.
     pub(super) fn move_nat_entries_into_pod(&mut self) {
         match self.try_move_nat_entries_into_pod() {
             Ok(not_adopted) => self.monitor.unmoved_connections = not_adopted,

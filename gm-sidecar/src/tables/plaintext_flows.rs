@@ -149,7 +149,8 @@ pub(super) fn render_chains(rules: &FlowRuleParams) -> String {
     text
 }
 
-/// Renders the nftables rules that classify plaintext client packets by `ExposureReason`.
+/// Renders the nftables rules that determine why a flow is unencrypted (`ExposureReason`). The
+/// rules see only packets from the side that opened the connection.
 fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> String {
     let (mut exceptions, mut outsiders, mut members) =
         (String::new(), String::new(), String::new());
@@ -165,8 +166,8 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
         };
         let chain = chain_name(direction, reason);
         if selector.is_between_members() {
-            // Match on protocol and ports, without the usual member-to-member fwmark. Plaintext
-            // packets lack that mark while a member is migrating to encryption.
+            // Member-to-member rules normally match on an fwmark. During a migration to encryption,
+            // plaintext packets lack that mark, so match on protocol and ports only.
             let version = family_keywords(selector.family()).1;
             let _ = writeln!(
                 members,
@@ -195,8 +196,10 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
     )
 }
 
-/// Returns whether a bypass selector restricts only the source port. Such a selector is meant for a
-/// server's replies. It must not exempt client packets, because a client can pick any source port.
+/// Returns whether a bypass selector matches on the source port but not the destination port.
+///
+/// Such a selector describes a server's replies. It must not apply to the side that opens a
+/// connection, which can pick any source port.
 fn is_reply_selector(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT && selector.destination_ports == ANY_PORT
 }

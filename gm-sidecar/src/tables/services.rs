@@ -31,8 +31,8 @@ use crate::netfilter::set_elements::{ElementBatch, ElementField, ElementValue, S
 /// than 0.1%.
 const MAX_ENDPOINT_SELECTION_ATTEMPTS: usize = 10;
 
-/// Minimum number of endpoints per Service that the load-balancing rules support (log2). With room
-/// for 16 endpoints, most Services can scale up without a rule change.
+/// Base-2 logarithm of the smallest capacity of the load-balancing rules. The rules always have
+/// room for 16 endpoints per Service, so most Services can scale up without a rule change.
 const MIN_ENDPOINT_CAPACITY_LOG2: u32 = 4;
 
 /// Kind of Service address: `(IP version, is_node_port)`. Each kind has its own nftables maps and
@@ -141,8 +141,8 @@ impl ServiceTable {
     fn update_address_sets(&mut self, sources: &[&FeedState], batch: &mut ElementBatch) {
         let nodes = sources.iter().flat_map(|it| &it.nodes).copied().collect();
         let complete = || sources.iter().filter(|it| !it.service_networks.is_empty());
-        // Collect the Service IPs whose DNAT is left to the node. A Service qualifies only if none
-        // of its endpoints is a member of any group.
+        // Collect the IPs of Services that have no group member among their endpoints. The pod
+        // leaves DNAT for these Services to the node.
         let passed = complete().take(1).flat_map(|it| &it.passed).copied();
         let passed = passed.filter(|address| complete().all(|it| it.passed.contains(address)));
         for (set, old, new) in [

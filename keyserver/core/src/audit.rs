@@ -44,8 +44,8 @@ pub enum AuditEvent {
     /// All keys of a group were replaced as a precaution. The key server's state may have been
     /// restored from an old disk or VM snapshot.
     KeysReset { group: String },
-    /// This key server evicted a member again, because the other key servers had no record of the
-    /// first eviction.
+    /// This key server repeated an eviction (a ban from the group) that was missing from the other
+    /// key servers' state.
     EvictionReapplied { group: String, identity: String },
     /// A member's pseudotime (the anti-replay clock) is ahead of the key server's pseudotime. A
     /// rekey will resynchronise all members.
@@ -180,25 +180,25 @@ pub enum RejectionCause {
     /// The group uses UDP-encapsulated ESP, which standard G-IKEv2 cannot signal to a third-party
     /// member (RFC 9838 §4.4.2).
     #[error(
-        "the group encapsulates ESP in UDP, which G-IKEv2 cannot signal to third-party members"
+        "third-party members cannot join this group: it encapsulates ESP in UDP, which standard G-IKEv2 cannot signal"
     )]
     Encapsulation,
     /// The group uses time-based anti-replay, which standard G-IKEv2 cannot signal to a third-party
     /// member.
     #[error(
-        "the group uses time-based anti-replay, which G-IKEv2 cannot signal to third-party members"
+        "third-party members cannot join this group: it uses time-based anti-replay, which standard G-IKEv2 does not support"
     )]
     AntiReplay,
     /// The group uses unicast rekeys, but standard G-IKEv2 can only signal a multicast rekey
     /// address to a third-party member (RFC 9838 §4.4.2).
     #[error(
-        "the group sends rekeys by unicast, which G-IKEv2 cannot signal to third-party members"
+        "third-party members cannot join this group: it uses unicast rekeys, which standard G-IKEv2 cannot signal; switch the group to multicast rekeys"
     )]
     RekeyTransport,
     /// An SA needs several pairs of traffic selectors. Standard G-IKEv2 allows only one pair, so a
     /// third-party member cannot use the SA (RFC 9838 §4.4.2).
     #[error(
-        "a security association has several Permit rules or port ranges, which G-IKEv2 cannot signal to third-party members"
+        "third-party members cannot join this group: an SA has several Permit rules or port ranges, but standard G-IKEv2 allows one pair of traffic selectors per SA"
     )]
     Rules,
     #[error("the group has no keys yet")]

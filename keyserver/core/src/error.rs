@@ -31,7 +31,6 @@ pub enum PlanError {
     NotEstablished,
     #[error("the rekey signing key is invalid or has the wrong algorithm")]
     SigningKey,
-    /// The Rekey SA's keying material has the wrong length.
     #[error("the Rekey SA's keying material has the wrong length")]
     RekeySa,
     #[error("failed to update the key tree")]
@@ -40,7 +39,6 @@ pub enum PlanError {
     Build(#[from] BuildError),
     #[error("failed to build the GDOI GROUPKEY-PUSH message")]
     Push(#[source] gdoi::push::sender::BuildError),
-    /// SA numbers or SPIs are exhausted.
-    #[error("security association numbers or SPIs are exhausted")]
+    #[error("cannot build the rekey: no unused SA numbers or SPIs are left")]
     NumbersExhausted,
 }

@@ -57,10 +57,10 @@ pub fn current_and_staged_keys(
     keys
 }
 
-/// Returns whether every SA has a current or staged key.
+/// Returns whether every SA has a current or future traffic key.
 ///
-/// GDOI and third-party members derive their rules from the keys that they receive. If an SA had no
-/// key, they would send its traffic unencrypted.
+/// GDOI and third-party members learn an SA's traffic selectors only together with its keys.
+/// Without a key, they would send that traffic unencrypted.
 pub(crate) fn has_key_for_every_sa(associations: &GroupSaTable, time: LogTime) -> bool {
     let mut chains = associations.required_key_chains().map(|slot| slot.chain);
     chains.all(|chain| {

@@ -8,19 +8,19 @@ use gikev2::crypto::PeerCertificate;
 use gikev2::wire::{IdType, Identification};
 use serde::{Deserialize, Serialize};
 
-/// Private-use IKE ID type (RFC 7296 §3.5) that stores a certificate's expiry time.
+/// ID type of a metadata entry that holds a certificate's expiry time.
 ///
-/// Member metadata is encoded as pseudo-identities in the member's list of alternative names,
-/// because every key server release preserves that list. No member can authenticate with this ID
-/// type.
+/// Metadata about a member is stored as extra entries in its list of alternative names, because
+/// every key server release preserves that list. The entries have private-use IKE ID types (RFC
+/// 7296 §3.5), with which no member can authenticate.
 const ID_TYPE_CERTIFICATE_EXPIRY: u8 = 201;
 
-/// Private-use IKE ID type that serves only as a flag. It records that the member registered over
-/// GDOI.
+/// Marker for a member that registered over GDOI. It is stored in the member's list of alternative
+/// names, as an entry with this private-use IKE ID type.
 const REGISTERED_VIA_GDOI_MARKER: u8 = 202;
 
-/// Private-use IKE ID type that serves only as a flag. It records that a G-IKEv2 member's
-/// credentials would also work for GDOI.
+/// Marker for a G-IKEv2 member whose credentials would also work for GDOI. It is stored in the
+/// member's list of alternative names, as an entry with this private-use IKE ID type.
 const HAS_GDOI_CREDENTIALS_MARKER: u8 = 203;
 
 /// An authenticated IKE identity, compared by ID type and exact bytes. An FQDN is stored in lower
@@ -112,8 +112,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Encodes a certificate's expiry time as a pseudo-identity, so that it can be stored with the
-    /// certificate's names. `not_after` is in UNIX seconds.
+    /// Wraps a certificate's expiry time in a `MemberIdentity`, so that it can be stored in the
+    /// member's list of alternative names. `not_after` is in UNIX seconds.
     pub fn from_certificate_expiry(not_after: i64) -> Self {
         let seconds = u64::try_from(not_after).unwrap_or(0);
         Self {
@@ -131,7 +131,7 @@ impl MemberIdentity {
             .then(|| u64::from_be_bytes(bytes).saturating_mul(1_000))
     }
 
-    /// Creates a pseudo-identity that marks a member as registered over GDOI.
+    /// Creates the marker that is added to a member's alternative names if it registered over GDOI.
     pub(crate) fn new_gdoi_flag() -> Self {
         Self {
             id_type: REGISTERED_VIA_GDOI_MARKER,
@@ -140,8 +140,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Creates a pseudo-identity that marks a member whose credentials also work for GDOI. Such a
-    /// member might know the GDOI KEK from an earlier registration.
+    /// Creates the marker that is added to a member's alternative names if its credentials also
+    /// work for GDOI. Such a member may have obtained the GDOI KEK in an earlier registration.
     pub(crate) fn new_gdoi_capable_flag() -> Self {
         Self {
             id_type: HAS_GDOI_CREDENTIALS_MARKER,
@@ -149,8 +149,8 @@ impl MemberIdentity {
         }
     }
 
-    /// Returns all identities in the certificate except this one. The last element is the
-    /// certificate's expiry time, encoded as an identity.
+    /// Returns the list of alternative names to store for a member: the certificate's identities
+    /// except `self`. A final metadata entry holds the certificate's expiry time.
     pub(crate) fn other_certificate_names_and_expiry(
         &self,
         certificate: Option<&PeerCertificate>,
@@ -162,8 +162,8 @@ impl MemberIdentity {
         names.filter(|name| name != self).chain(expiry).collect()
     }
 
-    /// Returns whether this is the pseudo-identity that flags a GDOI member
-    /// ([`Self::new_gdoi_flag`]).
+    /// Returns whether this is the "registered over GDOI" marker ([`Self::new_gdoi_flag`]) rather
+    /// than a real identity.
     pub(crate) fn is_gdoi_flag(&self) -> bool {
         self.id_type == REGISTERED_VIA_GDOI_MARKER
     }

@@ -59,7 +59,8 @@ const MAX_COMMAND_AGE_MS: u64 = 5_000;
 /// Maximum clock skew, in milliseconds. A secondary key server that is further ahead of the primary
 /// sets its clock back.
 const MAX_SECONDARY_CLOCK_SKEW_MS: u64 = 500;
-/// Minimum interval between the two clock skew samples that are needed to set the clock back.
+/// Minimum interval between two measurements of clock skew. A Raft follower sets its clock back
+/// only if both show that it is ahead of the leader.
 const MIN_SKEW_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum difference between two clock skew samples that still count as equal, in milliseconds.
 const SKEW_SAMPLE_TOLERANCE_MS: u64 = 100;
@@ -78,8 +79,8 @@ pub struct LogClock {
     /// Whether the key server is starting up and replaying its Raft log from disk. Startup ends
     /// with the first role update from Raft.
     starting: bool,
-    /// A lower bound on replicated time, paired with the `Instant` when the bound was computed. The
-    /// bound comes from Raft command timestamps and ignores the local wall clock.
+    /// The cluster-wide time according to Raft command timestamps alone, and the `Instant` when it
+    /// was computed. It is a lower bound that a wrong local wall clock cannot affect.
     lower_bound: (LogTime, Instant),
     /// The timestamp of the last applied command, and the time at which it was applied.
     last_command: (LogTime, Instant),
@@ -158,10 +159,11 @@ impl LogClock {
         }
     }
 
-    /// Sets the local clock back to `applied` if it is consistently ahead of the primary's clock.
+    /// Sets the local clock back to the Raft leader's timestamp `applied`, if the clock is
+    /// consistently ahead.
     ///
-    /// Two Raft commands must show the same skew. This rules out a network partition, whose delayed
-    /// commands arrive in a burst and show different skews.
+    /// A delayed command also makes the clock look ahead, so two commands must show the same skew.
+    /// Commands delayed by a network partition arrive in a burst and show different skews.
     fn correct_clock_skew(&mut self, now: Instant, applied: LogTime) {
         let skew = self.anchor.millis_since(applied);
         match self.skew_sample {
@@ -198,9 +200,9 @@ impl LogClock {
     /// Synchronises the clock to the last applied Raft command. That command must have come from
     /// the current primary (Raft leader), not from log replay.
     pub fn sync_to_primary(&mut self, now: Instant) {
-        // Reset `lower_bound` if it is too far ahead of the last command's timestamp. The command's
-        // age explains a skew of up to one tick interval. A larger skew comes from a previous
-        // primary's clock.
+        // The Raft leader sends a timestamp at least once per `TICK_COMMAND_INTERVAL`. If
+        // `lower_bound` is further ahead of the last timestamp than that, it came from a previous
+        // leader's clock, so reset it.
         let (time, since) = self.last_command;
         let plausible = extrapolate(time, since, now + TICK_COMMAND_INTERVAL);
         if extrapolate(self.lower_bound.0, self.lower_bound.1, now) > plausible {
@@ -212,11 +214,10 @@ impl LogClock {
         self.synced_to_primary = true;
     }
 
-    /// Returns the replicated time that a secondary (Raft follower) may put in messages and
-    /// commands.
+    /// Returns the cluster-wide time for a Raft follower to use in outgoing messages and commands.
     ///
-    /// The result comes from Raft command timestamps. A wrong local wall clock therefore cannot
-    /// advance the whole cluster's time.
+    /// The time is derived from the timestamps in the Raft log, so a follower with a wrong wall
+    /// clock cannot push the cluster's time forward.
     pub fn time_on_secondary_at(&self, now: Instant) -> LogTime {
         if self.synced_to_primary {
             self.time_at(now)

@@ -64,8 +64,9 @@ pub enum CommandError {
     /// An SPI in the command is in use or was used before.
     #[error("the rekey uses an SPI that is already allocated")]
     SpiTaken,
-    /// The command is malformed or inconsistent with the replicated state.
-    #[error("the command is malformed or inconsistent with the replicated state")]
+    #[error(
+        "the key server rejected a Raft command that is malformed or conflicts with its state; nothing was changed"
+    )]
     Inconsistent,
     /// The member registered again before this registration was committed.
     #[error("the registration was superseded by a newer registration of the same member")]

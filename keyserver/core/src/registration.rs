@@ -28,8 +28,8 @@ use crate::wire_policy;
 
 /// Checks whether an authenticated G-IKEv2 member may join the group.
 ///
-/// The registration can still fail when its Raft command is applied. That step rechecks eviction
-/// and needs free Sender-IDs and a free key tree leaf.
+/// An authorised registration can still fail when Raft applies it. The member may have been evicted
+/// by then, or the group may be out of Sender-IDs or LKH leaves.
 ///
 /// The error is meant for the audit log. [`to_wire_rejection`] converts it into the response to the
 /// member.
@@ -204,8 +204,8 @@ pub fn build_registration_response(
         .members
         .get(registration_id)
         .filter(|member| member.epoch == group.epoch)?;
-    // Fail a third-party member's registration if any SA lacks a key. Third-party members are the
-    // only ones that do not acknowledge rekeys.
+    // A third-party member would send an SA's traffic unencrypted if the SA had no key, so fail the
+    // registration. Only third-party members have `acknowledges` unset.
     if !member.acknowledges && !group_policy::has_key_for_every_sa(&group.associations, time) {
         return None;
     }

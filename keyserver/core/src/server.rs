@@ -91,8 +91,8 @@ pub struct KeyServer {
     /// Highest Raft log index that is known to be replicated to all reachable key servers.
     replicated_index: u64,
     applied_at: Instant,
-    /// Creation time of the last applied Raft command that this key server proposed. Other key
-    /// servers set their clocks from such commands.
+    /// Creation time of this key server's most recently applied Raft command. Followers set their
+    /// clocks from the leader's commands, so the leader sends a heartbeat when this gets old.
     last_own_command_at: Instant,
     /// Name of the key server that proposed the last applied Raft command. Not updated during log
     /// replay at startup.

@@ -116,8 +116,8 @@ impl RtnetlinkClient {
         &self,
         should_remove: impl Fn(&RuleMessage) -> bool,
     ) -> Result<(), NetworkError> {
-        // Delete the rules in reverse order. The first rules must stay longest, because they route
-        // the member's own packets around the TUN device.
+        // Delete the rules from last to first. The first rules keep the member's own packets out of
+        // the TUN device, so they must outlive the others.
         let rules = self
             .list_rules()
             .await?

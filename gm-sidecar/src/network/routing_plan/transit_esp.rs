@@ -15,7 +15,8 @@ use crate::firewall::fragment_mark;
 
 /// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
-/// Maximum number of source prefixes. Each adds two rules that the kernel checks for every packet.
+/// Maximum number of source prefixes from which a gateway intercepts ESP. Each prefix adds two
+/// routing rules that the kernel checks for every packet.
 const MAX_SOURCE_PREFIXES: usize = 8;
 
 /// Returns the routing rules for ESP that arrives on protected interfaces.
@@ -84,8 +85,10 @@ pub(super) fn build_rules(
     rules
 }
 
-/// Returns selectors for inbound traffic that the local bypass list exempts from encryption. Only
-/// entries that cover all protocols count. ESP that matches such an entry is not group traffic.
+/// Returns the inbound selectors of the bypass entries that match all protocols.
+///
+/// The local bypass list exempts traffic from encryption, so ESP that matches such an entry does
+/// not belong to the group.
 fn inbound_bypass_selectors(plan: &TrafficPlan) -> impl Iterator<Item = Selector> {
     plan.entries
         .iter()

@@ -269,8 +269,10 @@ impl RekeyDelivery {
         removed
     }
 
-    /// Starts sending the next rekey to a member, after delivery of `self.rekeys[index]` to that
-    /// member has finished. Does nothing if the member is still waiting for an older rekey.
+    /// Lets a member receive its next rekey, now that `self.rekeys[index]` is no longer pending for
+    /// it.
+    ///
+    /// Each member receives rekeys in order, so this does nothing while an older rekey is pending.
     fn unblock_next_rekey(&mut self, index: usize, registration_id: u64) {
         let mut pending = self
             .rekeys

@@ -53,8 +53,8 @@ pub enum KeyChange {
     Scheduled(RekeyTask),
     /// Resynchronises the members' pseudotime (the anti-replay clock) with the key server.
     ResyncTime {
-        /// Maximum amount by which a member's pseudotime is ahead of the key server. Such a member
-        /// may already use future traffic keys, so the rekey activates those keys.
+        /// How far the fastest member's clock is ahead of the key server's. That member may have
+        /// switched to the next traffic keys early, so the rekey activates them for all members.
         ahead: Duration,
     },
     Policy(Box<GroupPolicy>),
@@ -79,8 +79,8 @@ pub enum KeyChange {
     /// Evicts the member with this identity, even if it has re-registered in the meantime.
     Evict {
         identity: MemberIdentity,
-        /// Additional members that must not receive the new keys. They are not added to the list of
-        /// evicted identities.
+        /// Other members to remove with the same rekey. Unlike the evicted member, they are not
+        /// banned from registering again.
         others: Vec<MemberIdentity>,
     },
 }
@@ -223,7 +223,8 @@ impl RekeyDraft<'_> {
             KeyChange::Scheduled(RekeyTask::KeyEncryptionKey)
             | KeyChange::RotateKek
             | KeyChange::RotateKekAndResetGdoi => self.replace_rekey_sa(&[])?,
-            // Leave the rekey empty, because every rekey message announces the next signing key.
+            // No keys change here. Every rekey message includes the next public signing key, so
+            // sending the message is enough to announce it.
             KeyChange::Scheduled(RekeyTask::AnnounceSigningKey) => {}
             KeyChange::ResyncTime { ahead } => {
                 let member_time =
@@ -296,8 +297,8 @@ impl RekeyDraft<'_> {
         }
     }
 
-    /// Replaces the Rekey SA and withholds the new keys from the given members. Also excludes
-    /// previously departed members, if the message has room.
+    /// Replaces the Rekey SA and uses LKH to withhold its new key from the `excluded` members. If
+    /// the message has room, the key is also withheld from members that left the group earlier.
     fn replace_rekey_sa(&mut self, excluded: &[&Member]) -> Result<(), PlanError> {
         let mut sa = self.new_rekey_sa();
         let (group, tree) = (self.group, self.group.tree.tree());
@@ -338,8 +339,8 @@ impl RekeyDraft<'_> {
     }
 
     fn reregistration_activation_delay_ms(&self) -> u64 {
-        // If the keys from a recent key reset are not active yet, wait at least until they
-        // activate. Running members have until then to re-register.
+        // If all keys were replaced recently, the replacements may not be active yet. Members have
+        // until their activation to re-register, so do not activate the new keys any sooner.
         let first_activation = self
             .group
             .associations
@@ -438,12 +439,12 @@ impl RekeyDraft<'_> {
     }
 }
 
-/// Computes the LKH key tree update that excludes members. Returns `None` if there is no leaf to
-/// exclude.
+/// Computes the LKH key tree update that locks members out of future rekeys. Returns `None` if
+/// there is no leaf to exclude.
 ///
-/// The leaves in `required` are always excluded. The leaves in `departed` belong to members that
-/// left. They are added in ascending order while the message has room. The rest wait for the next
-/// rekey, so they cannot delay an eviction.
+/// The update covers every leaf in `required`. It also covers as many leaves of `departed` members
+/// as fit in the message, lowest first. The rest wait for the next rekey, so that they cannot delay
+/// an eviction.
 fn plan_tree_exclusion(
     tree: &KeyTree,
     required: &[u32],

@@ -122,8 +122,8 @@ pub(super) fn successor_activation_time(group: &GroupPolicy, expires_at: LogTime
     expires_at.minus_millis(u64::from(group.deactivation_delay_ms))
 }
 
-/// Returns how far ahead of its activation a traffic key is sent, in milliseconds. Used only if key
-/// pre-staging is disabled (`prestaged_keys` is zero).
+/// Returns how long before its activation a traffic key is sent, in milliseconds. Applies only if
+/// members hold no future keys in reserve (`prestaged_keys` is zero).
 fn rekey_lead_time_ms(group: &GroupPolicy) -> u64 {
     u64::from(group.rekey.lead_time_seconds)
         .saturating_mul(1_000)

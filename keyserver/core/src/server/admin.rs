@@ -45,14 +45,17 @@ pub enum AdminRequest {
         /// The identity or registration ID of the member to evict.
         member: String,
     },
-    /// Evicts `member` and removes the members in `others` with a single rekey. Only `member` is
-    /// barred from registering again. All these members must be registered.
+    /// Removes `member` and `others` from the group with a single rekey. All of them must be
+    /// registered.
+    ///
+    /// `member` is also evicted, meaning that it is banned from registering again. The `others` may
+    /// rejoin.
     EvictTogether {
         group: String,
         member: String,
         others: Vec<String>,
     },
-    /// Lets an evicted identity register again.
+    /// Lifts the ban on an evicted identity, so that it can register again.
     Admit {
         group: String,
         member: String,
@@ -200,10 +203,10 @@ impl AdminRequests {
         };
         let response = match outcome {
             Outcome::Refused(error) => Err(AdminError::Rejected(*error)),
-            // Fail the admin request so that the administrator retries it. The Raft command is
-            // outdated, because the group got its first keys before the commit.
+            // The command was built for a group without keys, but the group got its first keys
+            // before Raft committed it. Return an error, so that the administrator retries.
             Outcome::Superseded => Err(AdminError::Plan(
-                "the group was modified concurrently".to_owned(),
+                "the group was modified concurrently; retry the request".to_owned(),
             )),
             Outcome::Done
             | Outcome::Registered { .. }

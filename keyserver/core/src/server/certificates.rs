@@ -1,8 +1,10 @@
 //! Removes members whose certificate has expired (RFC 4301 §4.4.2.1).
 //!
-//! A member normally re-registers as soon as its certificate is renewed, long before the old
-//! certificate expires. Otherwise the member is removed from the group and all keys are replaced.
-//! The member is not evicted, so it can rejoin immediately with a new certificate.
+//! A member normally re-registers with a renewed certificate long before the old one expires. If it
+//! does not, the key server removes it from the group and replaces all keys.
+//!
+//! Unlike an eviction, this does not ban the member from registering again. It can rejoin as soon
+//! as it has a new certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -66,8 +68,10 @@ impl CertificateExpiries {
         }
     }
 
-    /// Records a committed rekey. After a member's certificate expires, its group stays in
-    /// `pending_rekeys` until the KEK and then the traffic keys have been replaced.
+    /// Updates `pending_rekeys` after a rekey is committed.
+    ///
+    /// Locking out a member with an expired certificate takes two rekeys: first the KEK, then the
+    /// traffic keys. The group stays pending until both are done.
     pub(super) fn track_rekey(&mut self, rekey: &Rekey) {
         let Some(pending) = self.pending_rekeys.get_mut(&rekey.group_id) else {
             return;

@@ -32,8 +32,8 @@ impl KeyServer {
         let (time, unix_ms) = (self.state.time(), self.state.last_command_unix_ms());
         self.clock = LogClock::new(now, self.unix_clock.unix_ms_at(now), time, unix_ms);
         if self.role != Role::NoQuorum {
-            // Tell the clock that replay of the Raft log has finished. This key server already has
-            // a Raft role, so all further commands are new.
+            // A new clock assumes that the Raft log is being replayed at startup. This key server
+            // is already running, so take the clock out of that mode.
             self.clock.handle_primary_change();
         }
         self.update_admission_settings();
@@ -75,8 +75,9 @@ impl KeyServer {
         if command.has_timestamp() {
             self.update_clock_from_command(now, command);
         } else if self.role == Role::Primary && command.proposer != self.endpoint.name {
-            // Make the next heartbeat (`Tick`) due immediately. A command without a timestamp comes
-            // from a secondary that has just started, and whose clock may be seconds behind.
+            // A Raft follower that has just started sends a command without a timestamp. Its clock
+            // may be seconds behind, so send it the time now by making the next heartbeat (`Tick`)
+            // due.
             self.last_own_command_at = now.checked_sub(TICK_COMMAND_INTERVAL).unwrap_or(now);
         }
         let is_own = self.proposals.mark_applied(&command.key);
@@ -131,8 +132,8 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) {
         match &command.action {
-            // Skip these actions. `Tick` has no side effects. The caller handles `Delivered`, which
-            // needs the previous state.
+            // Nothing to do here. `Tick` has no side effects, and `apply_committed_command` handles
+            // `Delivered` using the state from before the command.
             Action::Tick | Action::Delivered { .. } => {}
             Action::Register(register) => {
                 if let Outcome::Registered {

@@ -34,10 +34,11 @@ pub(super) struct FinishedDelivery {
 }
 
 impl GroupRekeyProgress {
-    /// Records which members may still lack the group's access list after a rekey was delivered.
+    /// Updates the set of members that may lack the group's access list, after a rekey was
+    /// delivered.
     ///
-    /// A member that acknowledged the rekey has the list: either the rekey carried the list, or all
-    /// members already had it.
+    /// A rekey omits the list only if all members already have it. Any member that acknowledged the
+    /// rekey therefore has the list.
     fn update_members_missing_access_list(
         &mut self,
         group: &Group,
@@ -151,9 +152,9 @@ impl KeyServer {
     pub(super) fn resume_deliveries(&mut self, now: Instant) {
         for (group_id, group) in self.state.groups() {
             let work = self.work.entry(*group_id).or_default();
-            // Resend all keys and the access list in the next rekey, unless the group was never
-            // rekeyed. A new primary cannot tell what the members have. The last rekey may have
-            // carried no traffic keys, and some members never acknowledge rekeys.
+            // A new Raft leader cannot know which keys the members have, since not every rekey
+            // carries traffic keys and not every member acknowledges. Unless the group was never
+            // rekeyed, include all keys and the access list in the next rekey.
             let last = group.sent.last();
             work.all_acknowledged = last.is_none();
             work.missing_access_list = last.is_none().then(BTreeSet::new);
@@ -233,8 +234,8 @@ impl KeyServer {
     /// Builds the outgoing datagrams for the member at `remote`. `registered_at` is the key server
     /// address that the member used to register.
     ///
-    /// Returns an empty list if the remote port is 0. That port marks an identity that was
-    /// registered only in order to evict it.
+    /// Returns an empty list if the remote port is 0. Such a member is a placeholder, which the key
+    /// server creates to evict an identity that is not registered.
     fn build_outgoing_datagrams<'a>(
         &self,
         remote: SocketAddr,

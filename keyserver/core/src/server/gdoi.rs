@@ -236,8 +236,8 @@ impl KeyServer {
             remote: offer.request.remote,
             acknowledges: gdoi.is_some_and(|gdoi| gdoi.acknowledgements),
             acknowledgement_key: SecretBytes::new(Vec::new()),
-            // Claim support for IKEv2 fragmentation, although GDOI members never use it. A single
-            // `false` would disable fragmentation for the whole group.
+            // G-IKEv2 rekeys are fragmented only if every member supports IKEv2 fragmentation. GDOI
+            // members do not use those rekeys, so record `true` to keep it enabled for the others.
             fragmentation: true,
             used_traffic_keys: Vec::new(),
             tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),

@@ -23,10 +23,10 @@ use crate::state::spi::DataSpi;
 /// Maximum time for a registration to be committed. Shorter than the IKE responder's own timeout.
 const REGISTRATION_COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maximum time that a registration waits for its group to exist and have keys. The first members
-/// may start before their group is created.
+/// How long a registration may wait for its group to be created and get keys. The first members can
+/// start before their group does.
 ///
-/// This timeout is shorter than the members' failover timeout.
+/// The wait ends before the member would fail over to another key server.
 const GROUP_READY_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Registration state that is not replicated: pending requests, completed registrations and the

@@ -19,8 +19,9 @@ use crate::rekey::schedule::{self, RekeyTask};
 use crate::state::command::{Action, CommandKey, ExcludedMember};
 use crate::state::group::Group;
 
-/// Timeout for delivering the new KEK after an eviction, in milliseconds. The new traffic keys are
-/// sent once the delivery finishes or times out.
+/// Maximum wait between the two rekeys of an eviction, in milliseconds. The first rekey replaces
+/// the KEK. The second replaces the traffic keys, once the first is delivered or this time has
+/// passed.
 const EVICTION_KEK_DELIVERY_TIMEOUT_MS: u64 = 500;
 /// Retry delay after the key server fails to build a rekey.
 pub(super) const REKEY_BUILD_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -225,8 +226,9 @@ impl KeyServer {
         }
     }
 
-    /// Returns the time of a group's next key change or pseudotime resync. Returns `None` if
-    /// nothing is scheduled or a key change is being committed.
+    /// Returns when a group next needs a rekey, either to change keys or to resynchronise the
+    /// members' anti-replay clocks. Returns `None` if nothing is scheduled or a key change is being
+    /// committed.
     fn next_key_change_or_resync_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let scheduled = self.next_key_change_time(now, group_id)?;
         let ready = self
@@ -240,8 +242,8 @@ impl KeyServer {
         Some(scheduled.min(retry.map_or(now, |retry| retry.max(now))))
     }
 
-    /// Returns the time of a group's next scheduled or queued key change. Ignores pseudotime
-    /// resyncs.
+    /// Returns the time of a group's next scheduled or queued key change. Ignores rekeys that only
+    /// resynchronise the members' anti-replay clocks.
     fn next_key_change_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let group = self.state.group(group_id)?;
         let work = self.work.get(&group_id);
@@ -308,9 +310,11 @@ impl KeyServer {
             return;
         };
         let response = match outcome {
-            // Queue the key change again. `Superseded` and `SpiTaken` mean that the rekey was built
-            // from outdated state. `Registered` means that an identity was registered in
-            // preparation for its eviction.
+            // Queue the key change again. After `Superseded` or `SpiTaken`, the rekey must be
+            // rebuilt from the current state.
+            //
+            // `Registered` is an intermediate result: to evict an unregistered identity, the key
+            // server first registers a placeholder for it.
             Outcome::Superseded
             | Outcome::Refused(CommandError::SpiTaken)
             | Outcome::Registered { .. } => {

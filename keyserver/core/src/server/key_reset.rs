@@ -40,11 +40,11 @@ pub(super) struct KeyReset {
 }
 
 impl KeyServer {
-    /// Starts a key reset. As primary, this key server then replaces all keys before it commits
-    /// anything else.
+    /// Schedules the replacement of all keys, in case the state was restored from an old disk or VM
+    /// snapshot. As Raft leader, this key server commits nothing else until that is done.
     ///
-    /// Call this after winning an election, before [`Self::handle_role_update`]. No reset is needed
-    /// if enough voters had [up-to-date state](Self::is_state_up_to_date).
+    /// Call this after winning an election and before [`Self::handle_role_update`], unless enough
+    /// voters had [up-to-date state](Self::is_state_up_to_date).
     pub fn start_key_reset(&mut self) {
         self.state_is_current = false;
         self.reset = Some(KeyReset::default());
@@ -75,10 +75,12 @@ impl KeyServer {
         reset.is_some_and(|reset| !reset.completed_groups.contains(&group_id))
     }
 
-    /// Checks that this secondary's state is up to date, by proposing a heartbeat (`Tick`) command.
+    /// Proposes a heartbeat (`Tick`), by which a Raft follower learns that its state is safe to
+    /// use.
     ///
-    /// If the state may have been rolled back, the primary (Raft leader) rejects commands until it
-    /// has replaced all keys. The heartbeat is committed only once the state is safe to use.
+    /// If the state may come from an old disk or VM snapshot, the leader rejects all commands until
+    /// it has replaced the keys. A committed heartbeat is therefore proof that the state is up to
+    /// date.
     pub(super) fn request_state_confirmation(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if !self.state_is_current
             && matches!(self.role, Role::Secondary { .. })
@@ -168,8 +170,8 @@ impl KeyServer {
 
 /// Builds the action that cancels the group's oldest undelivered rekey, if any.
 ///
-/// Such a rekey is unsafe to send after a disk or VM snapshot is restored. It may have been
-/// uncommitted in the snapshot, and another message may since have used its Message ID.
+/// After a disk or VM snapshot is restored, sending such a rekey could reuse a Message ID. The
+/// rekey may never have been committed, and a different message may have taken its ID.
 fn build_cancel_delivery_action(group_id: u32, group: &Group) -> Option<Action> {
     let sent = group.sent.undelivered_rekeys().next()?;
     let addressed = group

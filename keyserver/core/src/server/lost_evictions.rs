@@ -1,7 +1,8 @@
-//! Reapplies member evictions that were undone by restoring a disk or VM snapshot (ADR 16).
+//! Repeats evictions (bans of members) that a restored disk or VM snapshot has undone (ADR 16).
 //!
-//! If the other key servers were restored, this key server discards its Raft log and joins them. It
-//! remembers the evictions and proposes them again, even if it is not the primary (Raft leader).
+//! If the other key servers were restored, this key server discards its Raft log and adopts their
+//! state. That state may lack recent evictions. This key server therefore remembers them and
+//! proposes them again, even if it is not the Raft leader.
 
 use std::time::Instant;
 

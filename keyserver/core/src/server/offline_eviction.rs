@@ -1,8 +1,10 @@
-//! Evicts identities that are not registered. For example, a gateway may be stolen while it is
-//! switched off. An eviction must also be repeated if the key servers lose their state.
+//! Evicts (bans) identities that are not currently registered.
 //!
-//! Only a registered member can be evicted, so the key server first registers a placeholder member.
-//! The placeholder has no address and no usable keys.
+//! This is needed if a gateway is stolen while switched off, or to repeat an eviction after the key
+//! servers lost their state.
+//!
+//! The eviction command requires a registered member, so the key server first registers a
+//! placeholder with no address and no usable keys.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;

@@ -83,9 +83,10 @@ impl KeyServer {
     }
 }
 
-/// Returns whether a pending action must be dropped when this key server loses Raft leadership.
+/// Returns whether only the Raft leader may propose `action`. Such proposals are dropped when
+/// leadership is lost.
 ///
-/// Returns `false` for `RemoveMembers`, because the other key servers might not know that the
+/// `RemoveMembers` is not dropped, because this may be the only key server that knows that the
 /// member left.
 const fn is_primary_only_action(action: &Action) -> bool {
     match action {

@@ -53,7 +53,8 @@ impl KeyServer {
             }),
             next_rekey_ms: next.map(|(due, _)| due.millis_since(time)),
             keys_left_ms: remaining_key_lifetime_ms(group, time),
-            // Never report a rekey with due time zero as overdue. Zero means "run immediately".
+            // A due time of zero means "run immediately". It is not a real deadline, so do not
+            // report it as overdue.
             rekey_overdue_ms: next
                 .filter(|(due, _)| *due != LogTime::ZERO)
                 .map_or(0, |(due, _)| time.millis_since(due)),

@@ -27,8 +27,8 @@ use crate::state::membership::Member;
 /// Clock skew below this threshold is harmless and is ignored.
 const CLOCK_SKEW_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Minimum delay after a rekey before the members' anti-replay clocks are resynchronised, in
-/// milliseconds. The delay lets members finish correcting their clocks.
+/// Time after a rekey during which the key server ignores members whose anti-replay clock is ahead,
+/// in milliseconds. They may still be correcting their clocks.
 const PSEUDOTIME_RESYNC_COOLDOWN_MS: u64 = 30_000;
 
 /// The wall clock, extrapolated with the monotonic clock between readings.
@@ -90,15 +90,15 @@ impl KeyServer {
         }
     }
 
-    /// Handles a jump of this host's clock. `gap` is the size of the jump. Call this every few
-    /// seconds, and before handling datagrams.
+    /// Handles a possible jump of this host's clock by `gap`. A gap below `CLOCK_SKEW_THRESHOLD` is
+    /// ignored. Call this every few seconds, and before handling datagrams.
     ///
-    /// A jump has three possible causes: the host was suspended, the wall clock was set, or a VM
-    /// memory snapshot was restored. The key server cannot tell which, so it treats its state as
-    /// stale. The primary (Raft leader) replaces all keys. This also resynchronises the members'
-    /// anti-replay clocks (pseudotime).
+    /// A jump means that the host was suspended, the wall clock was set, or a VM memory snapshot
+    /// was restored. The key server cannot distinguish these cases, so it treats its state as
+    /// stale. If it is the Raft leader, it replaces all keys, which also resynchronises the
+    /// members' anti-replay clocks (pseudotime).
     ///
-    /// The pseudotime itself does not jump, because the wall clock can be set to any value.
+    /// The gap is not added to the pseudotime, because the wall clock can be set to any value.
     pub fn handle_clock_jump(&mut self, now: Instant, gap: Duration, entropy: &mut dyn Entropy) {
         if gap < CLOCK_SKEW_THRESHOLD {
             return;

@@ -36,9 +36,11 @@ use crate::state::sender_id::{MAX_SENDER_IDS_PER_REGISTRATION, SenderIdAllocator
 /// outlasts a normal failover, which would otherwise make members register twice.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Retry window for registering without a Raft quorum. A member's first attempt is rejected, and a
-/// retry within this window can succeed. The window lets the member time out on all other key
-/// servers first.
+/// How long a key server without a Raft quorum remembers that it rejected a member.
+///
+/// It rejects the first registration attempt, so that the member tries the other key servers. A
+/// retry within this window can succeed. The window is long enough for all those attempts to time
+/// out.
 const REGISTRATION_RETRY_WINDOW: Duration = Duration::from_secs(600);
 /// Maximum number of IKE SAs kept up per member, so that a crash-looping member cannot crowd out
 /// other members.
@@ -79,8 +81,8 @@ struct DegradedRegistration {
     groups: BTreeSet<u32>,
 }
 
-/// A range of Sender-IDs that only this key server may assign. The range is valid for one epoch,
-/// that is, until all members must re-register.
+/// A range of Sender-IDs that this key server reserved, so that it can register members without a
+/// Raft quorum. The range expires when the group restarts Sender-ID allocation (a new epoch).
 struct SenderIdBlock {
     epoch: u64,
     remaining: Range<u32>,
@@ -184,11 +186,11 @@ impl DegradedMode {
         newest_first.nth(MAX_IKE_SAS_PER_MEMBER)
     }
 
-    /// Takes Sender-IDs from the range that this key server reserved for the group.
+    /// Takes `requested` Sender-IDs from the range that this key server reserved for the group.
     ///
-    /// Returns `None` if no range is reserved, even if zero IDs are requested. In that case, this
-    /// key server might not have had a quorum since startup. It then cannot trust its clock to tell
-    /// which keys have expired.
+    /// Returns `None` without a reservation, even if `requested` is zero. A reservation proves that
+    /// this key server has had a Raft quorum since startup. Without that proof, its clock may be
+    /// wrong about which keys have expired.
     fn take_sender_ids(&mut self, group_id: u32, epoch: u64, requested: u32) -> Option<Vec<u32>> {
         let requested = requested.min(MAX_SENDER_IDS_PER_REGISTRATION);
         let block = self.blocks.get_mut(&group_id)?;
@@ -228,10 +230,10 @@ impl KeyServer {
         }
     }
 
-    /// Reserves Sender-IDs for the given groups in case the Raft quorum is lost. Runs only while
-    /// there is a quorum.
+    /// Reserves Sender-IDs for the given groups, for use if the Raft quorum is lost later. Also
+    /// makes members re-register if they joined during an earlier loss of quorum.
     ///
-    /// Members that registered without a quorum are also told to re-register.
+    /// Does nothing while there is no quorum.
     pub(super) fn prepare_for_lost_quorum(
         &mut self,
         now: Instant,

@@ -43,8 +43,10 @@ pub struct Command {
 }
 
 impl Command {
-    /// Returns whether the command has a timestamp. A heartbeat (`Tick`) from a Raft follower has
-    /// no timestamp. It only confirms that the follower's state is up to date.
+    /// Returns whether the command has a timestamp.
+    ///
+    /// A Raft follower omits the timestamp from its heartbeat (`Tick`), because its clock may not
+    /// be synchronised yet. That heartbeat only confirms that the follower's state is up to date.
     pub fn has_timestamp(&self) -> bool {
         self.time != LogTime::ZERO
     }
@@ -89,7 +91,7 @@ pub enum Action {
         group_id: u32,
         registration_ids: Vec<u64>,
     },
-    /// Lets an evicted identity register again.
+    /// Lifts the ban on an evicted identity, so that it can register again.
     Admit {
         group_id: u32,
         identity: MemberIdentity,
@@ -244,8 +246,8 @@ pub struct RekeyPrecondition {
     pub generation: u64,
     /// Number of SPIs allocated so far across all groups.
     pub spis_allocated: u64,
-    /// The expected value of the LKH key tree's Key ID counter. `None` if the rekey neither changes
-    /// the tree nor wraps keys with it.
+    /// The next Key ID of the LKH key tree, which shows whether the tree changed after the rekey
+    /// was built. `None` if the rekey neither changes the tree nor wraps keys with it.
     pub next_key_id: Option<u32>,
 }
 
@@ -303,8 +305,8 @@ pub struct NewRekeySa {
     pub keying_material: SecretBytes,
     /// The time at which the Rekey SA expires. It must be replaced before then.
     pub ends: LogTime,
-    /// The members to exclude from the group. The first member is also barred from registering
-    /// again. The other members are only removed.
+    /// The members that do not get the new key and so drop out of the group. The first of them is
+    /// evicted, meaning banned from registering again. The others may rejoin.
     pub excluded: Vec<ExcludedMember>,
     /// The key tree update that locks out the excluded members.
     pub tree: Option<TreeUpdate>,
@@ -323,8 +325,10 @@ impl NewRekeySa {
     }
 }
 
-/// A member that a rekey excludes from the group. The key server still sends it the rekey once, so
-/// that a well-behaved member stops immediately.
+/// A member that a rekey removes from the group.
+///
+/// The key server sends it that rekey once as a notice, so that a well-behaved member stops
+/// immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExcludedMember {
     pub registration_id: u64,

@@ -50,8 +50,8 @@ pub struct Group {
     /// Whether all members must be forced to re-register (a new epoch), because the Sender-IDs are
     /// exhausted.
     pub epoch_wanted: bool,
-    /// Whether a KEK rekey must exclude former members to free their leaves in the LKH key tree.
-    /// Set when a registration finds the tree full.
+    /// Whether a KEK rekey is needed because a registration found the LKH key tree full. Members
+    /// that left keep their leaves until such a rekey frees them.
     pub exclusion_wanted: bool,
     /// The cluster-wide time at which the group's pseudotime is zero. `None` until the first member
     /// registers.
@@ -124,8 +124,8 @@ impl Group {
     /// Sets the policy of a group without keys.
     pub(super) fn put_policy(&mut self, policy: &GroupPolicy) -> Outcome {
         if self.rekey_sa.is_some() {
-            // Reject a policy change once the group has keys, because members must then receive the
-            // policy in a rekey. The keys were created after this command was proposed.
+            // The group got its first keys after this command was proposed. From then on, only a
+            // rekey can change the policy, because members must receive it.
             return if self.policy == *policy {
                 Outcome::Done
             } else {

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 /// Divisor for the fast retransmission delay: `delay = acknowledgement timeout / divisor`.
 const FAST_RETRANSMIT_DELAY_DIVISOR: u32 = 8;
 
-/// Maximum queue length at which the queue is scanned for members that have left the group.
+/// Length above which the queue is no longer scanned for members that have left the group.
 ///
-/// Removing those members lets the rekey delivery finish sooner. In a longer queue, such a member
-/// is removed only when its next transmission is due.
+/// The scan only lets a rekey's delivery finish sooner. Without it, such a member is dropped when
+/// its next transmission is due.
 const MAX_QUEUE_LEN_TO_SCAN: usize = 64;
 
 /// Retransmission state for one member.

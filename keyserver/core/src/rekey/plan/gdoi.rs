@@ -51,9 +51,11 @@ pub(super) fn build_groupkey_push(
         || !rekey.rescheduled.is_empty()
         || excludes_kek_holder(group, rekey);
     let (deletes, payloads) = if force_reregistration || rekey.reason == RekeyReason::Epoch {
-        // Delete all keys to make every GDOI member re-register. GDOI members cannot be excluded in
-        // any other way. Do the same before Sender-IDs are reassigned. Otherwise two routers could
-        // use the same Sender-ID with an old TEK.
+        // Delete all keys, which makes every GDOI member re-register. This is the only way to lock
+        // a GDOI member out.
+        //
+        // It is also needed when Sender-ID allocation restarts (`Epoch`). Otherwise, two routers
+        // could use the same Sender-ID with an old TEK.
         let all_teks = Delete::Teks(vec![Spi::ZERO]);
         (vec![all_teks, Delete::Keks(vec![RekeySpi::ZERO])], None)
     } else {
@@ -99,8 +101,10 @@ fn changes_overlapping_sas(old: &GroupPolicy, new: &GroupPolicy) -> bool {
     })
 }
 
-/// Returns whether the rekey excludes a member that might know the GDOI KEK. An unregistered member
-/// is assumed to know the KEK, because it may have used GDOI in the past.
+/// Returns whether the rekey removes a member that might know the GDOI KEK.
+///
+/// An identity can be evicted while it is not registered (remote port 0). It always counts, because
+/// it may have used GDOI in the past.
 fn excludes_kek_holder(group: &Group, rekey: &Rekey) -> bool {
     let mut excluded = rekey.excluded_members();
     let may_know_kek = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
@@ -137,8 +141,8 @@ fn build_payloads(
         // Use the shortest activation delay among the new keys, because GDOI signals one delay for
         // all of them. This is safe, because receivers accept a key even before it activates.
         let first_activation_ms = u32::try_from(first_activation_ms).unwrap_or(u32::MAX);
-        // Do not raise the activation delay to the policy's value. If the rekey is late, the old
-        // keys would expire before the new keys activate.
+        // Keep this delay even if the policy specifies a longer one. After a late rekey, the longer
+        // delay would let the old keys expire before the new keys activate.
         let delay = first_activation_ms.max(1);
         payloads.set_key_rollover_delays(delay, policy.deactivation_delay_ms);
     }

@@ -15,8 +15,9 @@ const REKEY_COALESCING_WINDOW_DIVISOR: u64 = 20;
 /// several SAs share one message.
 const MAX_REKEY_COALESCING_WINDOW_MS: u64 = 1_000;
 
-/// Minimum number of SPIs to skip when the state may come from an old disk or VM snapshot. A random
-/// number below `SKIPPED_SPIS_JITTER` is added.
+/// Minimum number of SPIs to skip if the key server may have been restored from a disk or VM
+/// snapshot. Members may still use SPIs that were allocated after the snapshot. A random number
+/// below `SKIPPED_SPIS_JITTER` is added.
 const MIN_SKIPPED_SPIS: usize = 1_024;
 const SKIPPED_SPIS_JITTER: usize = 3_072;
 
@@ -33,8 +34,9 @@ impl RekeyDraft<'_> {
         let Some(slot) = self.group.associations.required_key_chains().next() else {
             return;
         };
-        // Assign the dummy keys to an IP version that the SA does not use, if possible. Keys are
-        // numbered per IP version, so the real keys keep their numbering.
+        // Each skipped SPI needs an expired dummy key. An SA numbers its IPv4 and IPv6 keys
+        // separately, so prefer an IP version that it does not use. The real keys then keep their
+        // numbers.
         let encrypts_ipv6 = slot.association.chains.contains_key(&6);
         let mut random = [0; 2];
         self.entropy.fill(&mut random);
