@@ -46,12 +46,14 @@ pub(crate) enum Request {
     Check { id: String },
     /// Stops the member process of a pod sandbox and deletes the stored state.
     Remove { id: String },
-    /// Tells the old node agent to stop starting member processes. The new agent sends this request
-    /// before it replaces those processes.
+    /// Tells the old node agent to stop starting member processes. During an upgrade, the new agent
+    /// sends this request and then replaces those processes with its own.
     HandOver,
-    /// Moves the NAT entries of a pod's open Service connections from the node to the pod's network
-    /// namespace. `pod` is the pod's UID. The response is the result of
-    /// [`crate::open_connections::take_over_node_nat`].
+    /// Keeps a running pod's Service connections open when it joins a group. `pod` is its UID.
+    ///
+    /// The node cannot apply DNAT to encrypted packets, so the agent moves the conntrack entries
+    /// into the pod's network namespace. See [`crate::open_connections::take_over_node_nat`] for
+    /// the response.
     AdoptConnections {
         pod: String,
         services: BTreeSet<SocketAddr>,

@@ -1,5 +1,5 @@
-//! Removes all kernel state that a member leaves behind. Protected traffic is unencrypted
-//! afterwards.
+//! Removes the firewall rules, routes and TUN device that remain after a member exits. Traffic
+//! that the member protected is then sent unencrypted.
 
 use crate::config::NetworkConfig;
 use crate::datapath::remove_diversion;

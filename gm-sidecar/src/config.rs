@@ -152,8 +152,8 @@ impl Config {
 
     /// Returns the flows that may pass as plaintext before registration.
     ///
-    /// They come from the `allowClear` setting. With `localBypass: Include`, the bypass flows of
-    /// all groups are added in front.
+    /// These are the flows in the `allowClear` setting. If `localBypass` is `Include`, they are
+    /// preceded by each group's `bypass` list (flows that are never encrypted).
     pub fn flows_allowed_before_registration(&self) -> Vec<Selector> {
         let bypass = match self.local_bypass {
             LocalBypass::Include => self.groups.as_slice(),

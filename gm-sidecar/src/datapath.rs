@@ -52,8 +52,9 @@ pub fn start(config: Config) -> Result<Handle, StartError> {
     Ok(handle)
 }
 
-/// Starts a standby data path that shares the TUN device and sockets of a running one. The standby
-/// leaves their configuration unchanged. It reads no packets until [`Handle::activate`] is called.
+/// Starts a data path on the TUN device and sockets of a running member process, in order to
+/// replace that process. Leaves their configuration unchanged, and reads no packets until
+/// [`Handle::activate`] is called.
 pub fn start_standby(config: Config, fds: DatapathFds) -> Result<Handle, StartError> {
     Handle::start(config, fds)
 }

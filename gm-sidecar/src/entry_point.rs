@@ -221,8 +221,8 @@ fn run_pod() -> Result<(), ExitError> {
                 other => ExitError::runtime_error(other),
             })
     })?;
-    // Finish the handover after dropping the tokio runtime. The drop closes our sockets, so the
-    // replacement process can bind the same ports.
+    // If a new member process is replacing this one, let it proceed only now. It binds the same
+    // ports, which were in use until the tokio runtime was dropped.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
     handed_over.map_err(|error| {
         ExitError::runtime_error(format!(

@@ -50,8 +50,8 @@ const BYPASS_COUNTER_PREFIX: &str = "bypass_";
 /// has a policy.
 const FAIL_OPEN_COUNTER_PREFIX: &str = "exposed_";
 
-/// Name prefix of the nftables sets and counters that track gaps in the policy. They record packets
-/// whose destination matches a permit rule but whose source does not.
+/// Name prefix of the nftables sets and counters for packets that go to a protected destination
+/// unencrypted, because the access list does not cover their source address.
 const UNMATCHED_SOURCE_NAME_PREFIX: &str = "unmatched_";
 
 /// A member's firewall settings. The nftables rules are generated from these settings and the
@@ -74,11 +74,11 @@ pub struct Firewall {
     /// Address of the Kubernetes operator, which supplies certificates and configuration. The
     /// firewall accepts replies from this address.
     pub operator: Option<SocketAddr>,
-    /// Key server ports, used to limit the firewall exemption for the member's own packets.
+    /// Key server ports to which the member may send plaintext, or `None` for no restriction.
     ///
-    /// Normally, every packet with the member's `SO_MARK` value is exempt. Set this field if
-    /// another process has `NET_RAW` and could forge that value. The exemption then covers only
-    /// ESP, these destination ports and traffic to the operator.
+    /// The firewall normally accepts every packet with the member's `SO_MARK` value. Set this field
+    /// if another process has `NET_RAW` and could forge the mark. Marked packets then pass only if
+    /// they are ESP, or are addressed to these ports or to the operator.
     pub restrict_mark_to_ports: Option<BTreeSet<u16>>,
     /// Whether the host has third-party NAT rules. Packets are then checked both before and after
     /// NAT.
@@ -96,7 +96,7 @@ pub enum FirewallError {
     #[error("firewall rules: permission denied; run as root or with the capability CAP_NET_ADMIN")]
     Forbidden,
     /// The kernel or `nft` rejected the rules.
-    #[error("firewall rules: `nft` failed: {0}")]
+    #[error("cannot read or change the firewall rules: `nft` failed: {0}")]
     Rejected(String),
 }
 
@@ -108,9 +108,9 @@ impl Firewall {
         apply_nft_script(&self.build_ruleset(plan))
     }
 
-    /// Returns the expected number of nftables verdicts (such as `accept` or `drop`) for a traffic
-    /// policy. Callers use it to check the installed rules if they have no saved listing to compare
-    /// with.
+    /// Returns the number of nftables verdicts (such as `accept` or `drop`) in the rules for
+    /// `plan`. A different count in the kernel shows that the rules were changed. This check is
+    /// used when no earlier `nft list` output is available for comparison.
     pub fn verdict_count(&self, plan: &TrafficPlan) -> usize {
         count_verdicts(&self.build_ruleset(plan))
     }
@@ -161,8 +161,8 @@ pub struct TableSnapshot {
     /// Packet count per counter since the rules were last replaced. [`is_drop_counter`] identifies
     /// the drop counters.
     pub counters: BTreeMap<String, u64>,
-    /// Sample `(source, destination)` addresses of packets that were not encrypted. Their
-    /// destination matches a permit rule, but their source does not. See
+    /// Sample `(source, destination)` addresses of packets that went to a protected destination
+    /// unencrypted, because the access list does not cover their source. See
     /// [`is_unmatched_source_counter`].
     pub unmatched: Vec<(IpAddr, IpAddr)>,
     /// Hosts that recently sent protected traffic in plaintext.

@@ -27,7 +27,7 @@ pub use rekey_multicast::RekeyMulticastGroup;
 /// buffers.
 const RECEIVE_QUEUE_LEN: usize = 256;
 
-/// Text that follows "cannot" in the error message for a failed bind.
+/// The action named in the error message when binding the IKE socket fails.
 const BIND_ERROR_CONTEXT: &str = "bind the registration port";
 
 /// Upper bound on the length of a UDP payload.

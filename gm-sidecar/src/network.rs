@@ -44,8 +44,8 @@ pub use multicast::MulticastMirror;
 pub use stacked_interfaces::StackedInterface;
 pub use tunnels::{check_interfaces, list_other_tunnels};
 
-/// Maximum number of routing rules. Updates alternate between two `ip rule` preference ranges of
-/// this size.
+/// Maximum number of `ip rule` entries. An update installs the new rules before it removes the old
+/// ones, so the member reserves two preference ranges of this size.
 const MAX_ROUTING_RULES: u32 = 2000;
 /// Interface index that means no device. Kernel indices start at 1.
 const NO_DEVICE_INDEX: u32 = 0;
@@ -54,10 +54,10 @@ const NO_DEVICE_INDEX: u32 = 0;
 /// A packet of this size still fits in one UDP GSO batch (65,507 bytes) after segmentation and
 /// encryption. This holds for link MTUs of 800 and above.
 const GSO_MAX_SIZE: u32 = 61_000;
-/// Maximum GSO size of the TUN device, in bytes. Applies if the policy has a member-to-member rule.
+/// Maximum GSO size of the TUN device, in bytes, if the policy selects traffic between member pods.
 ///
-/// In that case, sockets use the GSO limit of the protected interface. A lower limit on the TUN
-/// device would force software segmentation.
+/// For that traffic, applications build packets up to the GSO limit of the pod's own interface. A
+/// lower limit on the TUN device would force software segmentation.
 const MEMBER_TO_MEMBER_GSO_MAX_SIZE: u32 = 65_536;
 
 /// Inputs from which the routes and rules are computed.
@@ -91,7 +91,7 @@ pub struct RoutingManager {
     /// Inputs of the last successful update. `None` if no update has completed or the last one
     /// failed.
     applied_inputs: Option<RoutingInputs>,
-    /// The current rules and routes, as passed to `merge_rules_into_tables`.
+    /// The current rules and routes, before similar rules are merged into routing tables.
     plan: RoutingPlan,
     table_parity: TableParity,
     /// Installed routing rules, in order, with preferences starting at `first_preference`.
@@ -102,7 +102,8 @@ pub struct RoutingManager {
     update_incomplete: bool,
     /// Number of our rules and routes that the kernel reported after the last update.
     installed_count: Option<usize>,
-    /// Whether the kernel has ever reported the expected number of rules and routes.
+    /// Whether the kernel has ever listed as many rules and routes as the member installed. Only
+    /// then is a different count taken to mean that another process removed some.
     count_verified: bool,
     /// Whether all rules and routes must be reinstalled, for example because another process
     /// changed them.
@@ -252,9 +253,9 @@ impl RoutingManager {
         };
         let mut desired = compact(plan.clone());
         if desired.rules.len() > MAX_ROUTING_RULES as usize {
-            // Omit the source-specific rules to stay within `MAX_ROUTING_RULES`. Packets are then
-            // dropped if the policy does not cover their source address. That is better than
-            // installing no routes.
+            // There are too many `ip rule` entries, so omit those that match on the source address.
+            // Packets from a source that the policy does not cover are then dropped, which is
+            // better than installing no routes at all.
             desired = compact(RoutingPlan {
                 by_source: Vec::new(),
                 ..plan.clone()
@@ -304,8 +305,8 @@ impl RoutingManager {
         // Store the new routes first, so that they are recorded even if the cleanup below fails.
         let old_routes = std::mem::replace(&mut self.routes, desired.routes);
         (self.plan, self.table_parity) = (plan, parity);
-        // Delete the old rules in reverse order, because they may take precedence over the new
-        // rules. Each packet then matches its usual old rule or falls through to the new rules.
+        // The old rules may be evaluated before the new ones. Delete them from last to first, so
+        // that a packet whose rule is gone reaches the new rules instead of a later old rule.
         for index in known_sources::indices_in_install_order(&old_rules)
             .into_iter()
             .rev()
@@ -401,12 +402,13 @@ impl RoutingManager {
         Ok((host, count))
     }
 
-    /// Returns the expected number of installed rules and routes, as `[IPv4 and IPv6, IPv4 only]`.
+    /// Returns how many rules and routes the kernel should list for this member. The first total
+    /// includes IPv6, and the second counts only IPv4.
     fn expected_rule_and_route_counts(&self) -> [usize; 2] {
         let rules = self.rules.iter().filter(|rule| rule.family == Family::V4);
         let routes = self.routes.iter();
         let routes = routes.filter(|route| route.destination.addr().is_ipv4());
-        // Each IP version also has a `nop` rule at `end_preference`.
+        // Add one rule per IP version for the final `nop` rule, which `goto` rules jump to.
         [
             self.rules.len() + self.routes.len() + 2,
             rules.count() + routes.count() + 1,
@@ -428,11 +430,11 @@ impl RoutingManager {
             .await
     }
 
-    /// Installs new routing rules alongside the old ones, in a separate `ip rule` preference range.
+    /// Installs new routing rules in the `ip rule` preference range that the old rules do not use.
     /// Returns the old rules and their first preference.
     ///
-    /// The new rules may take precedence immediately, so they are added in order. Each packet then
-    /// matches the correct new rule or falls through to the old rules.
+    /// Each rule can take effect as soon as it is added. Adding them in order ensures that a packet
+    /// either matches the correct new rule or falls through to the old rules.
     async fn add_rules(
         &mut self,
         desired: Vec<RoutingRule>,
@@ -470,10 +472,10 @@ impl RoutingManager {
         self.preference.saturating_add(2 * MAX_ROUTING_RULES)
     }
 
-    /// Converts a `lookup main` routing rule into a `goto` that skips the member's remaining rules.
+    /// Converts a `lookup main` rule for plaintext traffic into a `goto` past the member's rules.
     ///
-    /// `lookup main` would bypass the host's policy routing. If the main table had no route, the
-    /// packet would also fall through to the TUN device.
+    /// Unlike `lookup main`, the `goto` respects the host's own policy routing. It also keeps a
+    /// packet that has no route in the main table from falling through to the TUN device.
     fn replace_main_lookup_with_goto(&self, rule: &RoutingRule, preference: u32) -> RoutingRule {
         let to_end =
             (rule.table == MAIN_TABLE_ID).then(|| self.end_preference().saturating_sub(preference));

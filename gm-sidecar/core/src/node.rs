@@ -11,6 +11,6 @@ mod rolling_restart;
 pub use lifecycle::{ProcessLifecycle, StartAction, StopAction};
 pub use rolling_restart::RollingRestart;
 
-/// Maximum time to wait for a new member process to receive its keys. During a rolling restart of
-/// the node's members, this limits the total wait.
+/// Maximum time to wait for a new member process to receive its keys. When the node agent restarts
+/// all its member processes, they share one such timeout.
 pub const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,8 +1,8 @@
-//! The Security Association Database of the packet path.
+//! The Security Association Database (SAD) and per-packet ESP processing.
 //!
-//! [`InstalledDataPlane`] is a [`crate::DataPlane`] prepared for the packet threads. [`Outbound`]
-//! and [`Inbound`] hold the state of a sending and a receiving thread. State that must survive a
-//! data plane update lives in [`CounterRegistry`] and [`ReplayWindows`].
+//! [`InstalledDataPlane`] holds the rules and SAs of a [`crate::DataPlane`] as lookup tables.
+//! [`Outbound`] and [`Inbound`] hold the state of a sending and a receiving thread.
+//! [`CounterRegistry`] and [`ReplayWindows`] hold the state that must outlive those tables.
 
 mod gso_batch;
 mod icmp_rate_limit;

@@ -91,8 +91,8 @@ struct CompiledRule {
     /// rule.
     group: Option<u16>,
     action: Action,
-    /// Whether this is a member-to-member rule. If so, `source` and `destination` match all
-    /// addresses.
+    /// Whether the rule selects traffic between member pods. The kernel checks the pods' addresses,
+    /// so `source` and `destination` match everything here.
     between_members: bool,
 }
 
@@ -223,9 +223,9 @@ impl AccessList {
 
 /// Returns the verdict of the first matching rule, with one exception.
 ///
-/// If that is a member-to-member rule, the first matching rule with explicit addresses is checked
-/// too, and wins if it encrypts. Gateways ignore member-to-member rules, and the data path cannot
-/// tell whether the peer is a gateway or a pod.
+/// A rule for "traffic between member pods" matches every address here, because the data path
+/// cannot tell pods from gateways. Gateways ignore such rules. So if such a rule matches first, the
+/// next match with explicit addresses takes precedence, provided that it encrypts.
 fn select_verdict<'a>(mut matching: impl Iterator<Item = &'a CompiledRule>) -> Verdict {
     let Some(first) = matching.next() else {
         return Verdict::NoRule;

@@ -1,5 +1,5 @@
-//! The access list section of the status report. Each entry shows whether it is local or comes from
-//! a group.
+//! The access list section of the status report. Each entry shows whether it comes from the
+//! member's own configuration or from a group's key server.
 
 pub use crds::member_report::AclEntryReport;
 use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, TrafficPlan};

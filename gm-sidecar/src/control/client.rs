@@ -15,7 +15,7 @@ pub enum ClientError {
     #[error("{socket}: no response from the control socket: {cause}; is the member running?")]
     NoResponse { socket: String, cause: io::Error },
     /// The response has an unexpected status or body.
-    #[error("{socket}: unexpected response: {response}")]
+    #[error("{socket}: unexpected response from the member's control socket: {response}")]
     Unexpected { socket: String, response: String },
 }
 

@@ -24,10 +24,11 @@ const POLL_BUDGET_DIVISOR: u32 = 16;
 /// Maximum busy-poll budget that an idle thread can accumulate.
 const MAX_POLL_BUDGET: Duration = Duration::from_millis(5);
 
-/// Packet rate at which a receive thread starts to sleep between reads, so that packets accumulate.
-/// The unit is packets per [`RATE_WINDOW`].
+/// Packets per [`RATE_WINDOW`] at which a receive thread starts to sleep between reads, so that it
+/// can read larger batches.
 ///
-/// A GRO batch counts as one packet. GRO traffic and request/response traffic stay below this rate.
+/// Request/response traffic stays below this rate. So does traffic that uses GRO, because a GRO
+/// batch counts as one packet.
 const COALESCING_RATE_THRESHOLD: u32 = 32;
 const RATE_WINDOW: Duration = Duration::from_millis(1);
 /// How long the thread sleeps at high packet rates to let packets accumulate.
@@ -35,25 +36,24 @@ const RECEIVE_COALESCING_DELAY: Duration = Duration::from_micros(50);
 /// Timer slack of the packet threads, in nanoseconds. The kernel's default is 50,000.
 const TIMER_SLACK_NS: libc::c_ulong = 1_000;
 
-/// Minimum gap between packets for traffic to count as sparse. Request/response traffic is a
-/// typical example.
+/// Gap between packets from which batching is pointless, as in request/response traffic. Each
+/// packet is then forwarded as soon as it is read.
 const SPARSE_TRAFFIC_MIN_GAP: Duration = Duration::from_micros(30);
 /// Largest read, in bytes, that counts as a single packet rather than a GSO or GRO batch.
 const MAX_SINGLE_PACKET_LEN: u64 = 2048;
 
-/// Minimum duration of a busy poll that indicates preemption by another process.
+/// Threshold for detecting CPU contention: a busy poll that takes this long was preempted.
 ///
-/// Busy polling then pauses for a multiple of the poll's duration. Sleeping is faster on a
-/// contended CPU, because the kernel wakes a sleeping thread immediately.
+/// The thread then stops busy polling for a while. On a contended CPU, sleeping gives lower
+/// latency, because the kernel wakes a sleeping thread immediately.
 const CPU_CONTENTION_THRESHOLD: Duration = Duration::from_millis(1);
 const CONTENTION_PAUSE_FACTOR: u32 = 32;
 const MAX_CONTENTION_PAUSE: Duration = Duration::from_secs(1);
 
-/// Maximum wait for a packet, including wakeup latency, for traffic to count as steady. Steady
-/// traffic enables busy polling.
+/// Longest gap between packets, including wakeup latency, at which busy polling is worthwhile.
 const STEADY_TRAFFIC_MAX_GAP: Duration = Duration::from_micros(300);
-/// Number of short waits for a packet after which a thread starts to busy-poll. Each long wait
-/// subtracts this number from the count.
+/// Number of packets that must arrive in quick succession before a thread starts to busy-poll.
+/// After each long gap, this number is subtracted from the running count.
 const MIN_SHORT_WAITS_TO_BUSY_POLL: u32 = 8;
 
 /// Statistics about the packets that a thread read after one wakeup.
@@ -149,8 +149,8 @@ pub(super) struct BusyPoll {
     /// Whether only one CPU is available. Busy polling is then disabled because it would only delay
     /// other threads.
     single_cpu: bool,
-    /// Number of recent waits for a packet that were shorter than `STEADY_TRAFFIC_MAX_GAP`. Each
-    /// longer wait subtracts `MIN_SHORT_WAITS_TO_BUSY_POLL`.
+    /// Score that enables busy polling when packets arrive steadily. A wait shorter than
+    /// `STEADY_TRAFFIC_MAX_GAP` adds 1, and a longer one subtracts `MIN_SHORT_WAITS_TO_BUSY_POLL`.
     short_waits: u32,
     paused_until: Instant,
 }
@@ -177,8 +177,8 @@ impl BusyPoll {
     /// Updates the traffic estimate after a batch of reads. `batch` covers both the TUN device and
     /// the sockets. `arrivals` counts only the packets from the sockets.
     pub(super) fn record(&mut self, now: Instant, arrivals: u32, batch: BatchStats) {
-        // Subtract sent packets from the arrival count. Request/response traffic must not trigger
-        // receive coalescing, which would only add latency.
+        // At a high receive rate, the thread sleeps between reads to batch packets. That would only
+        // delay request/response traffic, so let each sent packet cancel out a received one.
         self.rate.arrivals = self.rate.arrivals.saturating_sub(batch.reads - arrivals);
         self.rate.record_arrivals(now, arrivals);
         self.backlogged = batch.more;

@@ -68,7 +68,7 @@ pub enum StartError {
         source: io::Error,
     },
     /// Neither UDP nor raw ESP is enabled, or no address family is available.
-    #[error("no ESP socket is configured or available")]
+    #[error("cannot open any ESP socket: UDP and raw ESP are both disabled or unavailable")]
     NoEspSocket,
     /// A thread could not be started.
     #[error("cannot start the {what} packet thread")]

@@ -64,7 +64,7 @@ impl DatapathFds {
                 }
                 _ => {
                     return Err(io::Error::other(format!(
-                        "unknown file descriptor tag {tag}"
+                        "the previous member process sent a file descriptor of unknown type {tag}"
                     )));
                 }
             }

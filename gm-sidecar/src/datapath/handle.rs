@@ -257,8 +257,8 @@ impl Handle {
         &self.fds
     }
 
-    /// Atomically installs `data_plane` and adjusts the TUN MTU to its SAs. If `data_plane` is
-    /// inconsistent, fails and keeps the previous data plane active.
+    /// Atomically replaces the active rules and SAs, and adjusts the TUN MTU to their ESP overhead.
+    /// Fails without changing anything if `data_plane` is inconsistent.
     pub fn install(&self, data_plane: DataPlane) -> Result<(), InstallError> {
         let mut associations = data_plane.associations.iter();
         if associations.any(|sa| sa.encapsulation == Encapsulation::Raw) {
@@ -307,8 +307,8 @@ impl Handle {
         Some(source.socket.as_raw_fd())
     }
 
-    /// Configures multicast-to-unicast replication, with a list of destinations for each group.
-    /// Enabling it for any group also makes this member accept unicast copies from its peers.
+    /// Configures groups to send each multicast packet as unicast copies to a list of peers. If any
+    /// group does so, this member also accepts such copies.
     pub fn set_multicast_replication(&self, copies: MulticastReplication) {
         self.shared.copies.store(Arc::new(copies));
     }

@@ -8,8 +8,8 @@ const LOAD_SAMPLE_INTERVAL: Duration = Duration::from_millis(8);
 /// Throughput at which a queue's load counts as high, about 1 Gbit/s.
 const HIGH_LOAD_BYTES_PER_MS: u64 = 131_072;
 const HIGH_LOAD_PACKETS_PER_MS: u64 = 200;
-/// Time that a queue stays in the high-load state after its traffic drops. This hysteresis limits
-/// how often the send thread is spawned.
+/// Time for which a queue keeps its separate send thread after traffic drops. This hysteresis
+/// limits how often the thread is spawned.
 pub(super) const HIGH_LOAD_HOLD_TIME_MS: u16 = 100;
 
 /// Meter for the traffic of both directions of a queue.
@@ -33,10 +33,11 @@ impl LoadMeter {
         }
     }
 
-    /// Updates the load measurement after a batch of reads, and returns whether the load is high.
+    /// Updates the load measurement after a batch of reads. Returns whether the load is high enough
+    /// for a separate send thread. `backlogged` means that the kernel has more packets queued.
     ///
-    /// `backlogged` means that packets are still queued in the kernel. A congested uplink also
-    /// counts as high load, because a blocked send must not delay receiving.
+    /// A congested uplink also counts as high load, because a blocked send must not delay
+    /// receiving.
     pub(super) fn update(
         &mut self,
         now: Instant,

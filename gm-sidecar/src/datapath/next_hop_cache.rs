@@ -51,7 +51,7 @@ pub(super) struct NextHopCache {
 
 struct Sockets {
     sender: Socket,
-    /// Packet socket that captures outgoing frames while capture is enabled.
+    /// Packet socket that captures an outgoing frame to learn the next hop's MAC address.
     capture: Socket,
     changes: netlink_sys::Socket,
 }

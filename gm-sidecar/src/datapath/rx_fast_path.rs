@@ -25,7 +25,8 @@ use crate::firewall::{
     FirewallError, TableFamily, fast_path_mark, format_delete_table_script, remove_table, run_nft,
 };
 
-/// Size in bytes of the largest packet that can bypass the IP stack.
+/// Size in bytes of the largest ESP packet that the `AF_PACKET` fast path receives. Larger packets
+/// go through the IP stack.
 pub(super) const MAX_PACKET_LEN: usize = 2047;
 /// Time to wait for more flows, so that one nftables update can add them all.
 const NFT_UPDATE_BATCH_DELAY: Duration = Duration::from_millis(500);

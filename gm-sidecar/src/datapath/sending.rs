@@ -16,8 +16,8 @@ use super::transmitter::Transmitter;
 /// Maximum number of TUN reads before a flush, so that a steady stream of small packets is not
 /// delayed.
 const MAX_READS_PER_BATCH: u32 = 64;
-/// Number of large packets to read from the TUN device before one of them is sent. Reading ahead
-/// keeps packets from piling up in the TUN queue.
+/// Maximum number of large packets read from the TUN device per packet sent. Reading faster than
+/// sending moves waiting packets from the kernel's FIFO into this thread's fair queue.
 const MAX_READ_AHEAD_PACKETS: u32 = 4;
 /// Backoff after a failed read. A deleted TUN device always polls as ready, which would cause a
 /// busy loop.
@@ -33,7 +33,7 @@ pub(super) struct Sender {
     pub(super) multicast_interface: u32,
 }
 
-/// Mutable state of a [`Sender`], which moves between the queue's threads.
+/// Mutable state of a [`Sender`]. It moves to a dedicated send thread while the load is high.
 pub(super) struct SendState<'a> {
     outbound: Outbound,
     wire: Transmitter<'a>,
@@ -100,8 +100,8 @@ impl Sender {
                 }
             }
             if skipped_backlog && !backlog.is_empty() {
-                // Send the packets that bypassed the backlog now. Otherwise they would wait while
-                // the queued bulk traffic is encrypted.
+                // Small packets skip the fair queue and are already encrypted. Send them now, so
+                // that they do not wait while the large packets are encrypted.
                 outbound.flush(now, wire);
             }
             let Some(packet) = backlog.pop() else { break };

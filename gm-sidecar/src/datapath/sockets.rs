@@ -72,8 +72,8 @@ impl Sockets {
         }
     }
 
-    /// Returns all sockets of one kind. A new process must pass them to
-    /// [`Self::add_inherited_socket`] in this order.
+    /// Returns all sockets of one kind, for transfer to a replacement process. That process must
+    /// call [`Self::add_inherited_socket`] in the same order.
     pub(super) fn sockets_of_kind(&self, kind: SocketKind) -> &[Socket] {
         match kind {
             SocketKind::UdpV4 => &self.udp[family_index(Family::V4)],

@@ -72,9 +72,9 @@ pub(super) fn attach_steering_filters(
         1,
     ));
     if is_fast_path {
-        // Check the firewall mark that nftables sets on fast path packets. On a mismatch, jump to
-        // the final instruction, which drops the packet. The BPF program is short enough for a `u8`
-        // jump offset.
+        // This `AF_PACKET` socket must receive only the packets that nftables has marked for it.
+        // For any other packet, jump to the final instruction, which drops it. The program is short
+        // enough for a `u8` jump offset.
         let is_marked = (
             JUMP_UNLESS_EQUAL,
             fast_path_mark,

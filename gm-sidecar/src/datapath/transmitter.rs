@@ -91,9 +91,9 @@ impl<'a> Transmitter<'a> {
         if batch.len() <= segment_size {
             return sys::send(socket, to, &options, batch);
         }
-        // Send without GSO if it is unsupported or the destination is multicast. A GSO batch stays
-        // unsegmented when it crosses network namespaces. Multicast forwarding would silently drop
-        // it for exceeding the next link's MTU.
+        // Send without GSO if it is unsupported or the destination is multicast. The kernel passes
+        // a GSO batch between network namespaces as one large packet, which multicast forwarding
+        // would silently drop for exceeding the MTU.
         if multicast || !self.gso_enabled.get() {
             return sys::send_without_gso(socket, to, &options, batch, segment_size);
         }

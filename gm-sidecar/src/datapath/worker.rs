@@ -17,7 +17,8 @@ use super::receiving::{ReceiveState, Receiver};
 use super::sending::{SendState, Sender};
 use super::shared_state::ThreadRole;
 
-// Each descriptor's epoll token is one bit. The sockets use the low bits.
+// The epoll token of the TUN device. Tokens are distinct bits, so that the ready descriptors form a
+// bitmask. The sockets use the low bits.
 const TUN_EPOLL_TOKEN: u64 = 1 << 62;
 const WAKE_EPOLL_TOKEN: u64 = 1 << 63;
 /// Time without traffic after which the thread frees its spare packet buffers.

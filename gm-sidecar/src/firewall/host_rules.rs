@@ -58,9 +58,9 @@ pub(super) fn build_chains(
     protected: &str,
     mark: u32,
 ) -> [(&'static str, Vec<String>); 3] {
-    // Set the member's firewall mark before firewalld's IPv6 reverse path filter (priority 10), and
-    // clear it afterwards. Without the mark, the route back to an ESP sender uses another
-    // interface, so firewalld would drop the packet.
+    // firewalld's IPv6 reverse path filter (priority 10) would drop inbound ESP, because policy
+    // routing selects another interface for the way back to the sender. The member's firewall mark
+    // bypasses that routing, so set it before the filter and clear it afterwards.
     let before = vec![
         "type filter hook prerouting priority 9; policy accept;".to_owned(),
         format!("ip frag-off & 0x3fff != 0 ip protocol udp iifname {protected} jump esp_fragment"),
@@ -80,8 +80,8 @@ pub(super) fn build_chains(
 /// Returns rules that mark fragments of UDP-encapsulated ESP, so that a gateway intercepts and
 /// reassembles them.
 ///
-/// Non-initial fragments have no UDP port to match. They are marked if the firewall would otherwise
-/// drop them.
+/// Non-initial fragments have no UDP port that identifies them as ESP. The rules therefore mark all
+/// those that the firewall would otherwise drop.
 fn build_fragment_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let mut rules = vec!["ip frag-off & 0x1fff == 0 udp dport != 4500 return".to_owned()];
     for (selector, entry) in ordered_entries(plan, Direction::Inbound) {

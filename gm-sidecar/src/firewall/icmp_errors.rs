@@ -68,10 +68,11 @@ pub(super) fn build_jump_rules(plan: &TrafficPlan) -> Vec<String> {
         .to_vec()
 }
 
-/// Builds nftables rules that drop a plaintext ICMP error if it quotes a protected packet.
+/// Builds nftables rules that drop an outgoing plaintext ICMP error if it quotes a protected
+/// packet.
 ///
-/// The quoted packet was inbound, so the rules use the inbound selectors. They drop the error only
-/// if this member encrypts its own traffic for the matching entry.
+/// The quoted packet was inbound, so it is matched against the inbound selectors. Flows that this
+/// member itself sends as plaintext are exempt.
 pub(super) fn build_quoted_packet_rules(plan: &TrafficPlan) -> Vec<String> {
     let rule = |(selector, entry): &(Selector, &KernelPolicyEntry)| {
         let verdict = match entry.treatment {
@@ -93,9 +94,9 @@ fn format_quoted_packet_match(selector: &Selector) -> String {
         Family::V6 => ("ipv6", IPV6_OFFSETS),
     };
     let mut parts = vec![format!("meta nfproto {version}")];
-    // Match `MEMBER_TRAFFIC_MARK` instead of addresses if this is a member-to-member rule. The ICMP
-    // error has that firewall mark when it is addressed to a member. In that case, the quoted
-    // packet came from a member.
+    // A rule for traffic between member pods has no addresses to match. Packets addressed to a
+    // member carry `MEMBER_TRAFFIC_MARK` instead. An ICMP error with that mark therefore quotes a
+    // packet from a member.
     let between_members = selector.is_between_members();
     parts.extend(between_members.then(|| format!("meta mark {MEMBER_TRAFFIC_MARK:#x}")));
     for (offset, range) in [

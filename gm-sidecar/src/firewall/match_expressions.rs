@@ -8,8 +8,8 @@ use gm_core::spd::{AddressRange, Selector};
 
 /// Firewall mark for packets to or from the group's member pods.
 ///
-/// This fixed value cannot collide with a configured `SO_MARK`. Only pods use it, and pods always
-/// have the default `SO_MARK`.
+/// It must differ from the mark on the member's own sockets. A constant is safe because it is used
+/// only in pods, where the socket mark always has its default value.
 pub(crate) const MEMBER_TRAFFIC_MARK: u32 = 0x4b;
 
 /// Returns a match expression for non-initial fragments.

@@ -18,7 +18,8 @@ use super::fragments::fast_path_mark;
 use super::host_rules::UplinkAddresses;
 use super::match_expressions::{family_keywords, format_range};
 
-/// Name of the chain that drops a packet after NAT and records its source.
+/// Name of the chain for plaintext packets that turn out to need encryption after source NAT. It
+/// drops them and records their source, so that later packets are routed to the TUN device.
 pub(super) const POST_NAT_DROP_CHAIN: &str = "translated_drop";
 /// Name of the chain that marks NATed flows for encryption.
 const NAT_MARKING_CHAIN: &str = "translated_mark";
@@ -96,14 +97,14 @@ pub(super) fn build_chains(
     chains
 }
 
-/// Returns chains that fix the source address of packets masqueraded on the TUN device.
+/// Returns chains that correct the source address of masqueraded packets that need encryption.
 ///
-/// This affects sources that match the policy before NAT, such as Podman's 10.88.0.0/16. The TUN
-/// device has no address for masquerading, so the kernel falls back to the host's first IPv4
-/// address. The chains drop the first such packet and record its source. Later packets from that
-/// source get the uplink's address.
+/// Packets that match the policy before NAT, for example from Podman's 10.88.0.0/16, are routed to
+/// the TUN device. That device has no address, so masquerading picks the host's first IPv4 address
+/// instead of the uplink's. The chains drop the first such packet and record its source. Later
+/// packets from that source get the uplink's address.
 ///
-/// Returns `None` if the fallback address is correct for every destination.
+/// Returns `None` if the host's first address is correct for every destination.
 fn build_masquerade_chains(
     device: &str,
     uplinks: &UplinkAddresses,

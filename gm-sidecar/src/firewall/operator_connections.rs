@@ -15,14 +15,14 @@ use super::rule_order::Direction;
 /// range.
 pub(crate) const OPERATOR_SOURCE_PORTS: Range<u16> = 63_000..64_000;
 
-/// Maximum size of a connectivity probe packet. This is an IPv6 SYN with Linux's TCP options and no
-/// data.
+/// Maximum size of a packet in a TCP connectivity test. This is the size of an IPv6 SYN with
+/// Linux's TCP options and no data.
 const MAX_PROBE_BYTES: u16 = 80;
 
 /// Returns two alternative `nft` expressions that match connections to the operator.
 ///
-/// The first matches by source port, and the second by the operator's address. The second lets a
-/// member of an earlier release enrol during a rollback. Such a member can use any source port.
+/// The first matches the member's reserved source ports. The second matches the operator's address,
+/// because older releases use any source port and must still connect after a rollback.
 pub(super) fn build_match_expressions(operator: SocketAddr, direction: Direction) -> [String; 2] {
     let (address, remote, local) = match direction {
         Direction::Outbound => ("daddr", "dport", "sport"),
@@ -36,13 +36,12 @@ pub(super) fn build_match_expressions(operator: SocketAddr, direction: Direction
     ]
 }
 
-/// Returns chains that exempt connections to the operator from conntrack, which also disables NAT
-/// for them. A service mesh would otherwise redirect them to its proxy, which starts only after the
-/// member.
+/// Returns `notrack` chains that stop a service mesh from redirecting the member's connections to
+/// the operator. The mesh's proxy starts only after the member, and untracked packets skip NAT.
 ///
-/// The SYN and RST packets of connectivity probes are exempt too. All other TCP packets between the
-/// probe ports are dropped, so that no application can use these ports to bypass a mesh or a
-/// NetworkPolicy.
+/// The SYN and RST packets of the member's connectivity tests are also untracked. Other TCP packets
+/// between the test ports are dropped, so that applications cannot use those ports to bypass the
+/// mesh or a NetworkPolicy.
 pub(super) fn build_notrack_chains(
     operator: SocketAddr,
     mark: u32,

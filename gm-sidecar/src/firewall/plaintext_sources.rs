@@ -148,9 +148,9 @@ impl PlaintextSourceTracker {
     /// Updates the list of plaintext senders from the current contents of the nftables sets.
     pub fn update(&mut self, now: Instant, sources: &[PlaintextSource]) {
         let mut before = std::mem::take(&mut self.last_counts);
-        // Discard the saved packet counts if they are older than `PLAINTEXT_SOURCE_TIMEOUT`. The
-        // nftables set elements might have expired since then. Such gaps occur because this method
-        // runs only when new packets were counted.
+        // New packets are counted by comparing with the previous read of the nftables sets. That
+        // read can be old, because this method runs only after new drops. Discard it if the set
+        // elements might have expired since.
         let last = self.updated_at.replace(now);
         if last.is_some_and(|last| now.saturating_duration_since(last) > PLAINTEXT_SOURCE_TIMEOUT) {
             before.clear();

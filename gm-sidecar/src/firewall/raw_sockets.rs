@@ -12,10 +12,11 @@
 use super::{Firewall, FirewallError, apply_nft_script, format_delete_table_script, table_name};
 use crate::messages;
 
-/// Installs nftables rules that drop frames sent with packet sockets on the protected interfaces.
+/// Installs nftables rules that stop containers from bypassing encryption with `AF_PACKET` sockets.
 ///
-/// ARP and ESP over IPv4 stay allowed. The kernel sends ARP without a route, and the member sends
-/// ESP with a packet socket. The rules remain after the process exits.
+/// On the protected interfaces, the rules drop frames that the IP stack did not route. The kernel's
+/// ARP and the member's ESP over IPv4 are also unrouted, so both protocols stay allowed. The rules
+/// remain after the process exits.
 pub(crate) fn block_raw_frames_on_interfaces(firewall: &Firewall) {
     let allowed = ["@ll,96,16 0x0806", "@ll,96,16 0x0800 @ll,184,8 50"];
     install_egress_filter(

@@ -34,8 +34,8 @@ pub(crate) const ND_AND_MLD_TYPES: &str = "nd-router-solicit, nd-router-advert, 
      nd-neighbor-advert, mld-listener-query, mld-listener-report, mld-listener-reduction, \
      mld2-listener-report";
 
-/// Capacity of the nftables sets that sample packets without a matching permit rule. Each sample is
-/// a pair of source and destination addresses.
+/// Maximum number of `(source, destination)` address pairs that nftables records as examples of
+/// packets whose source the access list does not cover.
 const MAX_UNMATCHED_SAMPLES: usize = 16;
 
 /// Position of a policy chain relative to NAT.
@@ -74,8 +74,8 @@ impl Firewall {
             text.push_str("\tcounter routing_loop { }\n");
         }
         text.push_str(&plaintext_sources::format_set_declarations(plan));
-        // Omit the NAT chains while failing closed. That state allows only the locally configured
-        // plaintext flows, which use pre-NAT addresses.
+        // Omit the NAT chains in fail-close mode. The only plaintext allowed then is a list of
+        // locally configured exceptions, which refer to addresses before NAT.
         let has_nat = self.host_has_nat && !plan.closed;
         if has_nat {
             text.push_str(&nat_forwarding::format_set_declarations());
@@ -206,9 +206,9 @@ impl Firewall {
     /// Returns the rules of the outbound base chain. The chain hooks postrouting, because Service
     /// DNAT in the output hook can change a packet's destination and route.
     fn build_output_rules(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
-        // Choose the interfaces that are exempt from filtering. While failing closed, blocked
-        // traffic is routed to the TUN device, so it cannot leak even without a firewall. Filter
-        // that device too, so that applications get an error and the drops are counted.
+        // The TUN device is normally exempt from filtering. In fail-close mode, however, blocked
+        // traffic is routed there, so that it cannot leak even without a firewall. Filter the
+        // device in that mode, so that applications get an error and the drops are counted.
         let exempt = match (plan.closed, self.interfaces.is_empty()) {
             (false, _) => self.interface_match_expressions().1,
             (true, true) => format_interface_set(&["lo"]),
@@ -235,8 +235,8 @@ impl Firewall {
             rules.extend(host_rules::build_dhcp_request_rules(&self.uplinks));
         }
         if plan.closed {
-            // Let protected flows enter the TUN device even while failing closed. They belong to
-            // groups that this member has already joined.
+            // The member fails closed until it has joined all its groups. Let the traffic of the
+            // groups that it has already joined reach the TUN device for encryption.
             let encrypted = plan.outbound_rules().filter(|(protect, _)| *protect);
             rules.extend(encrypted.map(|(_, selector)| {
                 let conditions = format_selector_match(selector);
@@ -247,10 +247,9 @@ impl Firewall {
         rules
     }
 
-    /// Returns the `nft` match expressions that identify the member's own packets.
-    ///
-    /// A packet bypasses the outbound policy if it has the member's `SO_MARK` and matches one
-    /// expression. Each non-empty expression ends with a space.
+    /// Returns `nft` match expressions for the member's own packets, which skip the outbound
+    /// policy. The caller combines each with a check of the member's `SO_MARK`. Each non-empty
+    /// expression ends with a space.
     fn build_own_traffic_matches(&self) -> Vec<String> {
         let Some(key_server_ports) = &self.restrict_mark_to_ports else {
             return vec![String::new()];

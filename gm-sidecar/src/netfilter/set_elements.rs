@@ -163,8 +163,8 @@ impl ElementChange {
     }
 }
 
-/// Netlink client for set elements. Reuses its socket, because closing a socket after a deletion
-/// blocks for milliseconds.
+/// Netlink client for nftables set elements. It keeps its socket open, because `close` blocks for
+/// milliseconds after an element has been deleted.
 #[derive(Default)]
 pub(crate) struct SetElementClient(Option<Socket>);
 

@@ -200,8 +200,8 @@ impl ConntrackTable {
 }
 
 fn build_liberal_tracking_attribute(state: Option<u8>) -> Attribute {
-    // Set `BE_LIBERAL` in both bytes of the attribute. The first byte holds the flags, and the
-    // second holds the mask.
+    // Enable `BE_LIBERAL`, which makes conntrack accept out-of-window segments. The attribute is a
+    // flags byte followed by a mask byte, so the bit is set in both.
     let flags =
         |kind| ProtoInfoTCP::Other(DefaultNla::new(kind, vec![IP_CT_TCP_FLAG_BE_LIBERAL; 2]));
     let mut fields = vec![

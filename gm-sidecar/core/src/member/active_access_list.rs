@@ -21,23 +21,23 @@ use crate::spd::{Action, Rule, Selector};
 /// list are still accepted. This covers the members' clock error of up to half a second.
 const SWITCHOVER_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Maximum time that a new access list waits for its keys to become active. This is also a group's
-/// maximum activation delay.
+/// Maximum time that the switch to a new access list is postponed while the list's keys are not yet
+/// active. It equals the largest key activation delay that a group can configure.
 const MAX_KEY_ACTIVATION_WAIT: Duration = Duration::from_secs(60);
 
-/// Maximum number of rules when the old and new access lists are merged. Above this limit, the new
-/// list applies immediately.
+/// Maximum number of rules during an access list change, when the old and new lists are merged to
+/// avoid packet loss. If the merged list is longer, the new list applies immediately.
 const MAX_TRANSITION_RULES: usize = 1024;
 
 /// The currently active access list of one group.
 #[derive(Debug, Default)]
 pub(super) struct ActiveAccessList {
     entries: Vec<AccessListEntry>,
-    /// Flows that this member decrypts but does not encrypt. During an access list change, peers
-    /// may use a list that encrypts these flows.
+    /// Flows that this member decrypts but does not encrypt.
     ///
-    /// They are kept out of `entries`, because an entry would make the firewall allow plaintext
-    /// return traffic.
+    /// Members switch to a new access list at slightly different times, so peers may encrypt flows
+    /// that this member's list does not cover. Adding those flows to `entries` would make the
+    /// firewall allow their return traffic as plaintext.
     pub(super) inbound_only: Vec<Selector>,
     /// The access list that peers may be using during a policy change. This is the new list until
     /// this member switches, and the old list afterwards.
@@ -70,8 +70,8 @@ struct AccessListEntry {
 impl ActiveAccessList {
     /// Schedules the switch to a new access list.
     ///
-    /// Rules refer to SAs by number. `renumbered` lists the numbers that change, as `(old, new)`
-    /// pairs.
+    /// Each rule refers to its SA by a number, and the new list may number the SAs differently.
+    /// `renumbered` holds the `(old, new)` pairs needed to update the current rules.
     pub(super) fn schedule_switchover(&mut self, at: Instant, renumbered: &[(u16, u16)]) {
         let mut old_rules = self.rules();
         for rule in &mut old_rules {
@@ -100,10 +100,11 @@ impl ActiveAccessList {
         });
     }
 
-    /// Recomputes the active rules of the access list.
+    /// Recomputes the rules to enforce at `now`. `announced` is the key server's latest access
+    /// list.
     ///
-    /// The callback returns the time at which an SA's first key becomes active. It returns `None`
-    /// if the SA has no keys.
+    /// `active_since` returns the activation time of an SA's first key, or `None` if the SA has no
+    /// keys.
     pub(super) fn update(
         &mut self,
         announced: &[Rule],
@@ -196,12 +197,12 @@ const SEND_PLAINTEXT_ACCEPT_BOTH: FlowAction = FlowAction::Protect {
     inbound: false,
 };
 
-/// Merges the old and new access lists for use during a policy change. `ours` is this member's
-/// list, and `other` is the list that peers may be using.
+/// Merges this member's access list (`ours`) with the list that peers may be using during a policy
+/// change (`other`). Returns:
 ///
-/// Returns two lists. The first has the rules of `ours`, split so that `accepts_both` marks the
-/// flows that only one list encrypts. The second has the flows that `other` encrypts and `ours`
-/// does not cover.
+/// * The rules of `ours`. A flow that only one list encrypts gets its own entry, which accepts both
+///   plaintext and ESP.
+/// * The flows that `other` encrypts and `ours` does not cover.
 fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<AccessListEntry>, Vec<Selector>) {
     let encrypts = |rule: &Rule| rule.action != Action::Clear;
     let reverse = build_return_traffic_rules(other);
@@ -229,8 +230,8 @@ fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<AccessListEntry>, V
         if !complete {
             parts.push(entry(rule.selector.clone(), false));
         }
-        // Remove redundant entries for this rule. The last entry covers the whole rule. The entries
-        // just before it are redundant if they have the same `accepts_both` value.
+        // The rule was split into narrower entries, followed by a catch-all for the whole rule.
+        // Remove the entries directly before the catch-all that have the same effect as it.
         if let Some(rest) = parts.pop() {
             while parts
                 .last()

@@ -1,18 +1,19 @@
-//! Detection of clock skew, based on authenticated packets that fail the time-based anti-replay
-//! check.
+//! Detects when this member's copy of the group's anti-replay clock (pseudotime) is wrong.
 //!
-//! Such packets might be replays, or come from one sender with a wrong clock. At first, the member
-//! therefore only sends a rate-limited pseudotime query to a key server. If most packets fail for
-//! several seconds, the local pseudotime is wrong. The member then re-registers to reset it.
+//! The symptom is authenticated packets that fail the time-based anti-replay check. A few failures
+//! might be replays, or come from one sender with a wrong clock. They only trigger a rate-limited
+//! time query to a key server. If most packets fail for several seconds, the member re-registers to
+//! reset its clock.
 
-/// Threshold for reporting clock skew. Packets must be rejected in this many one-second intervals.
+/// Number of one-second samples that must contain anti-replay failures before clock skew is
+/// reported.
 const MIN_SAMPLES_TO_REPORT_SKEW: u8 = 3;
 
-/// Minimum interval between pseudotime queries, in one-second samples. Without this limit, one
-/// sender with a wrong clock would make all members query constantly.
+/// Minimum number of seconds between time queries to a key server (one sample per second). Without
+/// this limit, one sender with a wrong clock would make all members query constantly.
 const QUERY_COOLDOWN_SAMPLES: u8 = 60;
 
-/// The extent of pseudotime skew, as inferred from rejected packets.
+/// How many senders disagree with this member's anti-replay clock (pseudotime).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClockSkew {
     None,

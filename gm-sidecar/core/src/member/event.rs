@@ -18,8 +18,8 @@ pub enum RegistrationReason {
     RekeyKeyExpiry,
     /// The key server excluded this member from the group.
     Excluded,
-    /// The key server reset the group. It does this to reassign Sender-IDs or to change the
-    /// signature algorithm.
+    /// The key server reset the group, so all members must re-register. It does this to reassign
+    /// Sender-IDs or to change the signature algorithm.
     NewEpoch,
     /// A key server has no record of the registration, or reports that this member missed a rekey.
     RegistrationLost,
@@ -145,7 +145,7 @@ pub enum MemberEventKind {
     RegistrationLost {
         key_server: SocketAddr,
     },
-    /// Registration failed with every key server. The next round starts after `wait`.
+    /// Registration failed with every key server. The member retries after `wait`.
     Waiting {
         wait: Duration,
     },

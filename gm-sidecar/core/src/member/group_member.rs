@@ -36,8 +36,8 @@ pub struct GroupMember {
     /// Whether the group list, the failure mode or `allow_plaintext` has changed.
     changed: bool,
     skew: SkewDetector,
-    /// Whether the operator sends this member the roster (the list of member addresses). If not,
-    /// the member ignores member-to-member rules.
+    /// Whether the operator sends this member the addresses of all members (the roster). Without
+    /// them, the member ignores access list rules that select traffic between members.
     has_roster: bool,
     /// Deadline until which the member fails open, regardless of `failure_mode`.
     open_until: Option<Instant>,
@@ -205,8 +205,8 @@ impl GroupMember {
                 |membership: &Membership| membership.has_sa_for_rekey(local, remote, datagram);
             let recipients = match self.memberships.iter().position(owns) {
                 Some(owner) => &mut self.memberships[owner..=owner],
-                // Pass the rekey to all memberships, because its SPI matches no current Rekey SA. A
-                // key server might have announced the SPI for a future Rekey SA.
+                // The SPI matches no current Rekey SA, but a key server may have announced it in
+                // advance. Let every group check the message.
                 None => &mut self.memberships[..],
             };
             for membership in recipients {
@@ -242,9 +242,9 @@ impl GroupMember {
             .iter()
             .any(|membership| membership.is_known_spi(spi))
         {
-            // Query the key servers for the pseudotime (the group's anti-replay clock), so that
-            // they can detect a slow clock. The packet uses a retired key. Either its sender missed
-            // a rekey, or the key servers and newly registered members have a slow clock.
+            // The packet uses a key that this member has already removed. Either the sender missed
+            // a rekey, or the key servers' clock is slow and newly registered members have copied
+            // it. Send a time query, which lets the key servers detect a slow clock.
             if self.skew.try_start_time_query() {
                 for membership in &mut self.memberships {
                     membership.resync_pseudotime(now, entropy);
@@ -323,8 +323,8 @@ impl GroupMember {
         self.memberships.iter_mut().find_map(Membership::poll_event)
     }
 
-    /// Returns a pending connection request as `(membership index, key server address)`. The caller
-    /// must supply the local address for the connection.
+    /// Returns the next registration that is waiting for the caller to choose a local address, as
+    /// `(membership index, key server address)`.
     pub fn poll_connect(&self) -> Option<(usize, SocketAddr)> {
         self.memberships
             .iter()
@@ -370,8 +370,8 @@ impl GroupMember {
             treatment: FlowAction::Plaintext,
             selector: selector.clone(),
         });
-        // Skip groups that are failing closed, because their traffic is already dropped. Adding
-        // their entries would also drop the traffic that `allow_plaintext` permits.
+        // Leave out the rules of groups that are failing closed. Fail-close already drops their
+        // traffic, and their rules would override the exceptions in `allow_plaintext`.
         let open =
             all().filter(|membership| !membership.is_failing_closed(self.current_failure_mode()));
         let received = all().flat_map(|membership| &membership.list.inbound_only);

@@ -68,8 +68,8 @@ pub struct Membership {
     reason: RegistrationReason,
     unknown_spi: UnknownSpiLimiter,
     policy: GroupPolicy,
-    /// The access list that is currently enforced. A new access list in `policy` may take effect
-    /// only after a short delay.
+    /// The access list that is currently enforced. It can briefly lag behind `policy`, because all
+    /// members switch to a new list at an agreed time.
     pub(super) list: ActiveAccessList,
     pub(super) keys: TrafficKeys,
     receiver: Option<RekeyReceiver>,
@@ -84,10 +84,11 @@ pub struct Membership {
     /// Whether a key server reported this member's registration as invalid. Cleared on
     /// re-registration.
     registration_lost: bool,
-    /// Whether the key server has announced a group reset. Cleared on re-registration.
+    /// Whether the key server has announced a group reset, which requires all members to
+    /// re-register. Cleared on re-registration.
     reset_received: bool,
-    /// Activation time of the new keys, as announced by a group reset. It is saved for the
-    /// re-registration, because GDOI does not repeat the time there.
+    /// Time at which new keys become active after the key server has reset the group. GDOI sends
+    /// this time only in the reset message, not in the registration that delivers the keys.
     reset_activation: Option<Instant>,
     /// Time at which this member's first keys become active. Until then, other members encrypt with
     /// older keys that this member lacks.
@@ -101,10 +102,11 @@ pub struct Membership {
     /// Whether the group was added by a reconfiguration while traffic was flowing. If so, traffic
     /// is not blocked while the member waits for this group's policy.
     pub(super) added_later: bool,
-    /// SPIs of the TEKs that the current registration request reports as exhausted.
+    /// SPIs of the TEKs near their volume limit that the pending registration asks the key server
+    /// to replace.
     reported_teks: Vec<Spi>,
-    /// The member's position in the sequence of rekeys when the current registration attempt
-    /// started.
+    /// The Rekey SA and next expected rekey Message ID at the start of the current registration
+    /// attempt. Used to detect a rekey that arrives during the attempt.
     position_at_attempt: Option<RekeyPosition>,
     /// Time at which the current registration attempt started.
     attempt_started: Option<Instant>,
@@ -461,8 +463,8 @@ impl Membership {
         self.keys.remove_expired(now);
         let since = |association, family| self.keys.earliest_activation_time(association, family);
         self.list.update(&self.policy.rules, now, since);
-        // Record now that a key is active. Otherwise its expiry could go unreported if it happens
-        // before the next timer fires.
+        // Remember that a key was active, so that `check_key_expiry` reports its expiry even if it
+        // expires before the next timer fires.
         self.could_send |= self.keys.has_active_key(now);
         self.changed = true;
     }

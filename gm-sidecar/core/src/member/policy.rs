@@ -21,8 +21,10 @@ pub(super) struct GroupPolicy {
     /// Whether the rules come from an explicit access list. Otherwise they are derived from the
     /// SAs' traffic selectors.
     pub(super) has_access_list: bool,
-    /// Traffic selectors of the SAs that arrived without an association number (the ID that links
-    /// rules to SAs). Each SA's index in this list serves as its number.
+    /// Traffic selectors of the SAs that this member had to number itself.
+    ///
+    /// Rules refer to SAs by a number, which the key server normally assigns. If it does not, the
+    /// index in this list is used.
     implicit_associations: Vec<(TrafficSelector, TrafficSelector)>,
     /// Whether the group is receive-only, so that its members send plaintext.
     pub(super) receive_only: bool,
@@ -38,8 +40,8 @@ pub(super) struct GroupPolicy {
 }
 
 impl GroupPolicy {
-    /// Builds a new policy from a registration's GSA payload. Keeps only the existing SA numbering
-    /// (`implicit_associations`), because the installed keys use those numbers.
+    /// Builds a new policy from a registration's GSA payload. Only the locally assigned SA numbers
+    /// are carried over, because they link the installed keys to their rules.
     pub(super) fn rebuild_from_gsa(&self, gsa: &GroupSecurityAssociation) -> Self {
         let mut policy = Self {
             implicit_associations: self.implicit_associations.clone(),
@@ -104,8 +106,8 @@ impl GroupPolicy {
         }
     }
 
-    /// Blocks the flows in a rejected GSA payload. It adds rules that require encryption, for which
-    /// this member has no keys.
+    /// Blocks the flows of a GSA payload that this member cannot apply. The added rules require
+    /// encryption but have no keys, so matching packets are dropped.
     ///
     /// Does nothing if the current or the rejected policy has an explicit access list. Such a list
     /// can also allow plaintext, so it must not be partly applied.
@@ -121,11 +123,11 @@ impl GroupPolicy {
         }
     }
 
-    /// Returns each data SA policy with its association number. Rules use this number to refer to
-    /// the SA. Call `merge_gsa` with the same payload first.
+    /// Returns each data SA in `gsa` with the ID by which rules refer to it (its association
+    /// number). Call `merge_gsa` with the same payload first.
     ///
-    /// The number comes from a getvpn-specific attribute. Without that attribute, SAs with equal
-    /// selectors get the same number in every message.
+    /// getvpn key servers send the ID in an attribute. Without that attribute, SAs with equal
+    /// selectors get the same ID in every message.
     pub(super) fn sa_policies_with_numbers<'a>(
         &self,
         gsa: &'a GroupSecurityAssociation,
@@ -219,11 +221,10 @@ pub(super) fn find_renumbered_associations(before: &[Rule], after: &[Rule]) -> V
     replaced
 }
 
-/// Ensures that a rule encrypts peer announcements. A new member announces itself by sending an
-/// empty UDP datagram to `HELLO_PORT`.
+/// Adds a rule that encrypts hello packets, unless the access list already does so.
 ///
-/// This applies to each address family that has a member-to-member rule, regardless of that rule's
-/// ports.
+/// A new member announces itself to its peers with an empty UDP datagram to `HELLO_PORT`. The rule
+/// is needed for each address family in which any traffic between members is encrypted.
 fn ensure_peer_announcements_encrypted(rules: &mut Vec<Rule>) {
     for family in [Family::V4, Family::V6] {
         let mut of_family = rules.iter().filter(|it| it.selector.family() == family);

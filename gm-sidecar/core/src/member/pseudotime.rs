@@ -23,14 +23,14 @@ const MAX_NORMAL_NETWORK_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a pseudotime query. A slower response is too imprecise to use.
 pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum clock skew that the periodic registration checks ignore. Two skew measurements also
-/// count as equal if they differ by at most this much.
+/// Clock skew that is too small to correct when the member polls a key server. Two measurements of
+/// the skew also count as equal if they differ by at most this much.
 const SKEW_TOLERANCE_MS: i128 = 500;
-/// Maximum clock skew that a periodic registration check corrects if the local pseudotime is ahead.
+/// Largest amount by which a member sets its clock back after polling a key server.
 ///
-/// Members run their checks at different times, so the limit is below the default anti-replay
-/// window. A long suspend of the key servers causes a larger skew. A rekey must then correct all
-/// members at once.
+/// Members poll at different times, so their clocks disagree until all have polled. The limit keeps
+/// that difference within the default anti-replay window. A larger skew, as after a long suspend of
+/// the key servers, is corrected for all members at once by a rekey.
 const MAX_CORRECTABLE_SKEW_MS: i128 = 4_000;
 
 /// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.

@@ -85,7 +85,7 @@ struct TrafficKey {
     activate_at: Instant,
     /// Time at which this member starts sending with the key, if earlier than `activate_at`.
     early_activation: Option<Instant>,
-    /// Whether this is one of the first keys issued after a group reset (a new epoch).
+    /// Whether the key was issued when the key server reset the group and replaced all keys.
     starts_epoch: bool,
     /// End of the key's lifetime.
     expires: Instant,
@@ -109,8 +109,8 @@ pub(super) struct TrafficKeys {
 }
 
 impl TrafficKey {
-    /// Returns the association number and address family. At rollover, a key only replaces keys
-    /// with the same pair of values.
+    /// Identifies the traffic that this key protects, by the SA number used in rules and the
+    /// address family. A new key replaces only keys for the same traffic.
     fn association_and_family(&self) -> (u16, Family) {
         (self.association, self.family)
     }
@@ -198,8 +198,8 @@ impl TrafficKeys {
             }
             None => {
                 new.senders = self.senders.clone();
-                // If an older key was activated early, store its actual activation time. Keys are
-                // sorted by activation time, and the older key must precede the new key.
+                // This member may have started using an older key ahead of schedule. Store the
+                // actual activation time, so that the older key still sorts before the new one.
                 for old in &mut self.keys {
                     if old.association_and_family() == new.association_and_family()
                         && old.is_active(now)
@@ -237,11 +237,10 @@ impl TrafficKeys {
         }
     }
 
-    /// Updates each key's association number (the ID that links rules to SAs). `replaced` holds
-    /// `(old, new)` pairs.
+    /// Relinks the installed keys to a new access list.
     ///
-    /// The new access list uses only the new numbers. Renumbering lets the old keys carry traffic
-    /// until the new keys activate.
+    /// Rules refer to SAs by number, and a new list can change the numbers. `replaced` holds the
+    /// `(old, new)` pairs. The old keys can then carry traffic until the new keys activate.
     pub(super) fn renumber_associations(&mut self, replaced: &[(u16, u16)]) {
         for key in &mut self.keys {
             if let Some((_, new)) = replaced.iter().find(|(old, _)| *old == key.association) {
@@ -258,12 +257,13 @@ impl TrafficKeys {
         }
     }
 
-    /// Retires all SAs that are not in `candidates`. Retired SAs can still receive during the grace
-    /// period. If `grace` is `None`, they are deleted immediately.
+    /// Phases out all installed SAs that are not among the newly received `candidates`.
     ///
-    /// After a policy change or a group reset, the new keys might not be active yet. All members
-    /// then keep sending with the current keys until a new key activates. Keys without a successor
-    /// are used until `switchover`, when the new access list takes effect.
+    /// An old SA is used for sending until its successor activates, which may be in the future
+    /// after a policy change or a group reset. An SA without a successor is used until
+    /// `switchover`, when the new access list takes effect.
+    ///
+    /// The SA then accepts packets for `grace`. If `grace` is `None`, it is deleted immediately.
     pub(super) fn retire_all_except(
         &mut self,
         candidates: &[CandidateKey],
@@ -490,8 +490,8 @@ impl TrafficKeys {
 
 /// The Sender-IDs that this member received in one registration.
 ///
-/// Use them only with keys from that registration or from later rekeys. A group reset restarts
-/// Sender-ID allocation (RFC 9838 §2.5). Another member might therefore still use the same IDs with
+/// Using them with keys older than that registration could repeat an IV. The key server reassigns
+/// Sender-IDs when it resets the group (RFC 9838 §2.5), and their previous owner might still use
 /// the older keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AssignedSenderIds {

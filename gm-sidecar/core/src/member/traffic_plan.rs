@@ -88,8 +88,8 @@ impl TrafficPlan {
         })
     }
 
-    /// Returns whether it is safe to delay applying the next policy. This is true if both policies
-    /// fail closed and allow the same plaintext flows.
+    /// Returns whether the kernel update from this policy to `next` can safely be postponed. That
+    /// is the case if both drop all traffic (fail-close), with the same exceptions.
     pub fn can_delay_switch_to(&self, next: &Self) -> bool {
         self.closed && next.closed && self.allow_plaintext == next.allow_plaintext
     }

@@ -30,8 +30,8 @@ impl<M> RollingRestart<M> {
         }
     }
 
-    /// Returns the member that must receive its keys before another member may start. Also returns
-    /// the deadline for that wait.
+    /// Limits how many member processes start at once. Returns the process that must receive its
+    /// keys before the next one starts, and the deadline for that wait.
     pub fn member_to_wait_for(&self, now: Instant) -> Option<(&M, Instant)> {
         let member = self.started.iter().rev().nth(MAX_CONCURRENT_STARTS - 1)?;
         Some((member, self.deadline?.min(now + MEMBER_START_TIMEOUT)))

@@ -153,9 +153,9 @@ impl Inbound {
             u64::from_be_bytes(esp_header.iv),
             esp_header.sequence_number(),
         );
-        // Detect whether the IV holds a Sender-ID and a counter. In getvpn's IVs, the low 32 bits
-        // equal the ESP sequence number. The Linux kernel's IVs have neither field: they are the
-        // sequence number XORed with a random value.
+        // The replay check depends on the sender's IV format. getvpn's IVs hold a Sender-ID and a
+        // counter whose low 32 bits equal the ESP sequence number. Linux instead XORs the sequence
+        // number with a random value.
         let has_counter = iv as u32 == sequence;
         if has_counter && sa.senders.iter().any(|(own, _)| *own == sender) {
             return Err(DropReason::OwnPacket);
@@ -201,8 +201,8 @@ impl Inbound {
         }
         if sa.anti_replay.sender_window {
             let (stream, number) = match sa.numbering {
-                // Ignore the Sender-ID when selecting the replay window, because sequence numbers
-                // continue across Sender-ID changes.
+                // This SA numbers its packets in one sequence, even if the Sender-ID changes. The
+                // replay window must therefore not depend on the Sender-ID.
                 SequenceNumbering::Sequential => (SenderId(0).into(), sequence.into()),
                 SequenceNumbering::PerSender if has_counter => (sender.into(), counter),
                 SequenceNumbering::PerSender => (

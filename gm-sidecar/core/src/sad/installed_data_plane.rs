@@ -22,7 +22,7 @@ use crate::spd::{AccessList, Verdict};
 /// If the path MTU is smaller, the member fragments oversized packets or returns an ICMP error.
 const MIN_TUN_MTU: u16 = 1280;
 
-/// The reason that a data plane was rejected. The previous data plane stays active.
+/// The reason that a new set of rules and SAs was rejected. The previous set stays active.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InstallError {
     /// An SA's index into the data plane's group list is out of range.
@@ -105,9 +105,9 @@ impl InstalledSa {
                 )
             })
             .collect();
-        // Sort the Sender-IDs into queue order. Peers derive the receive queue from the Sender-ID
-        // ([`QueueCount::queue_for_sender`]). Using the same mapping keeps both directions of a
-        // flow on one queue. The IDs are consecutive, so each queue gets exactly one ID.
+        // Each send queue uses one Sender-ID, from which peers choose their receive queue
+        // ([`QueueCount::queue_for_sender`]). Sort the IDs by the same mapping, so that both
+        // directions of a flow use one queue. The IDs are consecutive, so each queue gets one.
         let count = senders.len() as u32;
         senders.sort_by_key(|(sender, _)| sender.0 % count);
         Ok(Self {
@@ -172,8 +172,8 @@ struct InstalledGroup {
     pseudotime: Option<Pseudotime>,
 }
 
-/// A compiled data plane, with expanded keys, flattened rules, and SAs sorted for inbound and
-/// outbound lookup.
+/// The rules and SAs of all groups, prepared for per-packet lookups. Key schedules are precomputed,
+/// rules are flattened, and SAs are sorted.
 pub struct InstalledDataPlane {
     generation: u64,
     access_list: AccessList,

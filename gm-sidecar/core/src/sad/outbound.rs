@@ -36,8 +36,8 @@ pub enum OutboundOutcome {
     /// The packet was encrypted. The value is the number of resulting ESP packets.
     Sealed(usize),
     Dropped(DropReason),
-    /// An IGMP or MLD message that matched no rule and was discarded. It does not count as a drop,
-    /// because the TUN link has no multicast router to receive it.
+    /// An IGMP or MLD message that matched no rule. It is discarded without incrementing a drop
+    /// counter, because no multicast router on the TUN link would have received it anyway.
     Ignored,
 }
 
@@ -197,8 +197,8 @@ impl Outbound {
         sealed
     }
 
-    /// Runs path MTU black hole detection on a TCP packet. If the packet should be split, returns
-    /// the maximum size of each resulting inner packet.
+    /// Checks whether TCP retransmissions suggest that the path silently drops large packets. If
+    /// so, returns the inner packet size into which this packet should be split.
     #[inline]
     fn detect_pmtu_black_hole(
         &mut self,

@@ -36,8 +36,8 @@ impl PathMtuCache {
         }
         self.paths.insert(destination, (mtu, now + ENTRY_LIFETIME));
         if self.paths.len() > MAX_CACHED_DESTINATIONS {
-            // Evict a pseudorandom entry. With round-robin traffic, the oldest entry is always the
-            // one that is needed next.
+            // Evict a pseudorandom entry. Evicting the oldest would make every lookup miss when
+            // traffic cycles through more destinations than the cache holds.
             self.eviction_index = (self.eviction_index + 7919) % self.paths.len();
             if let Some(&evicted) = self.paths.keys().nth(self.eviction_index) {
                 self.paths.remove(&evicted);

@@ -27,8 +27,8 @@ const FLOW_TABLE_SIZE: usize = 128;
 /// Minimum TCP retransmission timeout (RTO). Earlier retransmissions are ignored, because they
 /// repair isolated losses and do not indicate an MTU problem.
 const MIN_RTO: Duration = Duration::from_millis(20);
-/// Minimum time that a retransmitting TCP flow stays in the flow table. After that, a hash
-/// collision can evict it.
+/// Time for which a retransmitting TCP flow keeps its slot in the hash table, even if another flow
+/// hashes to the same slot.
 const FLOW_EVICTION_DELAY: Duration = Duration::from_secs(4);
 
 /// The black hole detector's decision for a TCP segment.

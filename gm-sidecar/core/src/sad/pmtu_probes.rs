@@ -1,9 +1,8 @@
 //! Path MTU discovery for traffic that does not set the DF flag.
 //!
-//! Routers fragment such ESP packets silently, but some firewalls and gateways of earlier releases
-//! drop fragments. The member therefore sets DF on an occasional packet, which makes the router drop
-//! it and return an ICMP error. Once the member knows the path MTU, it fragments packets before
-//! encrypting them.
+//! Routers silently fragment such ESP packets. Some firewalls drop the fragments, and so do older
+//! getvpn gateways. The member therefore sets DF on an occasional packet, so that the router drops
+//! it and reports its MTU by ICMP. The member then fragments packets before encrypting them.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

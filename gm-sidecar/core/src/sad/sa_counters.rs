@@ -1,8 +1,7 @@
-//! IV and traffic counters that survive data plane updates.
+//! IV and traffic counters that are preserved when SAs are reinstalled.
 //!
 //! Reusing an IV with the same key would compromise the key. Each pair of key and Sender-ID
-//! therefore has one counter for the lifetime of the process. Reinstalling the pair yields the same
-//! counter, regardless of data plane or SPI.
+//! therefore has one counter for the lifetime of the process, even if its SPI changes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -18,9 +18,9 @@ impl Membership {
             return false;
         }
         if !self.policy.has_access_list {
-            // The policy has no access list, so its rules come from SA selectors. A registered
-            // member switches to these rules immediately. A delay would let newly protected traffic
-            // leave as plaintext until its key activates.
+            // The key server sent no access list, so the rules come from the SAs' traffic
+            // selectors. Apply them immediately. Otherwise, newly protected traffic would leave as
+            // plaintext until its key activates.
             if self.registered.is_some() {
                 self.list.switch_immediately(at);
             }
@@ -37,8 +37,8 @@ impl Membership {
         true
     }
 
-    /// Blocks the traffic covered by a rejected policy until a usable policy arrives. The traffic
-    /// is blocked even before the first registration, when the member might be failing open.
+    /// Blocks the traffic of a policy that this member cannot apply, until the key server sends a
+    /// usable policy. This also affects an unregistered member in fail-open mode.
     pub(super) fn block_rejected_flows(
         &mut self,
         now: Instant,

@@ -206,9 +206,9 @@ impl Membership {
             teks.retain(|tek| has_key(tek.spi) || !self.is_known_spi(Spi(tek.spi.0)));
             self.fill_in_omitted_settings(now, convert::to_gsa(&policy, None), entropy)
         });
-        // Detect a group reset, and ignore its request to delete all TEKs. That request is meant
-        // for routers, which could otherwise combine an old TEK with a new Sender-ID. This member
-        // avoids the problem by tracking Sender-IDs per key.
+        // When the key server resets the group to reassign Sender-IDs, it also requests the
+        // deletion of all TEKs. This stops routers from using an old TEK with a new Sender-ID. This
+        // member tracks Sender-IDs per key, so it ignores the deletion.
         let reset = push.sequence == RESET_MESSAGE_ID && push.deletes.no_kek;
         if reset {
             self.reset_activation = Some(now + COLD_START_ACTIVATION_DELAY);

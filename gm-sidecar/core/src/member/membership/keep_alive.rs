@@ -13,8 +13,8 @@ use super::Membership;
 /// Interval between NAT keepalives. NAT mappings last at least 30 s (RFC 3948 §4, RFC 4787 §4.3).
 const NAT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Interval between IKE SA liveness checks. If the IKE SA is not needed, the key server deletes it
-/// before the first check.
+/// Interval between IKE SA liveness checks (dead peer detection). It is long enough for the key
+/// server to delete an unneeded IKE SA before the first check.
 pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_secs(20);
 
 const NAT_KEEPALIVE_PAYLOAD: [u8; 1] = [0xff];

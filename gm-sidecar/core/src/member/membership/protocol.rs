@@ -136,11 +136,11 @@ impl Registration {
         }
     }
 
-    /// Installs the registration's Rekey SA in `receiver`. On error, `receiver` is unchanged.
+    /// Installs the registration's Rekey SA in `receiver`, which processes rekey messages. On
+    /// error, `receiver` is unchanged.
     ///
-    /// The receiver normally keeps its state. It is replaced if the registration comes from
-    /// different key servers. It is also replaced if `behind` is true, which means that the key
-    /// servers rolled back to an older state.
+    /// An existing receiver is normally updated in place. It is recreated if the registration comes
+    /// from different key servers, or if the key servers rolled back to an older state (`behind`).
     pub(super) fn install_rekey_sa(
         &mut self,
         now: Instant,
@@ -154,9 +154,9 @@ impl Registration {
                     .handle_registration(now, it)
                     .map_err(error_to_string)?;
             }
-            // Reuse the rekey receiver only if the KEK is unchanged. A different KEK might come
-            // from independent key servers, which allocate Sender-IDs separately. Another member
-            // might already use the newly assigned Sender-IDs with the old TEKs.
+            // Keep the rekey state only if the KEK is unchanged. A new KEK might come from
+            // unrelated key servers. Their Sender-IDs are unsafe with the old TEKs, because another
+            // member might already use the same IDs and thus the same IVs.
             (Self::Gdoi(it, ..), Some(RekeyReceiver::Gdoi(known)))
                 if keep_receiver && known.has_same_kek_as(it) =>
             {
@@ -191,7 +191,7 @@ pub(super) enum RekeyReceiver {
     Gdoi(Box<gdoi::push::receiver::Receiver>),
 }
 
-/// A position in the group's sequence of rekeys.
+/// The current Rekey SA and the member's progress through its message sequence numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RekeyPosition {
     GIkev2(gikev2::rekey::receiver::RekeyPosition),

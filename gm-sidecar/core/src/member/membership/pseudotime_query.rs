@@ -49,8 +49,8 @@ impl Membership {
         }
     }
 
-    /// Queries the current key server for the pseudotime, because peer traffic disagrees with the
-    /// local estimate.
+    /// Requests the group's anti-replay clock (pseudotime) from the current key server. Called when
+    /// packets from peers suggest that the local copy is wrong.
     pub(in crate::member) fn resync_pseudotime(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let Some(registered) = &self.registered else {
             return;
@@ -133,8 +133,8 @@ impl Membership {
         self.adjust_key_deadlines(now, corrected);
     }
 
-    /// Tells the key servers that this member's clock is ahead. The member ignores the responses
-    /// and waits for the rekey that corrects all members at once.
+    /// Notifies the key servers that this member's clock is ahead of theirs, by sending them a time
+    /// query. The responses are ignored, because a rekey will correct all members at once.
     pub(super) fn report_clock_ahead(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if let Some((_, query)) = self.build_time_query(now, entropy) {
             self.send_to_key_servers(&query, None);
@@ -157,8 +157,10 @@ impl Membership {
         }
     }
 
-    /// Applies a clock correction to the key deadlines, unless a group reset is pending. Members
-    /// that missed the reset still use the old deadlines, and this member must match them.
+    /// Shifts the keys' activation and expiry times after a clock correction.
+    ///
+    /// Does nothing between a group reset and the re-registration that follows. Members that missed
+    /// the reset message keep the old times, and all members must switch keys together.
     pub(super) fn adjust_key_deadlines(
         &mut self,
         now: Instant,

@@ -40,13 +40,13 @@ impl Membership {
         let receiver = self.receiver.as_ref();
         let behind = rekey_sa && receiver.is_some_and(|it| it.is_newer_than(&registration));
         let outdated = match &self.receiver {
-            // Reject the registration response if a newer rekey arrived while it was in flight.
-            // Accept any other outdated response, which means that the key servers were restored
-            // from a backup.
+            // A response can be older than the last accepted rekey for two reasons. If a rekey
+            // overtook it in flight, reject it. Otherwise the key servers were restored from a
+            // backup, so accept it.
             Some(_) if rekey_sa => (behind && self.rekey_position() != self.position_at_attempt)
                 .then_some("the key server's response is older than the last rekey"),
-            // Reject the registration if its TEKs are older than the installed ones. It has no
-            // Rekey SA, so it might come from a stale key server that has lost Raft quorum.
+            // A key server that has lost Raft quorum sends no Rekey SA and may have stale state.
+            // Reject the response if its TEKs are older than the installed ones.
             Some(_) if self.keys.is_newer_than(&candidates) => {
                 Some("the key server has outdated group state")
             }
@@ -72,8 +72,8 @@ impl Membership {
         let first_activation = candidates.iter().map(CandidateKey::activation_time).min();
         let is_getvpn = self.policy.revision.is_some() || self.reset_activation.is_some();
         let epoch_start = first_activation.filter(|at| *at > now && is_getvpn);
-        // After a group reset, members register at different times. They switch rules together,
-        // when the new keys activate.
+        // When the key server resets the group, members re-register at different times. Delay the
+        // new access list until the new keys activate, so that all members switch together.
         let switchover = epoch_start.filter(|_| self.policy.has_access_list);
         self.start_access_list_transition(switchover.unwrap_or(now), &rules);
         let grace = self.policy.deactivation_delay.unwrap_or_default();

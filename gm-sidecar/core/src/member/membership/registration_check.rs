@@ -1,10 +1,9 @@
-//! Periodic check that this member is still registered and has not missed a rekey.
+//! Periodically polls a key server to check that this member is still registered and has not missed
+//! a rekey.
 //!
 //! A key server can forget a member after losing its disk or being restored from a snapshot. It
-//! then cannot contact that member. Without this check, even an evicted member would use its keys
-//! until they expire.
-//!
-//! If no key server responds, the member keeps its keys.
+//! then cannot contact that member. Without polling, even a member that was banned from the group
+//! would use its keys until they expire. If no key server responds, the member keeps its keys.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -22,9 +21,10 @@ use crate::member::jitter;
 /// Time to wait for a response before the next key server is tried.
 const KEY_SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Number of "register again" responses after which the member polls its registration status with
-/// exponential backoff. The backoff is needed because an on-path attacker can forge these
-/// responses. A rekey resets the count.
+/// Number of re-registrations after which the member starts to poll the key servers less often.
+///
+/// A poll can return "register again", and an on-path attacker can forge that response. Exponential
+/// backoff limits the effect. A rekey resets the count.
 const MAX_REREGISTRATIONS_WITHOUT_BACKOFF: u32 = 3;
 /// Maximum number of times that the polling interval doubles. This caps the interval at 80 seconds.
 const MAX_BACKOFF_EXPONENT: u32 = 3;

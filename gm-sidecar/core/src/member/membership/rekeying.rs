@@ -20,10 +20,10 @@ use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::pseudotime;
 use crate::member::traffic_keys::{CandidateKey, KeyDelays, UnusablePolicy};
 
-/// Maximum activation delay of a group.
+/// Longest time that the deletion of an SA is postponed until its replacement activates.
 ///
-/// If a rekey's new SA activates within this time, it replaces the SAs that the rekey deletes. If
-/// it activates later, it belongs to a scheduled rollover.
+/// No group can configure a longer activation delay. A new SA that activates later is therefore
+/// meant for a future scheduled rollover, and the deletion does not wait for it.
 const MAX_ACTIVATION_DELAY: Duration = Duration::from_secs(60);
 
 /// The smallest advance of the pseudotime that counts as a clock jump instead of drift.
@@ -107,9 +107,8 @@ impl Membership {
                         new_rekey_sa: accepted.new_rekey.is_some(),
                         deletes: accepted.deletes,
                     };
-                    // Detect a group reset, which triggers a pseudotime query. The key servers'
-                    // clocks might have stopped during a suspend, and the reset message has no
-                    // timestamp to show that.
+                    // A rekey that resets the group has no timestamp, so query the time below. The
+                    // key servers' clocks might have stopped during a suspend.
                     let reset = update.message_id == RESET_MESSAGE_ID;
                     self.reset_received |= reset;
                     self.missed_rekey |= expected_id.is_some_and(|id| id < update.message_id);
@@ -118,10 +117,10 @@ impl Membership {
                     needs_time_query = pseudotime::exceeds_normal_network_delay(
                         self.apply_rekey(now, update, entropy),
                     ) || reset;
-                    // Re-register if this member may still send with an obsolete key. This can
-                    // happen after a missed rekey, because later rekeys do not repeat its
-                    // deletions. It can also happen after a key server's clock jumps, because no
-                    // deletions are sent for keys that expire in the jump.
+                    // Re-register if this member might have missed the deletion of a key that it
+                    // still sends with. Each deletion is sent in only one rekey, which may have
+                    // been lost. No deletion is sent at all for a key that expires because the key
+                    // server's clock jumps forward.
                     let clock_jumped =
                         self.pseudotime
                             .get()
@@ -211,9 +210,9 @@ impl Membership {
             let group_wide = gsa.group_wide.as_ref();
             if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
                 age = self.pseudotime.advance_to_timestamp(now, milliseconds);
-                // Re-register if the rekey was built before the group's first registration, when
-                // the pseudotime was still 0. The rekey's age is unknown, so its key lifetimes may
-                // be wrong.
+                // The group's clock stays at 0 until the first member registers. A rekey with
+                // timestamp 0 can thus be of any age, and its key lifetimes may be wrong.
+                // Re-register to get the current values.
                 if milliseconds == 0 && !age.is_zero() {
                     self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
                 }
@@ -264,9 +263,8 @@ impl Membership {
                 }
             }
         }
-        // Delay the deletion of old SAs until the first new SA activates. All senders have switched
-        // by then. A longer delay could let a pending SA activate although it is marked for
-        // deletion.
+        // Keep the deleted SAs until the first new SA activates, when all senders switch to it. Do
+        // not keep them longer, or a deleted SA that is not yet active could start being used.
         if let Some(active) = first_activation.filter(|active| *active <= MAX_ACTIVATION_DELAY) {
             replaced_after = replaced_after.max(active);
         }

@@ -50,10 +50,10 @@ impl Membership {
         self.register_with_jitter(now, reason, entropy);
     }
 
-    /// Replaces a Sender-ID whose IVs are nearly exhausted. `exhausted` lists the affected SAs.
+    /// Switches to a spare Sender-ID, or re-registers if there is none. `exhausted` lists the SAs
+    /// that have nearly run out of IVs.
     ///
-    /// The member switches to its next Sender-ID. If it has no spare Sender-ID, it re-registers.
-    /// SAs are ignored if their Sender-IDs come from an earlier registration.
+    /// Does nothing if a later registration has already assigned new Sender-IDs.
     pub fn handle_sender_id_exhausted(&mut self, now: Instant, exhausted: &[Spi]) {
         let uses_latest_ids = |spi: &Spi| self.keys.uses_latest_sender_ids(*spi);
         if !exhausted.iter().any(uses_latest_ids) {

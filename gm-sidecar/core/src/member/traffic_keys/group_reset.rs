@@ -24,8 +24,8 @@ impl TrafficKeys {
     ) {
         self.expired_spis.clear();
         for key in &mut self.keys {
-            // Retire the pending keys of an earlier group reset if they are already marked for
-            // deletion. Other members might never have received these keys.
+            // If the group is reset twice in quick succession, the keys from the first reset may
+            // not be active yet. Never send with them, because other members might not have them.
             if key.starts_epoch && key.deleted.is_some() && key.effective_activation_time() > now {
                 key.retired = Some(now);
             }
@@ -51,11 +51,10 @@ impl TrafficKeys {
         }
     }
 
-    /// Handles a registration that reactivates an older key, by postponing the newer keys. This can
-    /// happen after the key servers resume from suspend.
+    /// Postpones the activation of installed keys when the key server goes back to an older key.
     ///
-    /// Without this step, the member would treat the older key as the latest. It would delete the
-    /// newer keys before the group uses them.
+    /// This can happen after the key servers resume from suspend. Otherwise the member would treat
+    /// the older key as the latest, and delete the newer keys before the group uses them.
     pub(in crate::member) fn postpone_newer_keys(
         &mut self,
         candidates: &[CandidateKey],
@@ -77,10 +76,10 @@ impl TrafficKeys {
         }
     }
 
-    /// Retires a pending key if a newer key will activate before it.
+    /// Cancels a key that is not yet active if a more recently received key activates before it.
     ///
-    /// The pending key is left over from before a group reset. The newer key might have been issued
-    /// to evict a member, for example.
+    /// The cancelled key is left over from before a group reset. The newer key might have been
+    /// issued to lock out a member, for example.
     pub(super) fn retire_superseded_keys(&mut self, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let old = &self.keys[index];

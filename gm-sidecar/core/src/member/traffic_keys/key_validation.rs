@@ -20,8 +20,8 @@ const DEFAULT_LIFETIME: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Upper bound for the margin between a key's soft and hard expiry.
 const MAX_SOFT_EXPIRY_MARGIN: Duration = Duration::from_secs(90);
 
-/// Minimum time between a key's soft and hard expiry. A key that is too short-lived for this margin
-/// gets no soft expiry.
+/// Minimum time between a key's soft expiry, when the member re-registers, and its hard expiry. A
+/// key that is too short-lived for this margin has no soft expiry.
 const MIN_SOFT_EXPIRY_MARGIN: Duration = Duration::from_millis(200);
 
 /// Minimum soft volume limit, in thousandths of the hard limit. Each key adds a random amount of up
@@ -45,7 +45,7 @@ pub(in crate::member) enum UnusablePolicy {
     Key { spi: Spi },
     #[error("SA {spi}: the SPI is already installed with a different key")]
     SpiInUse { spi: Spi },
-    #[error("Sender-ID {sender_id} does not fit into {bits} bits")]
+    #[error("the key server assigned Sender-ID {sender_id}, which does not fit into {bits} bits")]
     SenderId {
         sender_id: u32,
         /// The group's Sender-ID width in bits.

@@ -4,10 +4,11 @@ use super::{AssignedSenderIds, CandidateKey, TrafficKeys};
 use crate::esp::{SenderId, SequenceNumbering, Spi};
 
 impl TrafficKeys {
-    /// Assigns new Sender-IDs to the keys of a registration and to all future keys. `candidates`
-    /// lists the registration's keys, some of which may be installed already.
+    /// Assigns a registration's Sender-IDs to its keys (`candidates`) and to all keys received
+    /// later.
     ///
-    /// Older keys keep their previous Sender-IDs, even if the key server has reassigned those IDs.
+    /// This includes candidates that are already installed. All other installed keys keep their
+    /// Sender-IDs, even if the key server has since given those IDs to another member.
     pub(in crate::member) fn assign_sender_ids(
         &mut self,
         senders: AssignedSenderIds,

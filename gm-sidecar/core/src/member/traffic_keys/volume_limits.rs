@@ -54,13 +54,13 @@ impl TrafficKeys {
             .collect()
     }
 
-    /// Returns whether the member must register to report a nearly exhausted SA.
+    /// Returns whether the member must re-register to report an SA that is near its volume limit.
     ///
-    /// Key servers ignore a report that arrives more than `activation_delay` before the key's
-    /// activation. The member repeats such a report when the key activates.
+    /// A report is repeated in two cases:
     ///
-    /// Key servers can also lose a report in a failover or a restore. The member therefore repeats
-    /// the report if no replacement key activates.
+    /// * It was sent more than `activation_delay` before the key's scheduled activation, so the key
+    ///   server ignored it. It is repeated when the key activates.
+    /// * No replacement key activates. A failover or restore may have lost the report.
     pub(in crate::member) fn must_report_exhaustion(
         &self,
         now: Instant,

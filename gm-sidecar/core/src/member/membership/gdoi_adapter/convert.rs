@@ -1,5 +1,7 @@
-//! Conversion of a GDOI policy to a G-IKEv2 GSA payload, and detection of unsupported TEKs. The
-//! result resembles a GSA from a third-party key server.
+//! Converts a GDOI policy to a G-IKEv2 GSA payload, so that both protocols share the code that
+//! applies policies. Also detects unsupported TEKs.
+//!
+//! The result resembles a GSA from a third-party key server.
 
 use gdoi::wire::{
     AddressPreservation, Direction, Encapsulation, Endpoint, EspTransform, GroupPolicy, KekPolicy,
@@ -89,8 +91,8 @@ pub(super) fn to_gsa(
     }
 }
 
-/// Returns a GSA that requires encryption for `traffic` but has no transforms, so that the traffic
-/// is blocked.
+/// Returns a group policy (GSA) that blocks `traffic`. The policy requires encryption but lists no
+/// algorithms, so no SA can be installed.
 pub(super) fn build_blocking_gsa(
     traffic: impl IntoIterator<Item = TekSelector>,
 ) -> GroupSecurityAssociation {
