@@ -113,11 +113,12 @@ impl Initiator {
         initiator
     }
 
-    /// Takes the policy that caused the last [`Event::RegistrationUnusable`] or
-    /// [`Event::RekeyUnusable`], if any.
+    /// Takes the group policy from the last registration or rekey that this member could not use
+    /// ([`Event::RegistrationUnusable`] or [`Event::RekeyUnusable`]).
     ///
-    /// The policy is authentic, so it shows which traffic needs encryption. The caller must not
-    /// send that traffic unencrypted, even though there are no usable keys.
+    /// The caller needs this policy to fail closed. The policy is authentic and lists the traffic
+    /// to encrypt. That traffic must not be sent as plaintext, even though there are no usable
+    /// keys.
     pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.rejected_policy.take()
     }
@@ -186,9 +187,9 @@ impl Initiator {
         {
             RetransmitAction::Wait => {}
             RetransmitAction::Resend => {
-                // If the IKE_SA_INIT response was an error, give up so that the member can try
-                // another key server. An attacker could forge this error, but could equally disrupt
-                // the handshake with a forged success response.
+                // If the only IKE_SA_INIT response so far was an error, give up so that the member
+                // can try another key server. The error is unauthenticated, but trusting it adds no
+                // risk. An attacker could also break the handshake by forging a success response.
                 let unauthenticated_error = match &mut self.state {
                     State::SaInit(sa_init) => sa_init.unauthenticated_error.take(),
                     _ => None,
@@ -311,7 +312,7 @@ impl Initiator {
         let message_id = self
             .request_ids
             .allocate()
-            .ok_or(InitiatorError::Configuration("message IDs are exhausted"))?;
+            .ok_or(InitiatorError::Configuration("the IKE SA's message IDs are exhausted"))?;
         let chain = PayloadChain::write(payloads).map_err(encode_error)?;
         let header = self.build_header(exchange, false, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
@@ -323,9 +324,9 @@ impl Initiator {
         let datagrams = schedule
             .seal(&header, &chain, fragment_size)
             .map_err(encode_error)?;
-        // Also encode the request in small fragments, as a fallback for a low path MTU. Even a
-        // short request needs this, because small fragments make the peer respond in small
-        // fragments. INFORMATIONAL requests are exempt, because their responses are short too.
+        // Prepare a copy in small fragments, in case the path MTU is low. The peer copies the
+        // request's fragment size, so this also helps a short request that has a long response.
+        // Skip INFORMATIONAL exchanges, in which both messages are short.
         let small_fragments = if fragmentation && exchange != ExchangeType::INFORMATIONAL {
             schedule.seal_small_fragments(&header, &chain, &datagrams)
         } else {

@@ -23,19 +23,20 @@ pub mod time;
 pub use error::RekeyError;
 pub use mac_message::MacMessageError;
 
-/// The Message ID (and GDOI sequence number) of the rekey that resets a group after a key server
-/// cold start. This rekey deletes the Rekey SA and tells members to register again.
+/// The reserved Message ID (and GDOI sequence number) of the rekey that resets a group.
 ///
-/// The rekey needs a reserved ID because a cold start may restore an outdated Message ID counter.
-/// That counter could repeat an earlier ID.
+/// After all key servers restart together, they send a rekey that deletes the Rekey SA and makes
+/// members register again. Their restored Message ID counter may be out of date and could repeat an
+/// earlier ID. That rekey therefore uses this ID instead.
 pub const RESET_MESSAGE_ID: u32 = u32::MAX;
 
-/// Maximum interval between registration checks. In each check, a member asks a key server to
-/// confirm that the member is still registered.
+/// Maximum interval at which a member polls a key server to confirm that the member is still
+/// registered.
 pub const REGISTRATION_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Activation delay for new traffic keys after a key server cold start.
+/// How long senders wait before using new traffic keys after a cold start (a restart of all key
+/// servers together).
 ///
-/// A member may miss the rekey that announces the restart. The delay lets such a member poll a key
-/// server and re-register before senders use the new keys.
+/// A cold start replaces all keys, and a member may miss the rekey that announces this. The delay
+/// gives that member time to poll a key server and register again.
 pub const COLD_START_ACTIVATION_DELAY: std::time::Duration = std::time::Duration::from_secs(20);

@@ -253,7 +253,8 @@ impl Responder {
         });
     }
 
-    /// Reinserts or destroys an IKE SA that was taken out of the table for processing.
+    /// Finishes processing an IKE SA. SAs are taken out of the SA table while they are processed.
+    /// This puts `sa` back or destroys it, according to `disposition`.
     fn reinsert_or_destroy_sa(&mut self, sa: IkeSa, disposition: SaDisposition) {
         if !sa.state.is_half_open() || disposition == SaDisposition::Remove {
             self.half_open.remove(sa.source.ip(), sa.serial);

@@ -156,8 +156,8 @@ fn parse_key_type(spki: &SubjectPublicKeyInfo<'_>) -> Result<KeyType, SignatureE
     match spki.algorithm.algorithm.to_id_string().as_str() {
         OID_RSA_ENCRYPTION => check_rsa_key_size(spki).map(|()| KeyType::Rsa),
         OID_RSASSA_PSS => {
-            // Read the signature algorithm from the key's PSS parameters. The key is restricted to
-            // that algorithm. Reject a key without parameters.
+            // An RSASSA-PSS key may be used only with the signature algorithm that its parameters
+            // specify. Read that algorithm, and reject a key without parameters.
             let algorithm = strip_der_sequence_header(spki.raw)
                 .and_then(SignatureAlgorithm::from_der_prefix)
                 .ok_or(SignatureError::PublicKey)?;

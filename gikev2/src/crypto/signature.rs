@@ -72,7 +72,8 @@ impl SignatureAlgorithm {
         Self::RsaPssSha512,
     ];
 
-    /// Returns the DER AlgorithmIdentifier used in AUTH payloads and GCAUTH transforms.
+    /// Returns the DER AlgorithmIdentifier. It names this algorithm in AUTH payloads and in the
+    /// rekey authentication (GCAUTH) transform.
     pub fn algorithm_identifier(self) -> &'static [u8] {
         match self {
             Self::EcdsaSha256 => &const { ecdsa_algorithm_identifier(2) },
@@ -92,8 +93,8 @@ impl SignatureAlgorithm {
             .find(|algorithm| algorithm.algorithm_identifier() == der)
     }
 
-    /// Parses the AlgorithmIdentifier at the start of `der` and ignores trailing bytes. The match
-    /// is unambiguous because a DER value encodes its own length.
+    /// Parses the AlgorithmIdentifier at the start of `der` and ignores trailing bytes. At most one
+    /// algorithm can match, because no DER value is a prefix of another.
     pub(super) fn from_der_prefix(der: &[u8]) -> Option<Self> {
         Self::ALL
             .into_iter()

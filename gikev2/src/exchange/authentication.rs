@@ -37,8 +37,8 @@ pub(crate) const SUPPORTED_SIGNATURE_HASHES: [HashAlgorithmId; 4] = [
 
 /// A store of members' pre-shared keys.
 ///
-/// As far as possible, a lookup should take equally long for known and unknown identities. AUTH
-/// verification already does, so timing then does not reveal which identities exist.
+/// Timing should not reveal which identities exist. As far as possible, a lookup should therefore
+/// take equally long for known and unknown identities, as AUTH verification does.
 pub trait PreSharedKeys: Send + Sync {
     /// Returns the pre-shared key for `identity`, if any.
     fn key(&self, identity: &Identification) -> Option<&Secret>;
@@ -134,7 +134,8 @@ pub enum AuthenticationError {
     CannotSign,
 }
 
-/// The exact bytes of the IKE_SA_INIT request and response.
+/// The exact bytes of the IKE_SA_INIT request and response, kept because the AUTH payloads cover
+/// them.
 #[derive(Default)]
 pub(crate) struct Transcript {
     /// The most recent IKE_SA_INIT request.

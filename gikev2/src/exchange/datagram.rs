@@ -40,8 +40,8 @@ pub fn strip_non_esp_marker(
     if local.port() == NAT_TRAVERSAL_PORT {
         return stripped;
     }
-    // Only the remote port is 4500, so treat the non-ESP marker as optional. The peer may be using
-    // its ordinary IKE port behind a NAT that mapped the port to 4500.
+    // The remote port is 4500 but the local port is not. A NAT may have mapped the peer's ordinary
+    // IKE port to 4500, so accept messages with or without the non-ESP marker.
     Some(stripped.unwrap_or(datagram))
 }
 

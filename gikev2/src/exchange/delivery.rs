@@ -1,5 +1,7 @@
-//! Registration results, in-band rekeys and rejections that a member receives over an IKE SA. The
-//! types in this module hold parsed policy and decrypted keys.
+//! The data that a key server sends to a member over their IKE SA: registration responses,
+//! rejections and rekeys.
+//!
+//! The types in this module hold parsed policy and decrypted keys.
 
 use crate::Secret;
 use crate::exchange::proposal::IkeProposal;
@@ -16,22 +18,26 @@ pub struct Registration {
     pub group: Identification,
     /// The group policy from the GSA payload. Its structure has been validated (RFC 9838 §4.4).
     pub gsa: GroupSecurityAssociation,
-    /// Keying material of the Rekey SA (GSK_e ‖ GSK_w), if there is one.
+    /// The SPI and keying material of the Rekey SA, if there is one. The material is the encryption
+    /// key (GSK_e) followed by the key-wrapping key (GSK_w).
     pub rekey: Option<(RekeySpi, Secret)>,
     /// Keying material of each data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
-    /// This member's keys in the logical key hierarchy (LKH) tree, with the leaf key last
-    /// (RFC 9838 §3.3). The tree's root key (the Rekey SA key) is not included. Empty if the group
-    /// does not use LKH.
+    /// This member's keys in the logical key hierarchy (LKH), or none if the group does not use
+    /// LKH.
+    ///
+    /// LKH is a tree of keys with one leaf per member (RFC 9838 §3.3). These keys form the path
+    /// from just below the root to this member's leaf. The root is the Rekey SA key.
     pub working_key_path: WorkingKeyPath,
     /// The public key for verifying GSA_REKEY signatures, as a DER SubjectPublicKeyInfo.
     pub auth_key: Option<Vec<u8>>,
     /// Sender-IDs assigned exclusively to this member.
     pub sender_ids: Vec<u32>,
-    /// The registration ID to include in rekey acknowledgements. Set only if the key server
-    /// requests acknowledgements.
+    /// The ID that the key server assigned to this registration. The member identifies itself with
+    /// it when acknowledging a rekey. `None` if the key server requests no acknowledgements.
     pub registration_id: Option<u64>,
-    /// Whether to decode IANA private-use values in this group's rekeys as getvpn extensions.
+    /// Whether this group's rekeys use getvpn's protocol extensions. If not, values in the IANA
+    /// private-use ranges are not decoded.
     pub private: PrivateUseMode,
     /// The key that authenticates rekey acknowledgements.
     pub acknowledgement_key: Secret,
@@ -60,9 +66,10 @@ pub struct InbandRekey {
     pub message_id: u32,
     /// The new policy, or `None` if the message only deletes SAs.
     pub gsa: Option<GroupSecurityAssociation>,
-    /// Keying material of a new Rekey SA (GSK_e ‖ GSK_w).
+    /// The SPI and keying material of a new Rekey SA. The material is the encryption key (GSK_e)
+    /// followed by the key-wrapping key (GSK_w).
     /// [`Receiver::handle_inband_rekey`](crate::rekey::receiver::Receiver::handle_inband_rekey)
-    /// installs it.
+    /// installs the SA.
     pub rekey: Option<(RekeySpi, Secret)>,
     /// Keying material of each new data SA, by SPI.
     pub data: Vec<(Spi, Secret)>,
@@ -88,7 +95,8 @@ impl std::fmt::Debug for InbandRekey {
 /// SAs named in Delete payloads (RFC 9838 §2.4.3).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SaDeletions {
-    /// Data SAs to delete after the deactivation delay.
+    /// SPIs of the data SAs to delete. The member first waits for the group's Deactivation Time
+    /// Delay.
     pub data: Vec<Spi>,
     /// Whether all data SAs are to be deleted.
     pub all_data: bool,
@@ -97,8 +105,8 @@ pub struct SaDeletions {
     pub excluded: bool,
 }
 
-/// Merges Delete payloads into one set of deletions. Also returns the SPIs of the Rekey SAs to
-/// delete. Ignores a payload that deletes the IKE SA.
+/// Merges a message's Delete payloads. Returns the combined deletions and, separately, the SPIs of
+/// the deleted Rekey SAs. Ignores a Delete payload for the IKE SA itself.
 pub(crate) fn merge_delete_payloads(payloads: &[Delete]) -> (SaDeletions, Vec<RekeySpi>) {
     let mut deletes = SaDeletions::default();
     let mut rekey_sas = Vec::new();

@@ -153,12 +153,14 @@ pub(crate) fn seal_padded(
     Ok(())
 }
 
-/// Encodes the bytes covered by a GSA_REKEY signature (RFC 9838 §2.4.1.1) or an IKE_INTERMEDIATE
-/// MAC (RFC 9242 §3.3.2).
+/// Returns the bytes to sign for a GSA_REKEY (RFC 9838 §2.4.1.1), or to MAC for an IKE_INTERMEDIATE
+/// message (RFC 9242 §3.3.2).
 ///
-/// The result contains the IKE header, the SK header and the plaintext payload chain (`A | P` in
-/// the RFCs). The lengths in both headers exclude the IV, padding and ICV. `flags` holds the SK
-/// header's critical and reserved bits, as sent on the wire.
+/// These bytes are the message as it would look without encryption: the IKE header, the Encrypted
+/// (SK) payload header and the plaintext payloads. The RFCs call this `A | P`. The lengths in both
+/// headers exclude the IV, padding and ICV.
+///
+/// `flags` holds the SK header's critical and reserved bits, as sent on the wire.
 ///
 /// # Errors
 /// [`WriteError::TooLong`] if the chain does not fit in one SK payload.

@@ -71,11 +71,11 @@ pub(crate) fn wrap_with_default_key(
     })
 }
 
-/// Builds a Key Download (KD) payload from the wrapped Rekey SA keys, the ESP keys and any
-/// per-member attributes.
+/// Builds a Key Download (KD) payload.
 ///
-/// Wraps the ESP keys with `default_key`. Omits the Member Key Bag if there are no per-member
-/// attributes.
+/// * `rekey` holds the Rekey SA keys, which are already encrypted.
+/// * `data` holds the ESP keys, which this function encrypts with `default_key`.
+/// * `member` holds the member-specific attributes. It is omitted if empty.
 pub(crate) fn build_key_download<'a>(
     default_key: &Secret,
     rekey: Option<(RekeySpi, Vec<WrappedKey>)>,

@@ -111,12 +111,14 @@ impl KeySchedule {
         protect::seal(header, key, iv, chain, fragment_size)
     }
 
-    /// Re-encrypts an outgoing message in smaller fragments, as a fallback for a low path MTU.
-    /// `datagrams` is the message's current encoding.
+    /// Encrypts a second copy of a message in smaller fragments, in case the original `datagrams`
+    /// exceed the path MTU.
     ///
-    /// Returns an empty list if the message needs too many fragments. Also returns an empty list if
-    /// the fragment count would not increase, because the peer would then ignore the new fragments
-    /// (RFC 7383 §2.6).
+    /// Returns an empty list if the copy would be unusable:
+    ///
+    /// * It would exceed the limit on the number of fragments.
+    /// * It would have no more fragments than the original, so the peer would ignore it
+    ///   (RFC 7383 §2.6).
     pub(crate) fn seal_small_fragments(
         &mut self,
         header: &Header,
@@ -182,8 +184,9 @@ impl KeySchedule {
         }
     }
 
-    /// Adds an IKE_INTERMEDIATE message to the running MAC (IntAuth) for `sender`. Call this before
-    /// [`Self::update_keys`], because IntAuth must use the keys from before the update.
+    /// Adds an IKE_INTERMEDIATE message to the running MAC (IntAuth) of `sender`'s messages.
+    ///
+    /// Call this before [`Self::update_keys`], because the MAC must use the old keys.
     pub(crate) fn update_int_auth(
         &mut self,
         sender: Role,

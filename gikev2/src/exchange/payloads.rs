@@ -19,7 +19,8 @@ pub(crate) struct Payloads {
     pub(crate) nonce: Option<Nonce>,
     pub(crate) initiator: Option<Identification>,
     pub(crate) responder: Option<Identification>,
-    /// The reserved bytes of the sender's ID payload.
+    /// The RESERVED field of the sender's ID payload, as received. It is needed to verify the AUTH
+    /// payload, which covers it.
     pub(crate) reserved: [u8; 3],
     pub(crate) group: Option<Identification>,
     pub(crate) authentication: Option<Authentication>,
@@ -36,8 +37,8 @@ pub(crate) struct Payloads {
 }
 
 impl Payloads {
-    /// Parses `chain` and groups its payloads by type. Decodes IANA private-use values according to
-    /// the given mode.
+    /// Parses `chain` and groups its payloads by type. `private` determines whether getvpn's
+    /// protocol extensions are decoded.
     pub(crate) fn parse(chain: &PayloadChain, private: PrivateUseMode) -> Result<Self, ParseError> {
         chain
             .parse_with_private_use_mode(private)

@@ -106,11 +106,11 @@ fn validate_data_sa_policy(
     with_rekey_sa: bool,
 ) -> Result<(), PolicyOrKeyError> {
     if policy.spi < Spi::MIN_UNRESERVED {
-        return Err("a data SA's SPI is in the reserved range");
+        return Err("a data SA's SPI is in the reserved range (0 to 255)");
     }
     let multicast_rekey = match exchange {
-        // Expect multicast rekeys only if the registration includes a Rekey SA. Without a Rekey SA,
-        // rekeys arrive over the IKE SA.
+        // Multicast rekeys need a Rekey SA. A member that is not given one receives its rekeys over
+        // the IKE SA instead.
         GsaExchangeKind::Registration => with_rekey_sa,
         GsaExchangeKind::Rekey => true,
         GsaExchangeKind::InbandRekey => false,
@@ -131,8 +131,10 @@ fn validate_data_sa_policy(
     check_key_wrap_strength(KEY_WRAP_ALGORITHM, data_sa_cipher(policy)?)
 }
 
-/// Returns whether the GSA_KEY_LIFETIME attribute is valid. Multicast rekeying requires a lifetime,
-/// but in-band rekeying does not. An SA without a lifetime stays valid until deleted (RFC 9838 §5).
+/// Returns whether an SA's lifetime (GSA_KEY_LIFETIME) is valid.
+///
+/// The lifetime is required if rekeys are multicast. It is optional if rekeys arrive over the IKE
+/// SA. An SA without a lifetime stays valid until deleted (RFC 9838 §5).
 fn is_valid_lifetime(seconds: Option<u32>, multicast_rekey: bool) -> bool {
     match seconds {
         Some(seconds) => seconds > 0,
@@ -174,8 +176,9 @@ fn check_transform_types(
 
 /// Returns the cipher of a Rekey SA.
 ///
-/// Fails unless the Rekey SA wraps keys with KW_5649_256, as the IKE SA does. Both SAs use the same
-/// logical key hierarchy (LKH) keys, so they need the same key wrap algorithm.
+/// Fails unless the SA's key wrap algorithm is 256-bit AES key wrap (KW_5649_256). The algorithm
+/// must match the IKE SA's, because both SAs use the same wrapping keys from the logical key
+/// hierarchy (LKH).
 pub(crate) fn rekey_sa_cipher(policy: &RekeySaPolicy) -> Result<AeadAlgorithm, PolicyOrKeyError> {
     let cipher = policy
         .transform(TransformType::ENCRYPTION)

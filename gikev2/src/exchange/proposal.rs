@@ -60,11 +60,11 @@ impl IkeSaAlgorithms {
     }
 }
 
-/// Builds the proposals for the initiator's SA payload. Adds a key wrap transform to each entry of
-/// `proposals`.
+/// Builds the proposals for the initiator's SA payload.
 ///
-/// Standard IKEv2 peers reject a proposal with a key wrap transform, because they do not know that
-/// transform type. Set `childless` to also offer the same key exchanges without key wrap.
+/// G-IKEv2 needs a key wrap algorithm, so each entry of `proposals` gets a key wrap transform.
+/// Standard IKEv2 peers do not know that transform type and reject such proposals. Set `childless`
+/// to support those peers too. The same key exchanges are then also offered without key wrap.
 pub(crate) fn build_offer(proposals: &[IkeProposal], childless: bool) -> Vec<Proposal> {
     let mut offered: Vec<Vec<Transform>> = proposals
         .iter()
@@ -129,9 +129,10 @@ fn build_standard_ikev2_transforms(choices: &[KeyExchangeChoice]) -> Vec<Transfo
 pub(crate) struct ProposalSelectionCriteria<'a> {
     /// The IKE proposals that are allowed for group registration, in order of preference.
     pub(crate) proposals: &'a [IkeProposal],
-    /// Whether to accept a standard IKEv2 SA without a Child SA. Such an SA cannot be used to join
-    /// a group, because it has no key wrap algorithm. It may use any supported algorithm, even one
-    /// that is not in `proposals`.
+    /// Whether to accept standard IKEv2 peers that only authenticate and create no Child SA.
+    ///
+    /// These peers negotiate no key wrap algorithm, so they cannot join a group. They may use any
+    /// supported algorithm, even one that is not in `proposals`.
     pub(crate) childless: bool,
     /// Whether the peer supports IKE_INTERMEDIATE, which an additional key exchange requires.
     pub(crate) intermediate: bool,
@@ -140,8 +141,9 @@ pub(crate) struct ProposalSelectionCriteria<'a> {
 /// Selects one of the initiator's proposals. Returns the chosen algorithms and the proposal to send
 /// back, or `None` for NO_PROPOSAL_CHOSEN.
 ///
-/// Prefers proposals that include a key wrap algorithm. Among those, follows the initiator's order
-/// of preference, because the key server's groups may each prefer different algorithms.
+/// Proposals with a key wrap algorithm take priority, because group keys cannot be sent without
+/// one. The initiator's order breaks ties. The key server imposes no order, because each of its
+/// groups may prefer different algorithms.
 pub(crate) fn select_proposal(
     offered: &[Proposal],
     criteria: ProposalSelectionCriteria<'_>,
@@ -213,9 +215,9 @@ fn select_transforms(
         .collect();
     transform_types.sort();
     transform_types.dedup();
-    // Find the transform type that offers the additional key exchange method. The initiator may use
-    // any of ADDKE1 to ADDKE7 (RFC 9370 §2.2.1). If several match, prefer one without a NONE
-    // option, because that type cannot be declined.
+    // A proposal has seven slots for additional key exchanges: the transform types ADDKE1 to ADDKE7
+    // (RFC 9370 §2.2.1). Find a slot that offers the chosen method. All other slots must be
+    // answered with NONE, so prefer a slot that does not offer NONE.
     let additional = match choice.additional_key_exchange() {
         None => None,
         Some(method) => {

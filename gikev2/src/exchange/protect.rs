@@ -54,8 +54,10 @@ pub(crate) fn seal(
     seal_fragments(header, key, iv, chain, chunk_len)
 }
 
-/// Encrypts `chain` into at least two small fragments, as a fallback for a low path MTU. The peer
-/// then also responds with small fragments (see [`response_fragment_size`]).
+/// Encrypts `chain` into small fragments, as a fallback for a low path MTU.
+///
+/// Even a short message is split in two. The peer copies a request's fragment size, so its response
+/// then uses small fragments too (see [`response_fragment_size`]).
 ///
 /// # Errors
 ///
@@ -150,8 +152,8 @@ pub(crate) fn response_fragment_size(message: &Message<'_>, datagram: &[u8]) -> 
     }
 }
 
-/// Returns whether `message` is unfragmented or is fragment 1. Retransmissions of later fragments
-/// must not cause the response to be resent (RFC 7383 §2.6.1).
+/// Returns whether `message` is unfragmented or is fragment 1. When a fragmented request is
+/// retransmitted, only fragment 1 may trigger a resend of the response (RFC 7383 §2.6.1).
 pub(crate) fn is_unfragmented_or_first_fragment(message: &Message<'_>) -> bool {
     match &message.protected {
         Some(ProtectedPayload::Unfragmented(_)) => true,

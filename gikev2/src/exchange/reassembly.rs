@@ -72,9 +72,10 @@ pub(crate) struct ReassemblyBuffer {
 }
 
 impl ReassemblyBuffer {
-    /// Returns whether a fragment should be decrypted. Rejects duplicates and out-of-range fragment
-    /// numbers. Also rejects a fragment whose Total Fragments field is lower than in the stored
-    /// fragments.
+    /// Returns whether a fragment is worth decrypting.
+    ///
+    /// Rejects duplicates and out-of-range fragment numbers. Also rejects a fragment as obsolete if
+    /// the sender has since split the same message into more fragments.
     pub(crate) fn accepts_fragment(&self, message_id: u32, position: FragmentNumber) -> bool {
         if position.number == 0
             || position.number > position.total

@@ -53,8 +53,8 @@ impl RetransmissionPolicy {
     }
 }
 
-/// The retransmission count that triggers the fallback for a low path MTU. From then on, a request
-/// is also sent in small fragments.
+/// Number of retransmissions after which a low path MTU is suspected. From then on, the request is
+/// also sent in small fragments.
 const SMALL_FRAGMENTS_RETRY_THRESHOLD: u32 = 2;
 
 /// Retransmission state of a request that is awaiting its response.
@@ -118,11 +118,11 @@ impl OutstandingRequest {
 
     /// Returns the datagrams to send in this attempt, without the non-ESP marker.
     ///
-    /// After repeated timeouts, the list starts with a copy of the request in small fragments. This
-    /// makes the peer respond in small fragments too.
+    /// Repeated timeouts suggest a low path MTU. The list then holds two copies of the request:
     ///
-    /// The list always includes the original datagrams. If the peer has since updated its IKE SA
-    /// keys, it can recognize only an exact retransmission.
+    /// * A copy in small fragments comes first. It makes the peer respond in small fragments too.
+    /// * The original follows. The peer may already have processed it and switched to new IKE SA
+    ///   keys. That peer can recognize only a byte-identical retransmission.
     pub fn datagrams(&self) -> Vec<Vec<u8>> {
         let small_fragments: &[Vec<u8>] = if self.retransmissions < SMALL_FRAGMENTS_RETRY_THRESHOLD
         {

@@ -22,8 +22,8 @@ pub struct Config {
     /// Whether to announce support for getvpn's protocol extensions ([`crate::wire::private`]). If
     /// `false`, the key server treats this member as a third-party implementation.
     pub private_extensions: bool,
-    /// The supported transforms to announce to a third-party key server (SAg payload). If this list
-    /// is empty, [`RegistrationParameters::capabilities`] is used instead.
+    /// The list of supported transforms (SAg payload) to send if the key server is not getvpn.
+    /// Unless empty, it replaces [`RegistrationParameters::capabilities`] for such key servers.
     pub third_party_capabilities: Vec<Proposal>,
     /// Whether to offer IKE fragmentation (RFC 7383).
     pub fragmentation: bool,
@@ -95,7 +95,7 @@ pub struct RegistrationParameters {
     pub sender_ids: Option<u32>,
     /// Whether this member supports rekey acknowledgements.
     pub supports_rekey_acks: bool,
-    /// SPIs of the data SAs for which this member has almost reached the key usage limit. Reported
-    /// only to getvpn key servers.
+    /// SPIs of the data SAs whose keys this member has nearly used up. A key may encrypt only a
+    /// limited amount of traffic. The list is sent only to getvpn key servers.
     pub used_traffic_keys: Vec<Spi>,
 }

@@ -43,9 +43,10 @@ impl Initiator {
         self.try_send_request(ExchangeContext { now, entropy }, pending, &payloads)
     }
 
-    /// Sends a request to leave `group`. The reported reason is NO_PROPOSAL_CHOSEN if
-    /// `policy_rejected` is set, and REGISTRATION_FAILED otherwise. Returns `false` if the request
-    /// cannot be sent now.
+    /// Sends a request to leave `group`. Returns `false` if the request cannot be sent now.
+    ///
+    /// Set `policy_rejected` if the member is leaving because it cannot use the group policy. The
+    /// request then carries NO_PROPOSAL_CHOSEN instead of REGISTRATION_FAILED.
     pub fn leave_group(
         &mut self,
         now: Instant,

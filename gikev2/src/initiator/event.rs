@@ -24,7 +24,7 @@ pub enum Event {
     /// The key server sent an invalid in-band rekey. The string describes the problem. The caller
     /// should register again.
     RekeyUnusable(&'static str),
-    /// Childless IKE_AUTH succeeded.
+    /// Both peers authenticated with IKE_AUTH, without creating a Child SA or joining a group.
     Authenticated {
         /// The peer's authenticated identity.
         peer: Identification,

@@ -34,7 +34,7 @@ pub(super) fn parse_registration_response(
     policy::validate_gsa(&gsa, &response.notifies, GsaExchangeKind::Registration)
         .map_err(InitiatorError::InvalidPolicyOrKeys)?;
     let derivation_error =
-        |_| InitiatorError::InvalidPolicyOrKeys("failed to derive keys from SK_d");
+        |_| InitiatorError::InvalidPolicyOrKeys("failed to derive keys from the IKE SA's SK_d");
     let default_key = schedule.derive_key_wrap_key().map_err(derivation_error)?;
     let data = key_download::unwrap_data_keys(&gsa, &download, &default_key)
         .map_err(InitiatorError::InvalidPolicyOrKeys)?;
@@ -68,8 +68,8 @@ pub(super) fn parse_registration_response(
     })
 }
 
-/// Decrypts the Rekey SA's keying material. Also returns the member's LKH keys (the Working Key
-/// Path).
+/// Decrypts the Rekey SA's keying material. Also returns the member's keys in the logical key
+/// hierarchy (LKH).
 pub(super) fn unwrap_rekey_sa_key(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,

@@ -80,8 +80,8 @@ pub(super) struct PeerCapabilities {
 }
 
 impl PeerCapabilities {
-    /// Returns the decoding mode for IANA private-use values. The mode depends on whether the key
-    /// server is getvpn.
+    /// Returns whether to decode IANA private-use values as getvpn extensions. They are decoded
+    /// only if the key server runs getvpn.
     pub(super) fn private_use_mode(&self) -> PrivateUseMode {
         PrivateUseMode::for_peer(self.is_getvpn)
     }

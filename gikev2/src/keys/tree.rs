@@ -8,8 +8,8 @@ use crate::wire::WrappedKey;
 
 use super::wrap;
 
-/// Maximum length of a chain of wrapped LKH keys. Each key in a chain is encrypted with the next
-/// key.
+/// Maximum depth of nested key wrapping. In a logical key hierarchy (LKH), each key is encrypted
+/// with another key, which may itself be encrypted.
 const MAX_KEY_CHAIN_LEN: usize = 64;
 /// Maximum number of wrapped keys in one message.
 const MAX_WRAPPED_KEYS: usize = 4096;
@@ -35,8 +35,10 @@ struct LkhKey {
     key: Secret,
 }
 
-/// A member's keys in the logical key hierarchy (LKH) tree, with the leaf key last. The tree's root
-/// key (the Rekey SA key) is not included. Empty if the group does not use LKH.
+/// A member's keys in the logical key hierarchy (LKH). Empty if the group does not use LKH.
+///
+/// LKH is a tree of keys with one leaf per member. These keys form the path from just below the
+/// root to the member's leaf. The root is the Rekey SA key.
 #[derive(Default)]
 pub struct WorkingKeyPath {
     keys: Vec<LkhKey>,
@@ -122,11 +124,13 @@ impl WorkingKeyPath {
         new_keys.pop();
         new_keys.reverse();
 
-        // Update the member's LKH keys (RFC 9838 §3.3):
+        // Update the keys that the member holds in the key tree (RFC 9838 §3.3):
         //
-        // * If no new LKH keys were decrypted, keep the current keys.
-        // * If decryption started from the default wrapping key (GSK_w), replace all keys.
-        // * If decryption started from an LKH key, replace only that key's ancestors in the tree.
+        // * If the message had no new tree keys for this member, keep the current keys.
+        // * If the first new key was encrypted with the default wrapping key (GSK_w), replace all
+        //   keys.
+        // * If it was encrypted with one of the member's tree keys, replace only the keys above
+        //   that one.
         if new_keys.is_empty() {
             return Ok(UnwrappedSaKey { key, path: None });
         }
@@ -143,14 +147,15 @@ impl WorkingKeyPath {
         })
     }
 
-    /// Finds the wrapping keys needed to decrypt the last key in `chain`, and appends them. The
-    /// search is depth-first, because a message may hold one copy of a key per subtree.
+    /// Finds the keys needed to decrypt the last key in `chain`, and appends them to `chain`.
     ///
-    /// The search ends at a key that this member already has. Returns:
+    /// Each encrypted key names the key that decrypts it. This method follows those references
+    /// until it reaches a key that the member already has. It searches depth-first, because a
+    /// message may hold several copies of a key, one per subtree. Returns:
     ///
-    /// * `Some(Some(index))` if that key is `self.keys[index]`.
-    /// * `Some(None)` if that key is the default wrapping key (GSK_w).
-    /// * `None` if no such key is found.
+    /// * `Some(Some(index))` if the search reaches `self.keys[index]`.
+    /// * `Some(None)` if it reaches the default wrapping key (GSK_w).
+    /// * `None` if it reaches no known key.
     fn find_key_chain<'m>(
         &self,
         chain: &mut Vec<&'m WrappedKey>,

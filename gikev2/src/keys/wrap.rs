@@ -14,7 +14,7 @@ const MIN_WRAPPED_KEY_LEN: usize = 16;
 
 /// A key could not be wrapped or unwrapped. This error deliberately hides the cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("key wrap failed")]
+#[error("failed to encrypt or decrypt a key with AES key wrap")]
 pub struct WrapError;
 
 /// Wraps `key` with a 16-byte (KW_5649_128) or 32-byte (KW_5649_256) `key_wrap_key`. The result is

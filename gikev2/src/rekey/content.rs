@@ -52,7 +52,7 @@ pub(super) fn rekey_sa_from_registration(
     let (spi, material) = registration
         .rekey
         .as_ref()
-        .ok_or("no key for the Rekey SA")?;
+        .ok_or("the key server sent no key for the Rekey SA")?;
     if *spi != policy.spi {
         return Err("the Rekey SA's key and policy have different SPIs");
     }
@@ -83,7 +83,8 @@ pub(super) fn rekey_sa_from_registration(
     Ok(Some(sa))
 }
 
-/// Returns the key server's next public key for rekey signatures, if the policy announces one.
+/// Returns the public key that will verify rekeys once the key server rotates its signing key, if
+/// the policy announces one.
 fn parse_next_auth_key(
     gsa: &GroupSecurityAssociation,
     algorithm_identifier: &[u8],
@@ -97,10 +98,11 @@ fn parse_next_auth_key(
         .ok_or("the key server's next public key does not match the signature algorithm")
 }
 
-/// Builds the new Rekey SA from a GSA_INBAND_REKEY, if the message contains one.
+/// Builds the new Rekey SA from a rekey received over the IKE SA (GSA_INBAND_REKEY), if it contains
+/// one.
 ///
-/// An in-band rekey cannot carry a signature key or algorithm (RFC 9838 §5), so both are copied
-/// from the current Rekey SA.
+/// The new SA inherits the current Rekey SA's signature algorithm and verification key, because
+/// this exchange cannot carry them (RFC 9838 §5).
 pub(super) fn rekey_sa_from_inband_rekey(
     now: Instant,
     current: Option<&RekeySa>,
@@ -225,7 +227,7 @@ fn validate_rekey(
         .member_key_bag()
         .is_some_and(|bag| !bag.sender_ids.is_empty())
     {
-        return Err("unexpected GM_SENDER_ID attribute in a rekey");
+        return Err("unexpected GM_SENDER_ID attribute in a rekey: only registrations assign it");
     }
     match (gsa.rekey_sa_policy(), keys.rekey_sa_key_bag()) {
         (None, None) => {}

@@ -12,11 +12,12 @@ pub enum RekeyError {
     #[error("malformed message")]
     Malformed(#[source] ParseError),
     /// No Rekey SA has this SPI.
-    #[error("unknown Rekey SA")]
+    #[error("the message's SPI belongs to an unknown Rekey SA")]
     UnknownSpi {
-        /// Whether the key server announced this SPI for a future Rekey SA. If so, the member has
-        /// missed a rekey and should re-register. The caller must rate-limit re-registration,
-        /// because anyone can forge a message with this SPI.
+        /// Whether the key server had reserved this SPI for an upcoming Rekey SA.
+        ///
+        /// If so, the member missed the rekey that created that SA and should register again. The
+        /// caller must rate-limit these registrations, because the message could be forged.
         announced: bool,
     },
     /// The Message ID is not greater than the last accepted Message ID.
@@ -27,12 +28,12 @@ pub enum RekeyError {
         /// The lowest acceptable Message ID.
         expected: u32,
     },
-    /// The rekey is authentic and not a replay, but it is too old. The maximum age is based on how
-    /// long the key server retransmits a rekey.
+    /// The rekey is authentic and not a replay, but its timestamp is too old. The maximum age is
+    /// based on how long the key server retransmits a rekey.
     ///
-    /// Either an attacker delayed the rekey, or the member's estimate of the group clock
-    /// (pseudotime) is wrong. The Message ID is not recorded, so the member can accept a
-    /// retransmission after correcting its clock.
+    /// Either an attacker delayed the rekey, or the member's copy of the group's shared clock
+    /// (pseudotime) is wrong. After correcting its clock, the member can still accept a
+    /// retransmission, because the Message ID is not marked as seen.
     #[error(
         "rekey too old: created at pseudotime {created_ms} ms, local pseudotime is {local_ms} ms, maximum age is {max_age_ms} ms"
     )]
@@ -46,27 +47,28 @@ pub enum RekeyError {
     },
     /// The fragment is a duplicate, is out of range, or is obsolete because the sender refragmented
     /// the message.
-    #[error("duplicate or out-of-range fragment")]
+    #[error("ignored a duplicate or out-of-range fragment of a rekey")]
     Fragment,
     /// The ICV does not verify.
-    #[error("integrity check failed")]
+    #[error("the rekey's integrity check failed")]
     Integrity,
     /// The signature is missing, uses the wrong algorithm, or does not verify.
-    #[error("signature not valid: {0}")]
+    #[error("rekey signature not valid: {0}")]
     Signature(&'static str),
     /// The rekey is authentic but cannot be parsed, for example because of an unknown critical
-    /// payload. Replay protection still records its Message ID.
+    /// payload. Its Message ID is still marked as seen, to prevent replays.
     #[error("failed to parse authenticated rekey: {0}")]
     Unreadable(ParseError),
-    /// The rekey is authentic but has invalid contents. Replay protection still records its Message
-    /// ID.
+    /// The rekey is authentic but has invalid contents. Its Message ID is still marked as seen, to
+    /// prevent replays.
     #[error("invalid rekey content: {0}")]
     Content(&'static str),
     /// This member was excluded from the group and cannot decrypt the new Rekey SA key. The rekey
     /// is authentic, so replay protection still records its Message ID.
     #[error("excluded from the group: cannot decrypt the key of Rekey SA {0:?}")]
     Excluded(RekeySpi),
-    /// A registration's policy, keys and AUTH_KEY are inconsistent.
+    /// The Rekey SA cannot be created, because its policy, keys and signature verification key
+    /// (AUTH_KEY) do not match.
     #[error("the registration's Rekey SA cannot be used: {0}")]
     Setup(&'static str),
 }

@@ -37,8 +37,8 @@ pub struct TreeNode {
 
 /// A pending change to the key tree. Applying it removes nodes first and then creates nodes.
 pub struct TreeChange {
-    /// The tree's next Key ID at the time this change was computed. [`KeyTree::apply`] rejects the
-    /// change if the tree's current value differs.
+    /// The value of the tree's Key ID counter when this change was computed. It acts as a version
+    /// number: [`KeyTree::apply`] rejects the change if the counter has moved.
     pub expected_next_key_id: u32,
     /// The tree's next Key ID after the change.
     pub next_key_id: u32,
@@ -51,10 +51,11 @@ pub struct TreeChange {
 /// The LKH keys sent to a member at registration. They form a path from the root (the Rekey SA key)
 /// to the member's leaf.
 pub struct RegistrationKeys {
-    /// The Rekey SA's keying material, encrypted with the member's topmost LKH key.
+    /// The Rekey SA's keying material, which is the root of the key tree. It is encrypted with the
+    /// next key on the path to the member's leaf.
     pub sa_key: WrappedKey,
-    /// The LKH keys on the path from the root to the member's leaf, excluding both ends. Each key
-    /// is encrypted with the key below it.
+    /// The keys of the inner nodes between the tree's root and the member's leaf. Each is encrypted
+    /// with the next key towards the leaf.
     pub wrap_keys: Vec<WrappedKey>,
     /// The Key ID of the member's leaf key.
     pub leaf_key_id: u32,
@@ -63,11 +64,11 @@ pub struct RegistrationKeys {
     pub leaf_key: Secret,
 }
 
-/// The encrypted replacement keys that exclude a member from the group. Only the remaining members
-/// can decrypt them.
+/// The new keys to distribute when a member is removed from the group. They are encrypted so that
+/// only the remaining members can decrypt them.
 pub struct ExclusionKeys {
-    /// Encrypted copies of the new Rekey SA's keying material, one per child of the key tree's
-    /// root.
+    /// The new Rekey SA's keying material, encrypted separately for each top-level subtree of the
+    /// key tree.
     pub sa_keys: Vec<WrappedKey>,
     /// The new keys of the tree's inner nodes. Each key has one copy per child node, encrypted with
     /// that child's key.
@@ -90,13 +91,13 @@ pub enum KeyTreeError {
     #[error("cannot apply a stale update: the LKH key tree has changed in the meantime")]
     Stale,
     /// The Key IDs are exhausted. The group must start over with entirely new keys.
-    #[error("LKH key IDs are exhausted")]
+    #[error("LKH key IDs are exhausted: the group must start over with new keys")]
     KeyIdsExhausted,
     /// Imported nodes do not form a tree.
     #[error("malformed LKH key tree")]
     Malformed,
     /// A key could not be wrapped.
-    #[error("a key could not be wrapped")]
+    #[error("failed to encrypt a key with its wrapping key from the LKH key tree")]
     Wrap,
 }
 

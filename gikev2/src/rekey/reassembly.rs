@@ -22,8 +22,8 @@ use super::RekeyError;
 /// the network may interleave the fragments of several rekeys.
 pub(super) const MAX_FRAGMENT_SETS: usize = 4;
 
-/// A decrypted and integrity-checked rekey. Holds the payload chain, the SK header flags and the
-/// hash of each datagram.
+/// A decrypted rekey whose signature has not been checked yet. Holds the payloads, the flags byte
+/// of the Encrypted payload's header, and the hash of each datagram.
 pub(super) type DecryptedRekey = (PayloadChain, u8, Vec<[u8; 32]>);
 
 /// The partially reassembled messages of one Rekey SA.
@@ -33,8 +33,8 @@ pub(super) struct RekeyReassembly {
     sets: Vec<FragmentSet>,
 }
 
-/// The buffered fragments of one rekey. They stay buffered while the rekey is incomplete or lacks a
-/// valid signature.
+/// The fragments received for one rekey. They are kept until the rekey is complete and its
+/// signature has been verified.
 struct FragmentSet {
     message_id: u32,
     /// The message's Total Fragments value.
@@ -47,9 +47,9 @@ struct FragmentSet {
 impl FragmentSet {
     /// Returns whether this fragment is already stored and can be ignored.
     ///
-    /// Always returns `false` for a fully reassembled rekey, so that a retransmission triggers
-    /// another signature check. The earlier check may have failed only because the member lacked
-    /// the key server's new public key.
+    /// Always returns `false` once all fragments have arrived. A complete rekey that is still
+    /// buffered has failed its signature check, and a retransmission should repeat that check. The
+    /// member may have received the key server's new public key in the meantime.
     fn is_duplicate(&self, number: u16, digest: &[u8; 32]) -> bool {
         self.digests.len() < usize::from(self.total) && self.digests.get(&number) == Some(digest)
     }
@@ -101,8 +101,8 @@ impl RekeyReassembly {
         Ok(message)
     }
 
-    /// Stores a rekey's fragments. If the buffer is full, evicts the least recently updated rekey.
-    /// The evicted rekey is unlikely to be genuine, because genuine fragments arrive in quick
+    /// Stores a rekey's fragments. If the buffer is full, drops the rekey that has waited longest
+    /// for a fragment. That rekey is probably forged, because genuine fragments arrive in quick
     /// succession.
     fn store_fragment_set(&mut self, set: FragmentSet) {
         if set.reassembly.deadline().is_none() {

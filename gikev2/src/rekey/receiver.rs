@@ -36,9 +36,10 @@ pub struct Receiver {
     working_key_path: WorkingKeyPath,
     acknowledgement: Option<(u64, Secret)>,
     announced_spis: BTreeSet<RekeySpi>,
-    /// The most recently announced Deactivation Time Delay (DTD).
+    /// How long a replaced or deleted SA stays usable. This is the latest Deactivation Time Delay
+    /// (DTD) received from the key server.
     deactivation_delay: Duration,
-    /// The mode for decoding IANA private-use values from the key server.
+    /// Whether to decode getvpn's protocol extensions in the key server's messages.
     private: PrivateUseMode,
     rejected_policy: Option<GroupSecurityAssociation>,
 }
@@ -81,11 +82,12 @@ impl Receiver {
         Ok(Some(receiver))
     }
 
-    /// Takes the policy from the last rekey that failed with [`RekeyError::Content`] or
+    /// Takes the group policy from the last rekey that failed with [`RekeyError::Content`] or
     /// [`RekeyError::Excluded`], if any.
     ///
-    /// The policy is authentic, so it shows which traffic needs encryption. The caller must not
-    /// send that traffic unencrypted, even though there are no usable keys.
+    /// The caller needs this policy to fail closed. The policy is authentic and lists the traffic
+    /// to encrypt. That traffic must not be sent as plaintext, even though there are no usable
+    /// keys.
     pub fn take_rejected_policy(&mut self) -> Option<GroupSecurityAssociation> {
         self.rejected_policy.take()
     }
@@ -99,14 +101,16 @@ impl Receiver {
         })
     }
 
-    /// Returns whether this receiver has newer rekey state than `registration`.
+    /// Returns whether the member has already processed a rekey that is newer than the response in
+    /// `registration`.
     ///
-    /// If so, the caller should compare [`Self::rekey_position`] before and after registering:
+    /// This has two possible causes. To distinguish them, compare [`Self::rekey_position`] before
+    /// and after registering:
     ///
-    /// * If the value changed, a rekey arrived before the registration response. The response is
-    ///   stale even if retransmitted, and would restore deleted keys. Register again.
-    /// * If the value is the same, the key servers were rolled back, for example to a backup.
-    ///   Create a new receiver with [`Self::from_registration`].
+    /// * If it changed, a rekey overtook the response. Applying the response, or a retransmission
+    ///   of it, would restore deleted keys. Register again.
+    /// * If it did not change, the key servers were rolled back, for example to a backup. Create a
+    ///   new receiver with [`Self::from_registration`].
     pub fn is_newer_than(&self, registration: &Registration) -> bool {
         let Some(policy) = registration.gsa.rekey_sa_policy() else {
             return false;
@@ -121,11 +125,11 @@ impl Receiver {
         })
     }
 
-    /// Updates the receiver after a re-registration. Call [`Self::is_newer_than`] first to detect a
-    /// stale registration.
+    /// Updates the receiver after the member has registered again. Call [`Self::is_newer_than`]
+    /// first to detect a stale response.
     ///
-    /// If a rekey arrived during registration, the response may carry an outdated Message ID. The
-    /// Rekey SA then keeps its higher expected Message ID (RFC 9838 §2.4.1.4).
+    /// Never lowers a Rekey SA's next expected Message ID (RFC 9838 §2.4.1.4). The response may
+    /// carry a lower ID if a rekey arrived during registration.
     ///
     /// # Errors
     ///
@@ -178,7 +182,8 @@ impl Receiver {
         self.install_rekey_sa(now, sa);
     }
 
-    /// Activates a new Rekey SA and retires the older SAs after the deactivation delay.
+    /// Installs a new Rekey SA. The older SAs stop accepting rekeys after the group's Deactivation
+    /// Time Delay.
     fn install_rekey_sa(&mut self, now: Instant, mut sa: RekeySa) {
         if let Some(index) = self.sas.iter().position(|known| known.spi == sa.spi) {
             let known = self.sas.remove(index);
@@ -210,8 +215,8 @@ impl Receiver {
         let delay_seconds = group_wide.and_then(|policy| policy.deactivation_delay_seconds);
         self.deactivation_delay = match delay_seconds {
             Some(seconds) => Duration::from_secs(seconds.into()),
-            // Default the deactivation delay to zero for third-party key servers
-            // (RFC 9838 §4.4.3.1.1).
+            // The policy does not specify how long deleted SAs stay usable. For a third-party key
+            // server, the default is zero (RFC 9838 §4.4.3.1.1).
             None if self.private == PrivateUseMode::ThirdParty => Duration::ZERO,
             None => self.deactivation_delay,
         };
@@ -231,8 +236,9 @@ impl Receiver {
         }
     }
 
-    /// Returns whether an IKE message belongs to this group. The message's SPI must match an
-    /// installed or announced Rekey SA. `message` excludes the non-ESP marker.
+    /// Returns whether an IKE message belongs to this group. Its SPI must match an installed Rekey
+    /// SA, or be reserved by the key server for an upcoming one. `message` excludes the non-ESP
+    /// marker.
     pub fn matches_message_spi(&self, message: &[u8]) -> bool {
         Header::parse(message).is_ok_and(|header| {
             let spi = header.rekey_spi();
@@ -286,7 +292,8 @@ impl Receiver {
         time::parse_time_response(message, *registration_id, nonce, key)
     }
 
-    /// Removes expired and retired Rekey SAs, and fragment sets that have timed out.
+    /// Removes Rekey SAs that have expired or are no longer needed after being replaced or deleted.
+    /// Also discards fragments whose reassembly has timed out.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.sas.retain(|sa| removal_time(sa) > now);
         for sa in &mut self.sas {

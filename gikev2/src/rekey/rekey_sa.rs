@@ -43,9 +43,9 @@ struct LastAuthenticatedRekey {
     message_id: u32,
     /// SHA-256 hashes of the message's datagrams.
     digests: Vec<[u8; 32]>,
-    /// The time of the last acknowledgement, or `None` if the rekey was not applied. An unapplied
-    /// rekey is never acknowledged, because the key server would then consider the member up to
-    /// date.
+    /// When the member last acknowledged this rekey, or `None` if the member rejected it.
+    /// Acknowledging a rejected rekey would make the key server assume that the member has the new
+    /// keys.
     acknowledged_at: Option<Instant>,
 }
 
@@ -88,7 +88,8 @@ impl RekeySa {
         }
     }
 
-    /// Carries over the anti-replay state from an earlier instance of the same Rekey SA.
+    /// Keeps the anti-replay state when the member receives a Rekey SA that it already has.
+    /// `earlier` is the copy being replaced.
     pub(super) fn inherit_replay_state(&mut self, earlier: Self) {
         self.next_message_id = match (self.next_message_id, earlier.next_message_id) {
             (Some(current), Some(previous)) => Some(current.max(previous)),
@@ -196,9 +197,10 @@ impl RekeySa {
         }
     }
 
-    /// Verifies the signature of a reassembled rekey (RFC 9838 §2.4.1.1). Returns `Ok(false)` if
-    /// the key server signed with its current key, and `Ok(true)` if it signed with its announced
-    /// next key.
+    /// Verifies the signature of a reassembled rekey (RFC 9838 §2.4.1.1).
+    ///
+    /// On success, returns whether the key server has rotated its signing key. That is the case if
+    /// the signature matches `next_auth_key` instead of `auth_key`.
     fn verify_signature(
         &self,
         header: &Header,
@@ -227,7 +229,7 @@ impl RekeySa {
         let signature = field.to_vec();
         field.fill(0);
         let bytes = encode_authenticated_bytes(header, flags, &zeroed)
-            .map_err(|_| RekeyError::Signature("the message is too long to be signed"))?;
+            .map_err(|_| RekeyError::Signature("the message is too long to be verified"))?;
         let signed_by = |key: &PublicKey| key.verify(identifier, &bytes, &signature).is_ok();
         if signed_by(&self.auth_key) {
             Ok(false)

@@ -1,12 +1,13 @@
 //! Encoding, signing and encryption of GSA_REKEY messages (RFC 9838 §2.4.1).
 //!
-//! Each rekey must be built only once, to avoid IV reuse. The IV consists of the Message ID and the
-//! fragment number, so a second build would use the same IV. The plaintext could differ, because
-//! RSA-PSS signatures (unlike Ed25519) are randomized. The built rekey is committed to the
-//! replicated state, and all key servers retransmit the same bytes.
+//! Build each rekey only once. The IV consists of the Message ID and the fragment number, so a
+//! second build would reuse it. The plaintext could differ, because RSA-PSS signatures (unlike
+//! Ed25519) are randomized. The key servers therefore replicate the built rekey, and all retransmit
+//! the same bytes.
 //!
-//! The exception is the rekey sent after a cold start ([`RESET_MESSAGE_ID`]). It is rebuilt each
-//! time the key server restores its saved state, so its IV is derived from the plaintext.
+//! One rekey is exempt: the one that resets a group after all key servers have restarted
+//! ([`RESET_MESSAGE_ID`]). Every such restart builds it again, so its IV is a hash of the
+//! plaintext.
 
 use super::RESET_MESSAGE_ID;
 use crate::Secret;
@@ -63,8 +64,8 @@ pub enum NewRekeySaKey<'a> {
     /// Plaintext keying material for all current members. The message builder encrypts it with the
     /// current Rekey SA's key-wrapping key (GSK_w).
     Plain(&'a Secret),
-    /// Encrypted copies of the keying material, one per non-empty LKH subtree. Used when a rekey
-    /// excludes a member from the group.
+    /// The keying material, encrypted separately for each non-empty subtree of the logical key
+    /// hierarchy (LKH). Used to keep the new key from a member that is being removed.
     Wrapped(Vec<WrappedKey>),
 }
 
@@ -117,11 +118,10 @@ pub fn build(
     Ok(datagrams)
 }
 
-/// Derives an IV by hashing `plaintext`.
+/// Derives an IV by hashing `plaintext`, and sets the IV's top two bits.
 ///
-/// Sets the top two bits to avoid colliding with the IVs of other rekeys, which start with the
-/// Message ID. Those IDs never grow large enough to set both bits, because the Rekey SA is replaced
-/// at ID 2^31.
+/// These bits prevent a collision with ordinary rekey IVs, which start with the 32-bit Message ID.
+/// An ordinary Message ID never has both bits set, because the Rekey SA is replaced at ID 2^31.
 fn derive_synthetic_iv(plaintext: &[u8]) -> u64 {
     let digest = sha256(&[plaintext]);
     u64::from_be_bytes(std::array::from_fn(|index| digest[index])) | 0b11 << 62

@@ -46,7 +46,8 @@ const RESPONSE_MESSAGE_KIND: MessageKind = MessageKind {
     ..QUERY_MESSAGE_KIND
 };
 
-/// Returns the all-zero MAC key used for the unauthenticated "register again" response.
+/// Returns an all-zero MAC key. The key server uses it when asking a member to register again,
+/// because it may no longer have that member's key. Such a response is unauthenticated.
 fn null_mac_key() -> Secret {
     Secret::new(vec![0; 32])
 }
@@ -56,7 +57,7 @@ fn null_mac_key() -> Secret {
 pub enum RegistrationCheckResponse {
     /// The member is still registered and has not missed any rekey.
     Registered {
-        /// The key server's pseudotime.
+        /// The key server's reading of the group's shared clock (pseudotime), in milliseconds.
         pseudotime_ms: u64,
     },
     /// The member should register again. This response is not authenticated.

@@ -19,8 +19,8 @@ pub struct Config {
     /// The IKE SA proposals accepted for registrations. The caller checks whether a particular
     /// group allows the negotiated proposal.
     pub proposals: Vec<IkeProposal>,
-    /// Whether standard IKEv2 peers may authenticate with childless IKE_AUTH (RFC 6023). These
-    /// peers do not negotiate a key wrap algorithm.
+    /// Whether standard IKEv2 peers may authenticate without creating a Child SA (RFC 6023). They
+    /// negotiate no key wrap algorithm, so they cannot receive group keys.
     pub childless: bool,
     /// Whether to enable getvpn's protocol extensions ([`crate::wire::private`]). They are used
     /// only if a member announces support.
@@ -83,7 +83,7 @@ pub struct AdmissionSettings {
     pub proposals: Vec<IkeProposal>,
     /// The limit on concurrent registrations. See [`Limits::max_registrations`].
     pub max_registrations: usize,
-    /// The load limit for the IKE SA tables, as a percentage of their capacity. See
+    /// How full the IKE SA tables may get, in percent, before new peers are rejected. See
     /// [`Limits::threshold_percent`].
     pub threshold_percent: u8,
 }
@@ -94,8 +94,8 @@ pub struct Limits {
     /// Maximum number of registrations in progress. A registration starts with its first message
     /// and ends when it is accepted or rejected.
     pub max_registrations: usize,
-    /// The load limit, as a percentage. New peers are rejected once the IKE SA count reaches this
-    /// percentage of `max_half_open` or `max_ike_sas`.
+    /// The percentage of `max_half_open` and `max_ike_sas` that may be used. New peers are rejected
+    /// once either count reaches this share of its maximum.
     pub threshold_percent: u8,
     /// The cookie threshold (RFC 7296 §2.6). Once this many IKE SAs are half-open, all initiators
     /// must send a cookie. The threshold is capped at half of `max_registrations`.

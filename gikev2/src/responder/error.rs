@@ -20,7 +20,7 @@ pub enum RejectReason {
     #[error("no proposal chosen")]
     NoProposalChosen,
     /// The KE payload is not valid for its key exchange method.
-    #[error("invalid key exchange data")]
+    #[error("invalid key exchange data in the peer's KE payload")]
     KeyExchange,
     /// The table of half-open IKE SAs is full.
     #[error("too many half-open IKE SAs")]

@@ -10,8 +10,8 @@ use crate::wire::{
     GroupSecurityAssociation, Identification, NotifyType, Proposal, RekeySpi, Spi, WrappedKey,
 };
 
-/// Maximum number of data SAs that a member can report as close to their key usage limit. This is
-/// more than the number of SAs in any group.
+/// Maximum number of SPIs in a key usage report, in which a member lists the data SAs whose keys it
+/// has nearly used up. No group has this many SAs.
 pub(super) const MAX_USAGE_REPORT_SPIS: usize = 64;
 
 /// A handle to a pending registration request. It becomes stale once the response is sent or the
@@ -127,12 +127,13 @@ pub struct RegistrationRequest {
     pub private_extensions: bool,
     /// Whether the member can acknowledge rekeys.
     pub supports_rekey_acks: bool,
-    /// SPIs of the data SAs for which the member has almost reached the key usage limit. Holds at
-    /// most 64 entries.
+    /// SPIs of up to 64 data SAs whose keys the member has nearly used up. A key may encrypt only a
+    /// limited amount of traffic.
     pub used_traffic_keys: Vec<Spi>,
     /// The key that authenticates this registration's rekey acknowledgements.
     pub acknowledgement_key: Secret,
-    /// `true` for GSA_AUTH, `false` for a later GSA_REGISTRATION on the same IKE SA.
+    /// Whether this is the first registration on the IKE SA (GSA_AUTH) rather than a later one
+    /// (GSA_REGISTRATION).
     pub is_initial: bool,
 }
 
@@ -176,7 +177,8 @@ pub struct RegistrationResponseKeys {
     /// key with the IKE SA's key-wrapping key. In practice, this list holds only the member's leaf
     /// key.
     pub plain_wrap_keys: Vec<(u32, Secret)>,
-    /// LKH keys that are already encrypted with other LKH keys.
+    /// Keys from the logical key hierarchy (LKH) that the responder sends unchanged. Each is
+    /// already encrypted with another key in the hierarchy.
     pub wrap_keys: Vec<WrappedKey>,
     /// The public key for verifying GSA_REKEY signatures, as a DER SubjectPublicKeyInfo.
     pub auth_key: Option<Vec<u8>>,

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::Limits;
 
-/// Minimum age of a half-open IKE SA before another request from the same source can evict it.
+/// How long a new half-open IKE SA is protected from being dropped to make room for another request
+/// from the same source address.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Half-open IKE SAs and their creation times, grouped by source (an IPv4 address or an IPv6 /64).
@@ -58,10 +59,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
             .map_or(0, BTreeMap::len)
     }
 
-    /// Returns whether an IKE_SA_INIT request from `source` needs a cookie.
+    /// Returns whether an IKE_SA_INIT request from `source` needs a cookie to prove its address.
     ///
-    /// Cookies stop requests with spoofed addresses. They become mandatory before such requests can
-    /// evict an SA or take more than half of the `max_registrations` slots.
+    /// Cookies are required once the number of half-open SAs reaches a threshold. The threshold is
+    /// low enough that spoofed requests cannot displace an existing SA or use more than half of
+    /// `max_registrations`.
     pub(super) fn requires_cookie(&self, source: IpAddr, limits: &Limits) -> bool {
         let limit = limits
             .effective_capacity(limits.max_half_open)
@@ -70,8 +72,8 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
             || self.count_for_source(source) >= limits.cookie_threshold_per_source
     }
 
-    /// Looks for a source address that has more than `limit` half-open SAs, and returns the oldest
-    /// of those SAs. Ignores the requester's own address.
+    /// Returns the oldest half-open SA of a source address that has more than `limit` of them.
+    /// Never selects an SA of `requester`.
     pub(super) fn find_sa_over_source_limit(
         &self,
         limit: usize,
@@ -85,11 +87,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         sas.first_key_value().map(|(oldest, _)| *oldest)
     }
 
-    /// Selects a half-open SA to evict: the oldest SA of the source address with the most SAs.
-    /// Returns the SA and its creation time.
+    /// Selects a half-open SA to drop, to make room for `requester`. Returns the oldest SA of the
+    /// busiest source address, and its creation time.
     ///
-    /// Returns `None` unless that source has at least twice as many SAs as `requester`, counting
-    /// the requested SA. This keeps sources with similar counts from evicting each other's SAs.
+    /// If `requester` has `n` SAs, the busiest source must have at least `2 * (n + 1)`. Otherwise
+    /// this returns `None`, so that similarly busy sources do not displace each other's SAs.
     fn find_sa_to_evict(&self, requester: IpAddr) -> Option<(Name, Instant)> {
         let (prefix, min_count) = (
             source_prefix(requester),
@@ -113,13 +115,14 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
             .map(|(oldest, _)| oldest)
     }
 
-    /// Checks whether there is room for another half-open IKE SA from `source`.
+    /// Checks whether there is room for another half-open IKE SA from `source`. If not, tries to
+    /// select an SA to drop:
     ///
-    /// * If `source` is at its limit, selects its oldest SA for eviction. Otherwise an attacker
-    ///   could lock out members that share the address. New SAs are exempt for a grace period, so
-    ///   that those members do not evict each other's SAs.
-    /// * If the table is full, selects an SA of the source with the most SAs. This keeps a few
-    ///   addresses from monopolizing the table.
+    /// * If `source` is at its own limit, selects its oldest SA. Refusing the request would let an
+    ///   attacker lock out members that share its address. A recently created SA is never selected,
+    ///   so that those members do not displace each other.
+    /// * If the table is full, selects an SA of the busiest source. This keeps a few addresses from
+    ///   monopolizing the table.
     pub fn check_capacity(
         &self,
         now: Instant,

@@ -42,8 +42,8 @@ pub(super) struct PendingRegistration {
     pub(super) request: Header,
     /// The IDr, CERT and AUTH payloads that start a GSA_AUTH response.
     pub(super) auth_payloads: Vec<Payload>,
-    /// Whether the member acknowledges rekeys. If so, the registration response must include a
-    /// registration ID.
+    /// Whether the member acknowledges rekeys. If so, the response must assign a registration ID,
+    /// which identifies the member in its acknowledgements.
     pub(super) supports_rekey_acks: bool,
 }
 
@@ -255,11 +255,11 @@ impl IkeSa {
     /// Returns the cached response if `datagram` is a retransmission of the last request. The
     /// datagram must be identical to the original or have a valid ICV.
     ///
-    /// Responses are larger than requests. To prevent amplification attacks, responses are resent
-    /// at a limited rate and only to the original IP address.
+    /// Responses are larger than requests and could amplify an attack. They are therefore resent at
+    /// a limited rate, and only to the original IP address.
     ///
-    /// The address restriction also applies to peers behind a NAT. Otherwise a peer could fake a
-    /// NAT and receive the response at an unauthorized address.
+    /// Even a peer behind a NAT may not change its address here. A peer could otherwise pretend to
+    /// be behind a NAT, register from an authorized address, and receive the response at another.
     pub(super) fn retransmit_response(
         &mut self,
         now: Instant,
@@ -328,9 +328,8 @@ impl IkeSa {
         let datagrams = self.schedule.seal(&header, &chain, fragment_size)?;
         let is_short = |datagram: &Vec<u8>| datagram.len() <= MIN_FRAGMENT_SIZE;
         let small_fragments = if self.peer.fragmentation && !datagrams.iter().all(is_short) {
-            // Also encrypt the response in small fragments, as a fallback for a low path MTU. This
-            // cannot wait until retransmission, because the plaintext is not kept and the keys may
-            // change.
+            // Also cache a copy in small fragments, in case the path MTU is low. Encrypt that copy
+            // now. By the time it is needed, the plaintext is gone and the keys may have changed.
             self.schedule
                 .seal_small_fragments(&header, &chain, &datagrams)
         } else {

@@ -16,7 +16,7 @@ impl Responder {
         request: &Payloads,
     ) -> SaDisposition {
         let should_close = request.deletes.contains(&Delete::IkeSa)
-            // Also close the SA if the peer reports that the key server failed authentication.
+            // Also close the SA if the peer rejected this key server's credentials.
             || request.has_notify(NotifyType::AUTHENTICATION_FAILED);
         let disposition = self.send_response(sa, reply_path, header, &[]);
         if should_close {

@@ -221,8 +221,9 @@ impl Responder {
             State::KeyExchange(_) | State::Authentication => return SaDisposition::Remove,
         }
         if sa.pending_exchange.is_some() {
-            // Delay the Delete request until the pending exchange completes, for at most
-            // `REQUEST_TIMEOUT`. An IKE SA allows only one request in flight.
+            // An IKE SA allows only one request in flight, so the Delete must wait for the pending
+            // response. If that takes longer than `REQUEST_TIMEOUT`, remove the SA without a
+            // Delete.
             if sa.close_after_response && cx.now >= sa.deadline {
                 return SaDisposition::Remove;
             }

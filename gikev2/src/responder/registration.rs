@@ -145,8 +145,8 @@ impl Responder {
         self.emit_registration_request(cx, sa, header, request, Vec::new())
     }
 
-    /// Emits an event that asks the caller to accept or reject a registration. Saves
-    /// `auth_payloads` for the start of the registration response.
+    /// Emits an event that asks the caller to accept or reject a registration. `auth_payloads`
+    /// authenticate the key server, and are stored until the response is sent.
     ///
     /// The event reports the peer address stored in the IKE SA, because the datagram's source
     /// address could be spoofed.

@@ -233,13 +233,15 @@ impl Responder {
         ))
     }
 
-    /// Checks whether there is room for another IKE SA. Returns the SA to evict first, if any.
+    /// Checks whether there is room for another IKE SA. Returns the half-open SA to drop first, if
+    /// any.
     ///
-    /// If all `max_registrations` slots are in use, a half-open SA must be evicted. A source
-    /// address that holds more than half of the slots loses its oldest SA immediately. SAs from
-    /// other sources get a grace period, so that legitimate members can finish registering.
+    /// At most `max_registrations` registrations may be in progress. At that limit, a new one must
+    /// displace a half-open SA. If one source address uses more than half of the limit, its oldest
+    /// SA is dropped. Otherwise an SA is dropped only after a grace period, so that legitimate
+    /// members can finish registering.
     ///
-    /// On error, the IKE_SA_INIT request is dropped silently to save work. A later retransmission
+    /// If there is no room, the IKE_SA_INIT request is ignored to save work. A later retransmission
     /// can still succeed.
     fn check_ike_sa_capacity(
         &self,

@@ -30,7 +30,8 @@ pub enum AccessAction {
     Deny,
     /// Encrypt the packet with the data SA that this entry refers to.
     Permit {
-        /// The data SA to use, identified by the ASSOCIATION attribute in its policy.
+        /// The number of the data SA to encrypt with. Each SA's policy carries this number in
+        /// getvpn's ASSOCIATION attribute.
         association: u16,
     },
 }

@@ -85,8 +85,8 @@ impl Identification {
         self.encode_body_with_reserved_bytes([0; 3])
     }
 
-    /// Encodes the ID payload body, filling its RESERVED field with the given bytes. This
-    /// reproduces a peer's payload exactly.
+    /// Encodes the ID payload body with the given RESERVED field instead of zeros. Verifying a
+    /// peer's AUTH payload requires its ID payload exactly as sent.
     pub(crate) fn encode_body_with_reserved_bytes(&self, reserved: [u8; 3]) -> Vec<u8> {
         [&[self.id_type.0][..], &reserved, &self.data].concat()
     }

@@ -11,8 +11,8 @@ use super::writer::Writer;
 
 /// Maximum number of key bags in a KD payload.
 pub const MAX_KEY_BAGS: usize = 512;
-/// Maximum number of attributes per key bag (an entry in a Key Download payload). The limit is high
-/// because an LKH rekey carries a wrapped key for each subtree of the key tree.
+/// Maximum number of attributes in one entry (key bag) of a Key Download payload. The limit is high
+/// because a rekey may carry one encrypted key per subtree of the logical key hierarchy.
 pub const MAX_KEYS_PER_BAG: usize = 4096;
 /// Valid lengths of a wrapped key (RFC 5649), in bytes. The maximum corresponds to a 256-byte
 /// plaintext key (RFC 9838 §4.4.2.1.2).
@@ -59,17 +59,19 @@ pub struct DataKeyBag {
     pub protocol: ProtocolId,
     /// The SPI of the data SA.
     pub spi: Spi,
-    /// The SA's key, encrypted with the default key-wrapping key (SA_KEY attribute). Both `key_id`
-    /// and `kwk_id` are 0.
+    /// The SA's encrypted key (SA_KEY attribute). Its `key_id` is 0, which denotes SA keying
+    /// material. Its `kwk_id` is 0, which denotes the default key-wrapping key.
     pub sa_key: WrappedKey,
     /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,
 }
 
-/// The Member Key Bag: LKH keys, the rekey verification key and Sender-IDs (RFC 9838 §4.5.3).
+/// The Key Download entry for data that is not tied to one SA (RFC 9838 §4.5.3). It holds logical
+/// key hierarchy (LKH) keys, Sender-IDs and the public key that verifies rekeys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberKeyBag {
-    /// WRAP_KEY: LKH keys, each with a non-zero Key ID.
+    /// Encrypted keys from the logical key hierarchy (WRAP_KEY attributes). Each has a non-zero Key
+    /// ID.
     pub wrap_keys: Vec<WrappedKey>,
     /// AUTH_KEY: the public key for verifying GSA_REKEY signatures, as a DER SubjectPublicKeyInfo.
     pub auth_key: Option<Vec<u8>>,
@@ -84,8 +86,8 @@ pub struct MemberKeyBag {
 pub struct WrappedKey {
     /// The Key ID: 0 for SA keying material, otherwise the ID of an LKH key.
     pub key_id: u32,
-    /// The ID of the key-wrapping key (KWK). Zero means the default wrapping key (GSK_w) of the SA
-    /// that carries the message.
+    /// The ID of the key that encrypted this key (the key-wrapping key, KWK). Zero selects the
+    /// default, GSK_w, which belongs to the SA that carries the message.
     pub kwk_id: u32,
     /// Output of the key wrap algorithm.
     pub encrypted: Vec<u8>,

@@ -46,8 +46,8 @@ impl<'a> Message<'a> {
                 PayloadType::ENCRYPTED => None,
                 PayloadType::ENCRYPTED_FRAGMENT => Some(parse_fragment_number(&mut raw.body)?),
                 _ => {
-                    // Parse with an arbitrary `PrivateUseMode`. The mode only affects private-use
-                    // attributes, which appear only in encrypted payloads.
+                    // The `PrivateUseMode` is irrelevant here. It controls the decoding of getvpn's
+                    // extension attributes, which never appear in unencrypted payloads.
                     unencrypted.extend(Payload::parse(raw, PrivateUseMode::Getvpn)?);
                     return Ok(());
                 }

@@ -118,7 +118,8 @@ impl PayloadChain {
         self.parse_with_private_use_mode(PrivateUseMode::Getvpn)
     }
 
-    /// Parses the payloads. Decodes IANA private-use values according to the given mode.
+    /// Parses the payloads. The [`PrivateUseMode`] determines whether getvpn's extension attributes
+    /// are decoded.
     ///
     /// # Errors
     /// The same [`ParseError`] cases as [`Self::parse`].

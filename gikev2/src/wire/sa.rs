@@ -32,8 +32,8 @@ pub struct SecurityAssociation {
 /// A proposal in an SA payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// The proposal number. In a member's list of supported transforms (SAg), proposals that share
-    /// a number form one set (RFC 9838 §2.3.3).
+    /// The proposal number. When a member lists its supported transforms (SAg payload), it gives
+    /// proposals that belong together the same number (RFC 9838 §2.3.3).
     pub number: u8,
     /// The security protocol.
     pub protocol: ProtocolId,
@@ -131,8 +131,8 @@ impl Transform {
         Self::new(TransformType::KEY_WRAP, id.0)
     }
 
-    /// Creates a rekey authentication (GCAUTH) transform with the Implicit method. With this
-    /// method, rekeys are not signed (RFC 9838 §4.4.2.1.1).
+    /// Creates the transform that selects unsigned rekeys. RFC 9838 §4.4.2.1.1 calls this the
+    /// Implicit method of group controller authentication (GCAUTH).
     pub fn new_implicit_authentication() -> Self {
         Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,

@@ -12,8 +12,8 @@ use crate::ip::virtio;
 
 /// Size of a read buffer in bytes: the virtio header plus the largest GSO packet.
 const READ_BUFFER_LEN: usize = virtio::HEADER_LEN + 65_536;
-/// Minimum size of a bulk packet, in bytes. Bulk packets are queued, because encrypting them
-/// immediately would delay other flows.
+/// Size in bytes from which a packet counts as bulk traffic. Such packets are queued, because
+/// encrypting them immediately would delay other flows.
 const MIN_BULK_PACKET_LEN: usize = 16_384;
 /// Maximum number of queued packets. Further packets stay in the TUN device.
 const MAX_QUEUED_PACKETS: usize = 64;
@@ -93,7 +93,8 @@ impl SendBacklog {
         self.free.last_mut()?.get_mut(..length)
     }
 
-    /// Returns whether more than one unused buffer is allocated.
+    /// Returns whether [`Self::free_spare_buffers`] would free anything. That method keeps one
+    /// unused buffer.
     pub fn has_spare_buffers(&self) -> bool {
         self.free.len() > 1
     }

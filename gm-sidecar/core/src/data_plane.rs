@@ -16,7 +16,8 @@ use crate::spd::{Rule, Selector};
 /// The policy and SAs that the packet path enforces.
 #[derive(Debug, Default, Clone)]
 pub struct DataPlane {
-    /// Locally configured bypass selectors. They take precedence over the rules of every group.
+    /// Traffic that this member's own configuration exempts from encryption. These selectors
+    /// override the rules of every group.
     pub local_bypass: Vec<Selector>,
     /// The groups, in order of precedence. Each [`SecurityAssociation`] holds an index into this
     /// list.
@@ -34,8 +35,10 @@ pub struct Group {
     pub direction: Direction,
     /// The group's access list; the first matching rule decides.
     pub rules: Vec<Rule>,
-    /// A second access list that inbound packets may match during a policy change, when senders may
-    /// use either the old or the new list. This field holds whichever list is not in `rules`.
+    /// An additional access list for inbound packets, set only during a policy change.
+    ///
+    /// Other members may then send under either the old or the new list, so both are accepted.
+    /// `rules` holds one of the two lists, and this field holds the other.
     pub transition_rules: Option<Vec<Rule>>,
     /// The group's shared clock. Required for time-based anti-replay.
     pub pseudotime: Option<Pseudotime>,
@@ -81,7 +84,7 @@ pub struct SecurityAssociation {
     pub spi: Spi,
     /// Index into [`DataPlane::groups`].
     pub group: usize,
-    /// The number that identifies this SA in access list rules. See
+    /// The number by which access list rules select this SA for their traffic. See
     /// [`crate::spd::Action::Protect`].
     pub association: u16,
     /// IP version of the inner packets.
@@ -91,8 +94,8 @@ pub struct SecurityAssociation {
     /// The Sender-ID width in bits: 8, 12, 16, 24 or 32. The Sender-ID occupies the high-order bits
     /// of the IV.
     pub sender_id_bits: u8,
-    /// This member's Sender-IDs, one per send queue. Empty if the member is not allowed to encrypt
-    /// with this SA.
+    /// This member's Sender-IDs, the IV prefixes that keep senders from reusing each other's IVs.
+    /// Each send queue has its own. Empty if the member may not encrypt with this SA.
     pub sender_ids: Vec<SenderId>,
     /// Maximum number of plaintext bytes that this member may encrypt with the SA. `None` means
     /// unlimited.
@@ -109,15 +112,17 @@ pub struct SecurityAssociation {
     pub encapsulation: Encapsulation,
 }
 
-/// Anti-replay settings of an SA. The time window and the per-sender window can be combined.
+/// Anti-replay settings of an SA. Replays can be detected by timestamp, by a per-sender packet
+/// counter, or both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AntiReplaySettings {
     /// The time-based anti-replay window, in whole milliseconds. This is the maximum difference
     /// between a packet's timestamp and the group's shared clock. If set, every packet carries an
     /// IP Delivery Delay Detection Protocol (IP-D3P) timestamp header.
     pub time_window: Option<Duration>,
-    /// Whether to keep a sliding replay window for each Sender-ID. The authenticated counter in the
-    /// IV serves as the sequence number.
+    /// Whether to keep a sliding replay window for each sender. Each packet's IV holds a Sender-ID
+    /// and an authenticated counter. The window tracks that counter instead of the ESP sequence
+    /// number.
     pub sender_window: bool,
 }
 

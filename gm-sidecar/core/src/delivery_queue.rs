@@ -15,7 +15,8 @@ use crate::ip::protocol;
 
 /// Maximum number of bytes returned by one receive call: the largest datagram or GRO batch.
 pub const MAX_RECEIVE_LEN: usize = 65_536;
-/// Number of packets at which a receive buffer counts as full.
+/// Packet count at which no further socket reads go into a receive buffer. One read can return
+/// several packets, so a buffer may end up with more.
 pub const MAX_PACKETS_PER_BUFFER: usize = 256;
 /// Minimum packet size in bytes for a TCP segment to count as bulk traffic.
 const MIN_BULK_PACKET_LEN: usize = 1000;
@@ -24,8 +25,8 @@ const MAX_QUEUED_BUFFERS: usize = 48;
 /// Number of flow hash buckets. Flows that collide are queued together.
 const FLOW_HASH_BUCKET_COUNT: usize = 1024;
 
-/// A buffer in which received datagrams are decrypted in place. It holds two full GRO batches, so
-/// that both can be written to the TUN device as one coalesced packet.
+/// A buffer in which received datagrams are decrypted in place. It has room for two maximum-size
+/// socket reads (GRO batches), so their packets can be merged into one TUN write.
 pub struct ReceiveBuffer {
     pub buffer: Box<[u8]>,
     /// Number of bytes of `buffer` in use.
@@ -59,17 +60,18 @@ impl ReceiveBuffer {
 pub struct DeliveryQueue {
     full: VecDeque<ReceiveBuffer>,
     current: ReceiveBuffer,
-    /// Number of packets in `self.current` that are already queued for delivery. Any packets after
-    /// them are new, and [`Self::enqueue`] has not processed them yet.
+    /// Index in `self.current.inner` of the first packet that [`Self::enqueue`] has not seen yet.
+    /// The packets before it are queued for delivery.
     queued: usize,
-    /// Whether the queue has overflowed. After an overflow, packets bypass the queue until the
-    /// socket is drained. Queueing under overload would only waste CPU cache.
+    /// Whether the queue has overflowed. If so, packets are delivered without queueing until the
+    /// socket is empty. Under overload, queueing would only waste CPU cache.
     overrun: bool,
     /// Total number of buffers that have been dequeued and delivered.
     delivered: u64,
-    /// Per-flow queue positions, indexed by flow hash. A flow has queued packets while its entry is
-    /// greater than `self.delivered`. The entry is the serial number of the buffer that holds the
-    /// flow's last queued packet.
+    /// For each flow hash, the number of the last buffer that holds a packet of that flow.
+    ///
+    /// Buffers are numbered from 1 in delivery order. A flow therefore has no queued packets once
+    /// `self.delivered` reaches its entry.
     drained_after: Box<[u64]>,
     bypassing: Vec<Range<usize>>,
     free: Vec<ReceiveBuffer>,

@@ -28,8 +28,8 @@ drop_reasons! {
     OutboundMalformed = "outbound_malformed",
     /// Outbound: no rule of the access list matches.
     NoPolicy = "no_policy",
-    /// Outbound: the packet reached the ESP data path but matches a bypass rule. The ESP data path
-    /// cannot send plaintext.
+    /// Outbound: the policy exempts the packet from encryption, but it was routed to the ESP data
+    /// path, which cannot send plaintext.
     PolicyPlaintext = "policy_clear",
     /// Outbound: the policy requires encryption, but the group is receive-only.
     ReceiveOnly = "receive_only",
@@ -78,7 +78,8 @@ drop_reasons! {
     Dummy = "dummy",
     /// Inbound: the inner packet is not a well-formed IP packet.
     InnerMalformed = "inner_malformed",
-    /// Inbound: inner and outer addresses differ.
+    /// Inbound: the outer IP addresses differ from those of the decrypted packet. GET VPN requires
+    /// them to match.
     AddressMismatch = "address_mismatch",
     /// Inbound: the decrypted packet does not match the access list rules for its SA.
     SelectorMismatch = "selector_mismatch",

@@ -54,8 +54,8 @@ pub struct DropSource {
 }
 
 impl DropSource {
-    /// Returns whether two records have the same group, source address and drop reason. Ignores the
-    /// Sender-ID, because a member uses a different one on each send queue.
+    /// Returns whether two records have the same group, source address and drop reason. Their
+    /// Sender-IDs may differ, because one member has several (one per send queue).
     fn has_same_group_source_and_reason(&self, other: &Self) -> bool {
         (self.group_id, self.source, self.reason) == (other.group_id, other.source, other.reason)
     }

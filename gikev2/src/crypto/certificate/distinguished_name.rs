@@ -1,5 +1,7 @@
-//! Formats distinguished names as RFC 4514 strings, for display and for matching against member
-//! authorization patterns.
+//! Formats X.509 distinguished names as RFC 4514 strings.
+//!
+//! The strings are displayed, and matched against the patterns that decide which members may join a
+//! group.
 
 use x509_parser::asn1_rs::{Any, BmpString, Oid, Tag, ToDer};
 use x509_parser::objects::{oid_registry, oid2sn};
@@ -11,8 +13,8 @@ const MAX_NAME_CHARS: usize = 1024;
 
 /// Formats a distinguished name in RFC 4514 order (last RDN first).
 ///
-/// Truncates long names and appends `…`. Without the ellipsis, a truncated name could falsely match
-/// an authorization pattern such as `*,O=Example`.
+/// A long name is truncated and ends in `…`. The ellipsis matters for authorization. Without it, a
+/// name cut off after `O=Example` would match the pattern `*,O=Example`.
 pub(super) fn format_dn(name: &X509Name<'_>) -> String {
     let mut parts: Vec<String> = name.iter().map(format_rdn).collect();
     parts.reverse();
@@ -78,8 +80,8 @@ fn format_attribute_value(value: &Any<'_>) -> String {
 
 /// Hex-escapes the special characters in a distinguished name's attribute value (RFC 4514 §2.4).
 ///
-/// The result contains no literal `,`, `+` or `=`. A crafted value therefore cannot fake an
-/// attribute to match an authorization pattern such as `*,OU=Branches`.
+/// The result contains no literal `,`, `+` or `=`. Otherwise the common name `x,OU=Branches` would
+/// look like two attributes and match the authorization pattern `*,OU=Branches`.
 fn escape_attribute_value(text: &str) -> String {
     text.char_indices()
         .map(|(index, character)| {

@@ -55,8 +55,8 @@ pub enum LocalCertificateError {
 }
 
 impl LocalCertificateError {
-    /// Returns whether the error is a malformed file or a mismatch between key and certificate.
-    /// Returns `false` for a wrong name or key usage.
+    /// Returns `true` if the certificate is malformed or does not match the private key. Returns
+    /// `false` if it was only issued for the wrong name or key usage.
     pub fn is_parse_error_or_key_mismatch(&self) -> bool {
         match self {
             Self::WrongOrder { .. } | Self::KeyMismatch { .. } => true,

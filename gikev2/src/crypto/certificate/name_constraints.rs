@@ -39,8 +39,8 @@ pub(super) fn check_name_constraints(
         };
         let (permitted, excluded) = (match_subtrees(permitted), match_subtrees(excluded));
         let is_permitted = permitted.is_empty() || permitted.contains(&Some(true));
-        // Reject the name if it is outside the permitted subtrees or inside an excluded one. Fail
-        // closed: treat a name as excluded if it cannot be compared with an excluded subtree.
+        // Reject the name unless the CA's constraints permit it and do not exclude it. If an
+        // exclusion cannot be evaluated, assume that it matches (fail closed).
         if !is_permitted || excluded.iter().any(|it| *it != Some(false)) {
             return Err(violation());
         }

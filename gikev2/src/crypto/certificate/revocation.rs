@@ -20,10 +20,11 @@ pub(super) struct RevocationList {
     /// Serial numbers of the revoked certificates.
     revoked: BTreeSet<Vec<u8>>,
     tbs_cert_list: Vec<u8>,
-    /// The CRL's encoded signature algorithm and signature, which follow the tbsCertList.
+    /// The DER bytes that follow the signed part of the CRL (tbsCertList). They hold the signature
+    /// algorithm and the signature.
     after_tbs: Vec<u8>,
     signature: Vec<u8>,
-    /// The issuer's public key, if the CRL's signature has already been verified with it. This
+    /// The public key that has already verified this CRL's signature, if any. Caching the result
     /// avoids verifying a large CRL repeatedly.
     verified_by: Option<PublicKey>,
 }
@@ -45,8 +46,8 @@ impl RevocationList {
             issuer: distinguished_name::format_dn(list.issuer()),
             problem,
         };
-        // Reject a CRL that has a critical extension. This rules out delta CRLs and partitioned
-        // CRLs.
+        // Only complete CRLs are supported. Delta CRLs and partitioned CRLs are marked by a
+        // critical extension, so reject any CRL that has one.
         let entries = list.iter_revoked_certificates();
         let mut extensions = entries
             .flat_map(|it| it.extensions())
@@ -94,10 +95,10 @@ impl RevocationList {
     }
 }
 
-/// Checks that `certificate` has not been revoked. Succeeds if no CRL is configured for the issuer.
+/// Checks that `certificate` has not been revoked.
 ///
-/// Otherwise, at least one of the issuer's CRLs must have a valid signature. Without such a CRL,
-/// the revocation status is unknown and the check fails.
+/// Succeeds if no CRL is configured for the issuer. Fails if the issuer has CRLs but none has a
+/// valid signature, because the revocation status is then unknown.
 pub(super) fn check_revocation(
     lists: &[RevocationList],
     issuer: &X509Certificate<'_>,

@@ -101,10 +101,11 @@ pub(super) fn build_issuer_error<'a, 'c: 'a>(
     CertificateError::UnknownIssuer { subject, issuer }
 }
 
-/// Parses a certificate's signature algorithm from the bytes that follow tbsCertificate.
+/// Parses a certificate's signature algorithm. `after_tbs` holds the bytes that follow the signed
+/// part of the certificate (tbsCertificate).
 ///
-/// Accepts PKCS#1 v1.5 with SHA-2, because CAs sign with it. That scheme is not accepted in IKE
-/// AUTH payloads.
+/// Certificates may use PKCS#1 v1.5 with SHA-2, because CAs sign with it. IKE AUTH payloads may
+/// not.
 pub(super) fn parse_signature_algorithm(
     key: &PublicKey,
     after_tbs: &[u8],

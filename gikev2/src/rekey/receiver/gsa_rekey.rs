@@ -14,8 +14,8 @@ use crate::wire::{ExchangeType, GroupSecurityAssociation, Header, Message, Notif
 
 use super::Receiver;
 
-/// Allowance for network delay and clock skew. A rekey is rejected if its age exceeds the key
-/// server's retransmission period by more than this.
+/// Margin for network delay and clock skew in the rekey age check. A rekey's maximum age is the
+/// time that the key server spends retransmitting it, plus this margin.
 const REKEY_AGE_TOLERANCE: Duration = Duration::from_secs(10);
 
 /// The result of processing a GSA_REKEY datagram.
@@ -149,9 +149,9 @@ impl Receiver {
         if let (Some(gsa), Some(local_ms)) = (&content.gsa, pseudotime_ms)
             && let Err(error) = check_rekey_age(gsa, local_ms)
         {
-            // Roll back the replay counter, in case the rekey only looks old because the member's
-            // clock is wrong. A retransmission can then be accepted once the clock is corrected. A
-            // rekey delayed by an attacker still fails the age check.
+            // The rekey is too old, but the member's clock may be at fault. Mark the Message ID as
+            // unseen, so that a retransmission is accepted once the clock is corrected. A rekey
+            // delayed by an attacker still fails the age check.
             if let Some(sa) = self.sas.get_mut(index) {
                 sa.roll_back_replay_state(message_id);
             }
@@ -161,8 +161,9 @@ impl Receiver {
             return Err(error);
         }
 
-        // Mark the rekey as acknowledged before installing a new Rekey SA, which may invalidate
-        // `index`. Marking it early is safe, because the remaining steps cannot fail.
+        // Mark the rekey as acknowledged now, while `index` is valid. Installing a new Rekey SA
+        // below may shift `self.sas`. The remaining steps cannot fail, so the rekey is certain to
+        // be applied.
         if let Some(sa) = self.sas.get_mut(index) {
             sa.mark_last_rekey_acknowledged(now);
         }
@@ -179,8 +180,8 @@ impl Receiver {
         if let Some(new) = content.new_rekey_sa {
             self.install_rekey_sa(now, new);
         }
-        // Store the key server's next public key. During a signing key rotation, every policy
-        // includes that key. A policy without it means that no rotation is pending.
+        // Before the key server rotates its signing key, it announces the new public key in every
+        // policy. Store that key, or clear it if this policy announces none.
         if content.gsa.is_some() {
             for sa in &mut self.sas {
                 sa.next_auth_key.clone_from(&content.next_auth_key);

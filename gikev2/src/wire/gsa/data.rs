@@ -42,7 +42,8 @@ pub struct DataSaPolicy {
     /// Activation delay in milliseconds (private attribute ACTIVATION_DELAY_MS). A member waits
     /// this long before it encrypts with the new SA. Overrides the group-wide delay (GWP_ATD).
     pub activation_delay_ms: Option<u32>,
-    /// The number that identifies this SA in access list entries (private attribute ASSOCIATION).
+    /// The number by which access list entries select this SA for their traffic (getvpn's private
+    /// attribute ASSOCIATION).
     pub association: Option<u16>,
     /// The time-based anti-replay window in milliseconds (private attribute PSEUDOTIME_WINDOW_MS).
     /// If non-zero, senders timestamp each ESP packet with the IP Delivery Delay Detection Protocol

@@ -43,11 +43,14 @@ pub struct GroupWidePolicy {
     /// Private attribute POLICY_REVISION: a counter that increases with every change to the group's
     /// policy.
     pub policy_revision: Option<u64>,
-    /// The key server's next public key for rekey signatures (private attribute NEXT_AUTH_KEY). The
-    /// format is DER SubjectPublicKeyInfo. Members accept signatures from both the current and the
-    /// next key.
+    /// The public key that will verify rekeys once the key server rotates its signing key (private
+    /// attribute NEXT_AUTH_KEY).
+    ///
+    /// The format is DER SubjectPublicKeyInfo. Members accept signatures from both this key and the
+    /// current one.
     pub next_auth_key: Option<Vec<u8>>,
-    /// Maximum age of a retransmitted rekey, in seconds (private attribute REKEY_SPAN).
+    /// How long the key server keeps retransmitting a rekey, in seconds (private attribute
+    /// REKEY_SPAN). Members use this value to reject rekeys that are too old.
     pub rekey_span_seconds: Option<u16>,
     /// Unknown attributes, which are ignored.
     pub unknown: Vec<Attribute>,

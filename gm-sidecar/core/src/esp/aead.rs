@@ -10,7 +10,8 @@ pub const ICV_LEN: usize = 16;
 #[error("ICV verification failed")]
 pub struct AuthenticationFailed;
 
-/// An AEAD cipher with an expanded key. The caller builds the full nonce, including the salt.
+/// An AEAD cipher that is initialized with one key. The caller builds the full nonce, including the
+/// salt.
 pub trait PacketAead: Send + Sync {
     /// Encrypts `text` in place and returns its ICV. The caller must never reuse a nonce with the
     /// same key.
@@ -31,6 +32,7 @@ pub trait PacketAead: Send + Sync {
 pub struct KeyFingerprint(pub [u8; 16]);
 
 pub trait AeadProvider {
+    /// Creates a cipher for `key`.
     fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead>;
 
     /// Returns the key's fingerprint. Fingerprints are stable for the lifetime of the process and

@@ -48,12 +48,12 @@ pub struct KeyMaterialError {
 /// The ESP sequence numbering scheme of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum SequenceNumbering {
-    /// Each Sender-ID has its own counter in the IV. ESP sequence numbers are ignored
-    /// (RFC 9838 §2.6).
+    /// Each sender numbers its own packets, with a counter that follows its Sender-ID in the IV.
+    /// The ESP Sequence Number field is ignored (RFC 9838 §2.6).
     #[default]
     PerSender,
-    /// Standard ESP sequence numbers, for an SA with a single sender (RFC 4303 §3.3.3). The
-    /// sequence continues even if the member gets a new Sender-ID.
+    /// Standard ESP sequence numbers, for an SA with a single sender (RFC 4303 §3.3.3). Numbering
+    /// does not restart if the key server assigns that sender a new Sender-ID.
     Sequential,
 }
 

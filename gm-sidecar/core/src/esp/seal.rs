@@ -14,7 +14,7 @@ pub struct Sealer {
     pub spi: Spi,
     /// First four bytes of the nonce.
     pub salt: [u8; 4],
-    /// The split of the IV into Sender-ID and counter.
+    /// How many bits of the IV hold the Sender-ID, and how many hold the packet counter.
     pub iv: IvFormat,
     pub sender: SenderId,
     /// IP version of the inner packets.

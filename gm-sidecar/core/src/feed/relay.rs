@@ -22,13 +22,15 @@ pub enum RelayOutput {
 #[derive(Debug, Default)]
 pub struct Relay {
     publisher: Publisher,
-    /// Each local pod's request to join the group, keyed by the ID of the pod's subscription.
+    /// The join request of each pod on this node, keyed by the ID of the pod's connection to this
+    /// relay.
     pods: BTreeMap<u64, JoinRequest>,
-    /// The updates that were forwarded to members but not yet acknowledged to the operator. Each
-    /// entry is a sequence number assigned by this relay.
+    /// The operator's updates that some local member has yet to acknowledge, as sequence numbers
+    /// assigned by this relay. Once all members have acknowledged an update, the relay acknowledges
+    /// it to the operator.
     unacknowledged: VecDeque<u64>,
-    /// The update sequence number at the last heartbeat. Used to detect that no update has been
-    /// forwarded since then.
+    /// The latest update's sequence number when the heartbeat timer last fired. If it is still the
+    /// latest next time, the stream is idle and needs a keepalive.
     heartbeat: u64,
     outputs: Vec<RelayOutput>,
 }
@@ -78,8 +80,8 @@ impl Relay {
         }
     }
 
-    /// Handles a new connection to the operator. Discards the old connection's pending
-    /// acknowledgements, and resends each pod's request to join the group.
+    /// Handles a new connection to the operator. Resends each local pod's request to join the
+    /// group. Updates from the previous connection are no longer acknowledged.
     pub fn handle_connect(&mut self) {
         self.unacknowledged.clear();
         let joins = self.pods.values().cloned().map(Request::Join);

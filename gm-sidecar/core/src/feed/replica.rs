@@ -1,16 +1,17 @@
-//! A member's local copy of the group state, streamed from the operator.
+//! A pod's local copy of its group's member list and Services, streamed from the operator.
 //!
-//! Four rules ensure that member pods recognize each other:
+//! Updates reach pods at different times. Four rules ensure that pods still recognize each other as
+//! members:
 //!
 //! 1. A new pod starts only after it has applied a member list that includes itself. That list also
 //!    contains all existing pods.
-//! 2. The operator waits for existing pods to acknowledge the new pod, and reports any that lag.
-//!    The new pod sends empty encrypted datagrams (hellos) to the lagging pods until they catch up.
-//! 3. The kernel treats the sender of any authenticated packet as a member for
+//! 2. The operator waits for existing pods to acknowledge the new list, and reports any that lag.
+//!    The new pod sends those pods empty encrypted datagrams (hellos) until they catch up.
+//! 3. The kernel treats the sender of any authenticated packet, such as a hello, as a member for
 //!    [`LEARNED_MEMBER_TIMEOUT`].
 //! 4. Losing the connection to the operator never removes a member. A member that is missing from a
-//!    full snapshot is removed only after a grace period. A newly elected operator leader may not
-//!    know every pod yet.
+//!    full snapshot is removed only after a grace period, because a newly elected operator leader
+//!    may not know every pod yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,20 +20,24 @@ use std::time::{Duration, Instant};
 use crds::feed::{FeedState, Response};
 use crds::v1alpha1::MigrationStep;
 
-/// The UDP port for connectivity probes and hello datagrams. A new pod sends these empty hello
-/// datagrams to announce itself to other members. Receivers record the source address and discard
-/// the datagram.
+/// The UDP port for connectivity probes and hellos.
+///
+/// A hello is an empty encrypted datagram that a new pod sends to announce itself. The receiver
+/// records the sender as a group member and discards the datagram.
 pub const HELLO_PORT: u16 = crds::pod::HELLO_PORT;
 
 /// How long an unknown address is treated as a group member after it sends an authenticated packet.
 pub const LEARNED_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of times that a new pod announces itself before starting. Each time, it sends a hello
-/// datagram to every member that has not acknowledged the pod.
+/// Number of hello datagrams that a new pod sends, before it starts, to each member that has not
+/// yet learned of it from the operator.
 const INITIAL_HELLO_ROUNDS: u8 = 3;
 const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between the hello datagrams that announce a new pod, once the pod has started. It is
-/// well below [`LEARNED_MEMBER_TIMEOUT`], so that peers do not forget the pod if a hello is lost.
+/// Interval at which a running pod announces itself to members that have not yet learned of it from
+/// the operator.
+///
+/// Those members forget the pod after [`LEARNED_MEMBER_TIMEOUT`]. The interval is much shorter, to
+/// tolerate packet loss.
 const HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Delay before removing a member that is missing from the operator's full member list.
@@ -45,11 +50,14 @@ pub struct GroupReplica {
     /// Members that are missing from the operator's latest full member list, with their scheduled
     /// removal times.
     retained: BTreeMap<IpAddr, Instant>,
-    /// This pod's last known step in the migration from plaintext to encryption, by pod IP. Used
-    /// during startup and shutdown, when the pod is missing from the operator's member list.
+    /// This pod's last known [`MigrationStep`], by pod IP. The step determines whether the pod
+    /// sends and accepts plaintext.
+    ///
+    /// The operator's member list normally supplies it. This copy covers startup and shutdown, when
+    /// the pod is not on that list.
     own: BTreeMap<IpAddr, MigrationStep>,
-    /// The members that have not yet acknowledged this pod as a new member. The value is `None`
-    /// until the operator has admitted the pod.
+    /// The members that have not yet acknowledged the update that adds this pod to the group.
+    /// `None` until the operator has responded to the pod's join request.
     behind: Option<Vec<IpAddr>>,
     rounds: u8,
     next_round: Option<Instant>,
@@ -58,7 +66,7 @@ pub struct GroupReplica {
 /// The parts of the local group state that an operator update changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReplicaChanges {
-    /// Whether a full resync is needed. If set, ignore the other fields.
+    /// Whether the whole group state must be treated as changed. If set, ignore the other fields.
     pub everything: bool,
     /// The addresses of members that joined or left the group.
     pub members: BTreeSet<IpAddr>,
@@ -82,9 +90,10 @@ impl ReplicaChanges {
 }
 
 impl GroupReplica {
-    /// Creates an empty copy of the group state for the pod with these IP addresses. `step` is the
-    /// pod's initial step in the migration from plaintext to encryption. The operator's updates
-    /// override it.
+    /// Creates an empty copy of the group state for the pod with these IP addresses.
+    ///
+    /// `step` determines whether the pod sends and accepts plaintext, until the operator assigns it
+    /// a step.
     pub fn new(addresses: &[IpAddr], step: MigrationStep) -> Self {
         Self {
             own: addresses.iter().map(|it| (*it, step)).collect(),
@@ -159,8 +168,8 @@ impl GroupReplica {
             || self.retained.contains_key(&address)
     }
 
-    /// Returns a member's step in the migration from plaintext to encryption. `address` may also be
-    /// one of this pod's own addresses.
+    /// Returns the [`MigrationStep`] of the member at `address`, which determines whether that
+    /// member sends and accepts plaintext. `address` may be one of this pod's own.
     fn migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
         let listed = self.items.as_ref().and_then(|it| it.steps.get(&address));
         let known = listed.or(self.own.get(&address)).copied();
@@ -170,9 +179,11 @@ impl GroupReplica {
         })
     }
 
-    /// Returns the members that are still migrating from plaintext to full encryption
-    /// (`Bidirectional`), with their current steps. For a member of several groups, uses the most
-    /// advanced step.
+    /// Returns the members that still accept plaintext from other members, each with its
+    /// [`MigrationStep`].
+    ///
+    /// Encryption is enabled in steps, and these members have not reached `Bidirectional`. For a
+    /// member of several groups, the strictest step counts.
     pub fn migrating_members(replicas: &[&Self]) -> BTreeMap<IpAddr, MigrationStep> {
         let addresses = replicas.iter().flat_map(|replica| {
             let listed = replica.items.iter().flat_map(|it| it.steps.keys());
@@ -193,8 +204,10 @@ impl GroupReplica {
             .collect()
     }
 
-    /// Returns whether this pod is ready to start. It is ready once all members have acknowledged
-    /// it, or once it has announced itself `INITIAL_HELLO_ROUNDS` times to those that have not.
+    /// Returns whether this pod may start, which requires the other members to know of it.
+    ///
+    /// Each member must have acknowledged the operator's update that adds the pod, or have been
+    /// sent `INITIAL_HELLO_ROUNDS` hello datagrams by the pod.
     pub fn can_pod_start(&self) -> bool {
         self.rounds >= INITIAL_HELLO_ROUNDS
     }
@@ -218,8 +231,8 @@ impl GroupReplica {
         self.retained.values().min().copied()
     }
 
-    /// Returns the members to which this pod should announce itself now, with an empty datagram
-    /// (hello). Call this only while the pod can encrypt.
+    /// Returns the members that are due a hello: an empty encrypted datagram that announces this
+    /// pod as a new member. Call this only while the pod can encrypt.
     pub fn poll_hello_recipients(&mut self, now: Instant) -> Vec<IpAddr> {
         if self.next_round.is_none_or(|due| due > now) {
             return Vec::new();

@@ -1,4 +1,7 @@
-//! Endpoint selection for Service DNAT inside a pod.
+//! Service load balancing inside a member pod.
+//!
+//! The pod translates Service addresses to endpoint addresses itself (DNAT), instead of leaving
+//! that to the node. This module selects the endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -9,7 +12,8 @@ use crds::services::{EndpointState, ServiceProtocol};
 
 use crate::ip::Family;
 
-/// A Service address, protocol and port that the pod DNATs.
+/// A Service address, protocol and port that clients connect to. The pod translates it to one of
+/// the Service's endpoints (DNAT).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceFrontend {
     pub family: Family,
@@ -19,17 +23,17 @@ pub struct ServiceFrontend {
     pub port: u16,
 }
 
-/// A change to the DNAT endpoints of one Service address and port.
+/// A change to the pod's DNAT entry for one Service address and port.
 ///
-/// `before` and `after` list the old and new endpoints. An empty list means that connections to the
-/// Service are rejected. `None` means that the node performs the DNAT instead of the pod.
+/// `before` and `after` list the old and new endpoints. With an empty list, the pod rejects
+/// connections to the Service. With `None`, the pod has no entry and leaves DNAT to the node.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DnatChange {
     pub target: ServiceFrontend,
     pub before: Option<Vec<SocketAddr>>,
     pub after: Option<Vec<SocketAddr>>,
-    /// The endpoints that existing UDP flows may keep using. A flow to any other endpoint must be
-    /// remapped. If this is `None`, no flow is remapped.
+    /// The endpoints that remain valid for existing UDP flows. A flow to any other endpoint must be
+    /// assigned a new one. `None` leaves all flows unchanged.
     pub keep_flows: Option<BTreeSet<SocketAddr>>,
 }
 
@@ -45,8 +49,8 @@ pub struct DnatTable {
 struct DnatEntry {
     /// The identifier of the Service port that this DNAT entry belongs to.
     port: String,
-    /// The endpoints for new connections. The kernel selects an endpoint by its position in this
-    /// list, so updates avoid moving endpoints.
+    /// The endpoints for new connections. The kernel looks them up by index, so updates keep each
+    /// endpoint's index where possible.
     slots: Vec<SocketAddr>,
     /// The endpoints that existing UDP flows may keep using. Empty unless the Service port is UDP.
     serving: BTreeSet<SocketAddr>,
@@ -85,11 +89,11 @@ impl DnatTable {
         Some(&find(Some(address.ip())).or_else(node_port)?.slots)
     }
 
-    /// Syncs the DNAT table with the Service ports in `sources` and returns the changes.
+    /// Updates the DNAT table to match the Services in `sources`, and returns the changes.
     ///
-    /// `has_changed` is called with a Service port's identifier. If it returns `true`, that port's
-    /// endpoints are recomputed. If several Service ports share an address, protocol and port
-    /// number, the first is used.
+    /// An existing entry is recomputed if `has_changed` returns `true` for its Service port's
+    /// identifier. If several Service ports share an address, protocol and port number, the first
+    /// is used.
     pub fn sync_service_ports(
         &mut self,
         sources: &[&FeedState],
@@ -161,7 +165,7 @@ impl DnatTable {
     }
 }
 
-/// Returns the addresses (frontends) that this pod must DNAT for one Service port.
+/// Returns the addresses of one Service port that this pod must translate to endpoints (DNAT).
 fn dnat_frontends<'a>(
     port: &'a PortMapping,
     settings: &'a SubscriptionSettings,

@@ -7,11 +7,12 @@ use std::net::IpAddr;
 use crds::feed::{Flow, MigrationProblem, TrafficReport};
 use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
 
-/// How long a plaintext flow is reported as a problem after its last packet, in seconds. Applies to
-/// flows between members that should already be encrypting.
+/// Maximum idle time, in seconds, for a plaintext flow to count as active. An active plaintext flow
+/// is reported as a problem if its two members should already be encrypting.
 const UNENCRYPTED_REPORT_WINDOW_SECS: u32 = 2;
 
-/// Counts the probes that each peer has not answered.
+/// A per-peer count of unanswered connectivity probes. The pod reports these counts to the
+/// operator.
 #[derive(Debug, Default)]
 pub struct ProbeTracker {
     peers: BTreeMap<IpAddr, PeerProbeState>,
@@ -39,8 +40,8 @@ impl ProbeTracker {
         self.rounds = self.rounds.saturating_add(1);
     }
 
-    /// Sets the pod's current step in the migration from plaintext to encryption. Resets the probe
-    /// round counter if the step changed.
+    /// Records the pod's [`MigrationStep`], its current stage in the rollout of encryption. Probe
+    /// rounds are counted per step, so a new step resets the count.
     pub fn set_migration_step(&mut self, step: MigrationStep) {
         if std::mem::replace(&mut self.step, step) != step {
             self.rounds = 0;
@@ -69,16 +70,17 @@ impl ProbeTracker {
 
 /// Adds the flows that are still unencrypted to `report`.
 ///
-/// * `recorded` holds the plaintext flows that the kernel saw, each with its idle time in seconds.
-/// * `step_for_peer` returns how far traffic with a peer has migrated from plaintext to encryption,
-///   or `None` if the peer is not a member.
+/// `recorded` holds the plaintext flows that the kernel saw, each with its idle time in seconds.
+///
+/// Encryption is enabled in steps, and the current step determines whether plaintext is expected.
+/// `step_for_peer` returns the step that applies to a peer, or `None` if the peer is not a member.
 pub fn report_unencrypted_flows(
     report: &mut TrafficReport,
     mut recorded: Vec<(Flow, u32)>,
     step_for_peer: impl Fn(IpAddr) -> Option<MigrationStep>,
 ) {
-    // Keep only the newest record of each flow. The kernel adds another record whenever a flow is
-    // left unencrypted for a different reason.
+    // The kernel records each plaintext flow together with the reason it was not encrypted. A flow
+    // appears again if that reason changes, so keep only its newest record.
     let key = |flow: &Flow| (flow.direction, flow.peer, flow.protocol, flow.port);
     recorded.sort_by_key(|(flow, idle)| (key(flow), *idle));
     recorded.dedup_by_key(|(flow, _)| key(flow));

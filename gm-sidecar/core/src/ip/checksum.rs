@@ -7,9 +7,9 @@
 #[inline]
 pub fn sum(bytes: &[u8]) -> u64 {
     let (blocks, rest) = bytes.as_chunks::<64>();
-    // Sum the 64-bit words with wrapping addition, because overflow checks would prevent
-    // auto-vectorization. Separately sum each word's upper 32 bits. This second sum cannot
-    // overflow, so it can restore the carries that the first sum loses.
+    // Use wrapping addition, because overflow checks would prevent auto-vectorization. `whole` sums
+    // the 64-bit words and may lose carries. `upper` sums only their high 32 bits and cannot
+    // overflow. Combining the two afterwards recovers the lost carries.
     let (mut whole, mut upper) = ([0u64; 8], [0u64; 8]);
     for block in blocks {
         let (words, _) = block.as_chunks::<8>();
