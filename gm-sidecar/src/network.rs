@@ -248,7 +248,7 @@ impl RoutingManager {
                 parity,
                 inputs.host.has_later_rules,
             );
-            source_addresses::apply(&mut plan.routes, &inputs.host.sources, &inputs.plan);
+            source_addresses::set_preferred_sources(&mut plan.routes, &inputs.host.sources, &inputs.plan);
             plan.with_prohibit_fallbacks()
         };
         let mut desired = compact(plan.clone());

@@ -166,7 +166,7 @@ pub(crate) fn take_over_node_nat(
         }
     }
     if !movable.is_empty() {
-        apply_nft_script(&render_pause_ruleset()).map_err(io::Error::other)?;
+        apply_nft_script(&render_connection_pause_rules()).map_err(io::Error::other)?;
         let moved = move_nat_entries(node, &pod, &movable);
         remove_table(TableFamily::Inet, PAUSED_CONNECTIONS_TABLE).map_err(io::Error::other)?;
         moved?;
@@ -236,7 +236,7 @@ fn move_nat_entries(
 /// Outbound packets of a paused connection are dropped. Inbound packets bypass conntrack, because
 /// the node has already applied NAT. Set elements expire, so connections resume even if the agent
 /// dies.
-fn render_pause_ruleset() -> String {
+fn render_connection_pause_rules() -> String {
     let mut text = format!(
         "{}table inet {PAUSED_CONNECTIONS_TABLE} {{\n",
         format_delete_table_script("inet", PAUSED_CONNECTIONS_TABLE)

@@ -108,14 +108,14 @@ impl RoutingPlan {
             let mut same_source: HashMap<Option<IpNet>, usize> = HashMap::new();
             for source in same
                 .iter()
-                .filter_map(|rule| rule.source_if_mergeable(tunnel_table))
+                .filter_map(|rule| rule.source_prefix_if_mergeable(tunnel_table))
             {
                 *same_source.entry(source).or_default() += 1;
             }
             remaining -= same.len();
             let all = same.len();
             same.sort_by_cached_key(|rule| {
-                let source = rule.source_if_mergeable(tunnel_table);
+                let source = rule.source_prefix_if_mergeable(tunnel_table);
                 let count = source.and_then(|source| same_source.get(&source).copied());
                 let rank = match count {
                     Some(_) if source == previous_source => 0,
@@ -127,14 +127,14 @@ impl RoutingPlan {
             });
             previous_source = same
                 .last()
-                .and_then(|rule| rule.source_if_mergeable(tunnel_table));
+                .and_then(|rule| rule.source_prefix_if_mergeable(tunnel_table));
         }
         let mut compacted = Vec::new();
         let mut rest = list.as_slice();
         while let Some(first) = rest.first() {
-            let source = first.source_if_mergeable(tunnel_table);
+            let source = first.source_prefix_if_mergeable(tunnel_table);
             let same_source = rest.iter().take_while(|rule| {
-                source.is_some() && rule.source_if_mergeable(tunnel_table) == source
+                source.is_some() && rule.source_prefix_if_mergeable(tunnel_table) == source
             });
             let (run, after) = rest.split_at(same_source.count().max(1));
             let matched_later = |network: IpNet| {
@@ -218,7 +218,7 @@ impl RoutingRule {
     ///
     /// A rule can become a route if it matches only on addresses and selects `tunnel_table` or the
     /// main table.
-    fn source_if_mergeable(&self, tunnel_table: u32) -> Option<Option<IpNet>> {
+    fn source_prefix_if_mergeable(&self, tunnel_table: u32) -> Option<Option<IpNet>> {
         let by_addresses = Self {
             source: self.source,
             destination: self.destination,

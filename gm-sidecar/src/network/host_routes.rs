@@ -11,7 +11,7 @@ pub(super) const MAIN_TABLE_ID: u32 = 254;
 
 /// Maximum number of routes to examine in each third-party rule's table, when checking whether the
 /// rule lets traffic bypass encryption.
-const MAX_CHECKED_ROUTES: usize = 256;
+const MAX_CONFLICT_CHECK_ROUTES: usize = 256;
 
 /// A routing rule of the host that matches only on addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl HostRoutes {
                 let routes = self
                     .routes_for_rule(rule)
                     .filter(|route| !route.unprotected)
-                    .take(MAX_CHECKED_ROUTES);
+                    .take(MAX_CONFLICT_CHECK_ROUTES);
                 routes.map(|route| HostRule {
                     destination: route.network,
                     ..*rule

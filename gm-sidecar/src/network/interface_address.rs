@@ -11,7 +11,7 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, Add
 /// deprecated address (§5.5.4) is often a virtual IP that moves between gateways. A temporary
 /// address (RFC 8981) changes regularly, which forces re-registration. The `Secondary` flag covers
 /// both temporary IPv6 and secondary IPv4 addresses.
-const AVOIDED_ADDRESS_FLAGS: [AddressHeaderFlags; 3] = [
+const LOW_PRIORITY_ADDRESS_FLAGS: [AddressHeaderFlags; 3] = [
     AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed),
     AddressHeaderFlags::Deprecated,
     AddressHeaderFlags::Secondary,
@@ -27,14 +27,14 @@ pub(super) fn select_source_address(
         .iter()
         .filter_map(|found| Some((local_address(found)?, found.header.flags)))
         .filter(|(address, _)| address.is_ipv4() == remote.is_ipv4() && !is_link_local(*address))
-        .min_by_key(|(_, flags)| AVOIDED_ADDRESS_FLAGS.map(|avoided| flags.intersects(avoided)))
+        .min_by_key(|(_, flags)| LOW_PRIORITY_ADDRESS_FLAGS.map(|avoided| flags.intersects(avoided)))
         .map(|(address, _)| address)
 }
 
 /// Returns `(interface index, address with prefix)` for the addresses that the kernel may use as a
 /// source. Deprecated addresses come last.
 pub(super) fn usable_addresses(mut messages: Vec<AddressMessage>) -> Vec<(u32, IpNet)> {
-    let [unusable, deprecated, _] = AVOIDED_ADDRESS_FLAGS;
+    let [unusable, deprecated, _] = LOW_PRIORITY_ADDRESS_FLAGS;
     messages.retain(|message| !message.header.flags.intersects(unusable));
     messages.sort_by_key(|message| message.header.flags.intersects(deprecated));
     let parse = |message: &AddressMessage| {

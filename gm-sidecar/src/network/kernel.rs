@@ -35,7 +35,7 @@ impl RtnetlinkClient {
     }
 }
 
-async fn collect_dump<T>(
+async fn collect_netlink_dump<T>(
     items: impl Stream<Item = Result<T, rtnetlink::Error>>,
     action: &str,
 ) -> Result<Vec<T>, NetworkError> {

@@ -16,7 +16,7 @@ use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
 /// Maximum size of a protected multicast range whose groups the member joins in advance. In a
 /// larger range, the member joins a group only after an application does.
-const MAX_EAGER_JOIN_GROUPS: u128 = 16;
+const MAX_PREJOINED_MULTICAST_GROUPS: u128 = 16;
 
 /// A multicast membership: group address and interface index.
 type MulticastMembership = (IpAddr, u32);
@@ -56,7 +56,7 @@ impl MulticastMirror {
         if self.ranges.is_empty() && self.joined.is_empty() {
             return;
         }
-        let mut desired = self.groups_to_join_eagerly();
+        let mut desired = self.multicast_groups_to_prejoin();
         for (membership, users) in read_multicast_memberships() {
             let ours = usize::from(self.joined.contains_key(&membership));
             let (group, device) = membership;
@@ -86,14 +86,14 @@ impl MulticastMirror {
         }
     }
 
-    fn groups_to_join_eagerly(&self) -> BTreeSet<IpAddr> {
+    fn multicast_groups_to_prejoin(&self) -> BTreeSet<IpAddr> {
         let size = |range: &AddressRange| match *range {
             AddressRange::V4(first, last) => u128::from(u32::from(last).abs_diff(u32::from(first))),
             AddressRange::V6(first, last) => u128::from(last).abs_diff(u128::from(first)),
         };
         self.ranges
             .iter()
-            .filter(|range| size(range) < MAX_EAGER_JOIN_GROUPS)
+            .filter(|range| size(range) < MAX_PREJOINED_MULTICAST_GROUPS)
             .flat_map(AddressRange::cidr_prefixes)
             .flat_map(|network| network.hosts())
             .filter(IpAddr::is_multicast)

@@ -160,7 +160,7 @@ impl HostNetwork {
 
 impl RoutingParams {
     /// Returns the ID of the table that intercepts ESP for hosts behind this gateway.
-    pub(super) fn transit_table_id(&self) -> u32 {
+    pub(super) fn esp_intercept_table_id(&self) -> u32 {
         self.table.saturating_add(1)
     }
 
@@ -169,7 +169,7 @@ impl RoutingParams {
     /// The table is a copy of the main table, so that ESP has its own path MTU cache. With a shared
     /// cache, ESP would pick up the TUN device's smaller MTU from application traffic to the same
     /// peer. The inner and outer MTUs would then shrink in a feedback loop.
-    fn own_traffic_table_id(&self) -> u32 {
+    fn outer_packet_table_id(&self) -> u32 {
         self.table.saturating_sub(1)
     }
 }
@@ -224,7 +224,7 @@ impl RoutingPlan {
         for family in [Family::V4, Family::V6] {
             let list = |match_source| build_rules(plan, params, host, family, match_source);
             desired.rules.extend(list(false));
-            if needs_source_rules(plan, host, family) {
+            if needs_source_based_routing(plan, host, family) {
                 desired.by_source.extend(list(true));
             }
         }
@@ -234,7 +234,7 @@ impl RoutingPlan {
                 desired.add_tunnel_routes(&to_routing_selector(selector), params, host);
             }
         }
-        let table = params.own_traffic_table_id();
+        let table = params.outer_packet_table_id();
         let copies = host.main_routes.iter().cloned();
         desired
             .routes
@@ -298,7 +298,7 @@ fn build_rules(
     if !host.main_routes.is_empty() {
         rules.push(RoutingRule {
             mark: Some(params.mark),
-            ..RoutingRule::new(family, params.own_traffic_table_id())
+            ..RoutingRule::new(family, params.outer_packet_table_id())
         });
     }
     rules.extend([
@@ -427,7 +427,7 @@ pub(super) fn source_prefixes_to_match(
 ///
 /// The default list omits local source prefixes, so that it matches unbound sockets. It can
 /// therefore wrongly match forwarded packets, and packets from local addresses outside the policy.
-fn needs_source_rules(plan: &TrafficPlan, host: &HostNetwork, family: Family) -> bool {
+fn needs_source_based_routing(plan: &TrafficPlan, host: &HostNetwork, family: Family) -> bool {
     let own = || host.addresses.iter().chain(&host.other_addresses);
     plan.outbound_rules().any(|(_, selector)| {
         let outside = |address: &IpAddr| {

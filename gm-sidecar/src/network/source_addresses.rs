@@ -45,7 +45,7 @@ pub(super) fn build_source_address_map(
 /// destination in `sources`. Adds a more specific route if a subnet needs a different source.
 ///
 /// A route is left unchanged if the policy does not protect traffic from the new source address.
-pub(super) fn apply(
+pub(super) fn set_preferred_sources(
     routes: &mut Vec<Route>,
     sources: &BTreeMap<IpNet, IpAddr>,
     plan: &TrafficPlan,

@@ -33,10 +33,10 @@ const SOCKET_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// plugin keeps undoing the installation.
 const MIN_INSTALL_INTERVAL: Duration = Duration::from_millis(200);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
-const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const REPLACEMENT_AGENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an old agent tolerates an unreachable replacement after handing over its pods. The old
 /// agent then restarts and takes the pods back.
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
+const REPLACEMENT_AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// State shared by the agent's threads.
 struct Agent {
@@ -223,10 +223,10 @@ impl Agent {
     /// Monitors the newer agent that took over this node's pods, and shuts this agent down if the
     /// newer one disappears, as in a rollback. The kubelet then restarts this agent, which takes
     /// the pods back.
-    fn watch_successor(&self) {
+    fn monitor_replacement_agent(&self) {
         let mut last_seen = Instant::now();
-        while last_seen.elapsed() < SUCCESSOR_TIMEOUT {
-            thread::sleep(SUCCESSOR_POLL_INTERVAL);
+        while last_seen.elapsed() < REPLACEMENT_AGENT_TIMEOUT {
+            thread::sleep(REPLACEMENT_AGENT_POLL_INTERVAL);
             if UnixStream::connect(agent_api::socket_path()).is_ok() {
                 last_seen = Instant::now();
             }
@@ -262,7 +262,7 @@ impl Agent {
                 self.is_replaced.store(true, Ordering::Relaxed);
                 self.members.disable_spawning();
                 self.spawn_critical_thread("successor", |agent| {
-                    agent.watch_successor();
+                    agent.monitor_replacement_agent();
                     Ok(())
                 });
             }

@@ -37,8 +37,8 @@ impl CniInstaller {
         let primary = self.find_primary_config()?;
         let json = fs::read(&primary).map_err(NodeError::with_path(&primary))?;
         let (mut list, mut plugins) =
-            split_config(&json).map_err(|error| error.with_path(&primary))?;
-        self.inline_plugin_files(&mut list, &mut plugins)?;
+            parse_cni_config(&json).map_err(|error| error.with_path(&primary))?;
+        self.append_drop_in_plugins(&mut list, &mut plugins)?;
         // Remove any existing getvpn entry from the plugin list. Some CNI plugins, such as Cilium,
         // copy that entry into their own configuration file.
         plugins.retain(|plugin| plugin["type"] != PLUGIN_NAME);
@@ -57,7 +57,7 @@ impl CniInstaller {
         // such as a service mesh, may have added plugins to it.
         let installed = fs::read(&copy)
             .ok()
-            .and_then(|json| split_config(&json).ok());
+            .and_then(|json| parse_cni_config(&json).ok());
         if installed
             .is_some_and(|(_, plugins)| plugins.contains(&entry) || plugins.contains(&legacy_entry))
         {
@@ -73,7 +73,7 @@ impl CniInstaller {
 
     /// Appends the plugins from the drop-in files `<network name>/*.conf` (CNI 1.1) to `plugins`.
     /// Otherwise, the container runtime would run those plugins after getvpn.
-    fn inline_plugin_files(
+    fn append_drop_in_plugins(
         &self,
         list: &mut Value,
         plugins: &mut Vec<Value>,
@@ -93,7 +93,7 @@ impl CniInstaller {
         for path in paths {
             let json = fs::read(&path).map_err(NodeError::with_path(&path))?;
             plugins.extend(
-                split_config(&json)
+                parse_cni_config(&json)
                     .map_err(|error| error.with_path(&path))?
                     .1,
             );
@@ -167,7 +167,7 @@ impl CniInstaller {
 /// Splits a CNI configuration into its top-level fields and its plugin list. A single-plugin
 /// configuration yields a one-element list. The values stay raw JSON, because third-party settings
 /// are only copied.
-fn split_config(json: &[u8]) -> Result<(Value, Vec<Value>), CniConfigError> {
+fn parse_cni_config(json: &[u8]) -> Result<(Value, Vec<Value>), CniConfigError> {
     let mut config: Value = serde_json::from_slice(json)?;
     if config["type"].is_string() {
         let version = config["cniVersion"].as_str().unwrap_or(DEFAULT_CNI_VERSION);

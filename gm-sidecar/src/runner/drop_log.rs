@@ -16,7 +16,7 @@ pub(super) struct DropLogLimiter {
 
 impl DropLogLimiter {
     /// Returns the drop reasons that should be logged now, each with its number of new drops.
-    pub(super) fn take_drops_to_log(
+    pub(super) fn take_drop_counts_to_log(
         &mut self,
         now: Instant,
         counters: &[(DropReason, u64)],
@@ -60,7 +60,7 @@ mod tests {
                 (DropReason::Replayed, replayed),
                 (DropReason::Dummy, dummies),
             ];
-            drops.take_drops_to_log(start + Duration::from_secs(seconds), &counters)
+            drops.take_drop_counts_to_log(start + Duration::from_secs(seconds), &counters)
         };
         assert_eq!(poll(0, 0, 5), []);
         assert_eq!(poll(1, 2, 5), [(DropReason::Replayed, 2)]);

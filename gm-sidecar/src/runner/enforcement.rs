@@ -31,7 +31,7 @@ const ROUTES_READINESS_CHECK: &str = "routes";
 
 /// Limit on firewall reinstalls between two periodic firewall checks. Without it, a program that
 /// keeps changing the rules could starve the event loop.
-const MAX_RESTORES_PER_CHECK: u32 = 100;
+const MAX_FIREWALL_RESTORES_PER_INTERVAL: u32 = 100;
 
 /// Maximum number of flows to log whose destination matches a permit rule but whose source does
 /// not. Each flow is logged once.
@@ -289,7 +289,7 @@ impl PolicyEnforcer {
     /// because only the routes block plaintext while the table is missing.
     pub(super) fn restore_firewall(&mut self, change: Option<RulesetChange>) {
         if change != Some(RulesetChange::NatChainAdded) {
-            if self.restore_count >= MAX_RESTORES_PER_CHECK {
+            if self.restore_count >= MAX_FIREWALL_RESTORES_PER_INTERVAL {
                 return self.report_verification_failure(&"another program keeps changing them");
             }
             if change == Some(RulesetChange::Removed) || !self.inspect_firewall() {

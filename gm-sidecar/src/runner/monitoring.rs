@@ -24,7 +24,7 @@ const FULL_CHECK_INTERVAL_TICKS: u64 = 300;
 
 /// Low-water mark for an SA's unused IVs. Below it, the member obtains a new Sender-ID, which gives
 /// it a fresh IV range.
-const MIN_REMAINING_IVS: u64 = 1 << 24;
+const IV_EXHAUSTION_THRESHOLD: u64 = 1 << 24;
 
 /// Netlink event subscriptions. A field is `None` if its subscription failed.
 pub(super) struct KernelEvents {
@@ -168,13 +168,13 @@ impl Runner {
             .filter(|statistics| {
                 statistics
                     .remaining_ivs
-                    .is_some_and(|left| left < MIN_REMAINING_IVS)
+                    .is_some_and(|left| left < IV_EXHAUSTION_THRESHOLD)
             })
             .map(|statistics| statistics.spi)
             .collect();
         let now = clock::now();
         let counters = self.data_path.counters();
-        for (reason, packets) in self.drop_log.take_drops_to_log(now, &counters.drops) {
+        for (reason, packets) in self.drop_log.take_drop_counts_to_log(now, &counters.drops) {
             let reason = reason.label();
             runtime::log_event!(&messages::PACKETS_DROPPED, reason, packets);
         }

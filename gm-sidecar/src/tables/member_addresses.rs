@@ -157,7 +157,7 @@ fn update_migration_step_sets(
 ///
 /// `own_field` and `peer_field` are `saddr` and `daddr` for outbound packets, and the reverse for
 /// inbound packets. A packet stays unmarked if either address is in `plaintext_set`.
-fn render_marking_rules(
+fn render_fwmark_rules(
     chains: &mut String,
     own_field: &str,
     peer_field: &str,
@@ -223,8 +223,8 @@ fn render_chains(
         let _ = writeln!(by_networks, "{} accept", format_selector_match(selector));
     }
     let mut marking = String::new();
-    let outbound = render_marking_rules(&mut marking, "saddr", "daddr", SENDS_PLAINTEXT_SET);
-    let inbound = render_marking_rules(&mut marking, "daddr", "saddr", ACCEPTS_PLAINTEXT_SET);
+    let outbound = render_fwmark_rules(&mut marking, "saddr", "daddr", SENDS_PLAINTEXT_SET);
+    let inbound = render_fwmark_rules(&mut marking, "daddr", "saddr", ACCEPTS_PLAINTEXT_SET);
     // Two chains set the fwmark on outbound packets. `route` runs after Service DNAT. `leaving`
     // runs just before the firewall, and catches packets that were forwarded or whose mark was
     // overwritten.

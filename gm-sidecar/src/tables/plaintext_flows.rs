@@ -160,7 +160,7 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
             _ => entry.selector.clone(),
         };
         let reason = match entry.treatment {
-            FlowAction::Plaintext if is_reply_selector(&selector) => continue,
+            FlowAction::Plaintext if restricts_only_source_port(&selector) => continue,
             FlowAction::Plaintext => Exception,
             FlowAction::Protect { .. } => Migrating,
         };
@@ -200,7 +200,7 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
 ///
 /// Such a selector describes a server's replies. It must not apply to the side that opens a
 /// connection, which can pick any source port.
-fn is_reply_selector(selector: &Selector) -> bool {
+fn restricts_only_source_port(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT && selector.destination_ports == ANY_PORT
 }
 

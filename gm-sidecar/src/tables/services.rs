@@ -199,7 +199,7 @@ impl ServiceRuleParams {
         for (&(family, is_node_port), &levels) in &self.capacity_log2 {
             let ((ip, version), kind) = (
                 family_keywords(family),
-                map_and_chain_prefix((family, is_node_port)),
+                nftables_name_prefix((family, is_node_port)),
             );
             let (condition, key) = match is_node_port {
                 true => (format!("{ip} daddr @nodes_{version} "), String::new()),
@@ -263,7 +263,7 @@ fn frontend_kind(target: ServiceFrontend) -> ServiceFrontendKind {
 }
 
 /// Returns the prefix for nftables map and chain names, such as `service_ipv4`.
-fn map_and_chain_prefix((family, is_node_port): ServiceFrontendKind) -> String {
+fn nftables_name_prefix((family, is_node_port): ServiceFrontendKind) -> String {
     let scope = if is_node_port { "node" } else { "service" };
     format!("{scope}_{}", family_keywords(family).1)
 }
@@ -279,7 +279,7 @@ fn replace_endpoints(
     before: Option<&[SocketAddr]>,
     after: Option<&[SocketAddr]>,
 ) {
-    let kind = map_and_chain_prefix(frontend_kind(target));
+    let kind = nftables_name_prefix(frontend_kind(target));
     let number = target.protocol.number();
     let key = |index: Option<u32>| {
         let address = target.address.map(ElementField::Address).into_iter();

@@ -132,7 +132,7 @@ impl MemberIdentity {
     }
 
     /// Creates the marker that is added to a member's alternative names if it registered over GDOI.
-    pub(crate) fn new_gdoi_flag() -> Self {
+    pub(crate) fn new_gdoi_member_marker() -> Self {
         Self {
             id_type: REGISTERED_VIA_GDOI_MARKER,
             bytes: Vec::new(),
@@ -145,13 +145,13 @@ impl MemberIdentity {
     pub(crate) fn new_gdoi_capable_flag() -> Self {
         Self {
             id_type: HAS_GDOI_CREDENTIALS_MARKER,
-            ..Self::new_gdoi_flag()
+            ..Self::new_gdoi_member_marker()
         }
     }
 
     /// Returns the list of alternative names to store for a member: the certificate's identities
     /// except `self`. A final metadata entry holds the certificate's expiry time.
-    pub(crate) fn other_certificate_names_and_expiry(
+    pub(crate) fn alternative_names_with_expiry(
         &self,
         certificate: Option<&PeerCertificate>,
     ) -> Vec<Self> {
@@ -162,7 +162,7 @@ impl MemberIdentity {
         names.filter(|name| name != self).chain(expiry).collect()
     }
 
-    /// Returns whether this is the "registered over GDOI" marker ([`Self::new_gdoi_flag`]) rather
+    /// Returns whether this is the "registered over GDOI" marker ([`Self::new_gdoi_member_marker`]) rather
     /// than a real identity.
     pub(crate) fn is_gdoi_flag(&self) -> bool {
         self.id_type == REGISTERED_VIA_GDOI_MARKER

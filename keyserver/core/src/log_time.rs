@@ -218,7 +218,7 @@ impl LogClock {
     ///
     /// The time is derived from the timestamps in the Raft log, so a follower with a wrong wall
     /// clock cannot push the cluster's time forward.
-    pub fn time_on_secondary_at(&self, now: Instant) -> LogTime {
+    pub fn follower_time_at(&self, now: Instant) -> LogTime {
         if self.synced_to_primary {
             self.time_at(now)
         } else {
@@ -246,7 +246,7 @@ mod tests {
         let now = start + Duration::from_secs(20);
         clock.update_from_command(now, LogTime(11_000), false, None);
         clock.sync_to_primary(now);
-        assert_eq!(clock.time_on_secondary_at(now), LogTime(11_000));
+        assert_eq!(clock.follower_time_at(now), LogTime(11_000));
     }
 
     #[test]
@@ -280,15 +280,15 @@ mod tests {
         let mut clock = LogClock::new(start, 3_700_000, LogTime(100_000), 100_000);
         clock.handle_primary_change();
         assert_eq!(clock.time_at(start), LogTime(3_700_000));
-        assert_eq!(clock.time_on_secondary_at(start), LogTime(100_000));
+        assert_eq!(clock.follower_time_at(start), LogTime(100_000));
         clock.update_from_command(start, LogTime(101_000), true, None);
         let later = start + Duration::from_secs(7);
         assert_eq!(clock.time_at(later), LogTime(108_000));
-        assert_eq!(clock.time_on_secondary_at(later), LogTime(108_000));
+        assert_eq!(clock.follower_time_at(later), LogTime(108_000));
         // The new primary's time is behind this key server's extrapolated time.
         clock.handle_primary_change();
         assert_eq!(
-            clock.time_on_secondary_at(later),
+            clock.follower_time_at(later),
             LogTime(108_000),
             "no command from the new primary has been applied yet"
         );

@@ -12,9 +12,9 @@ use rtnetlink::packet_route::address::{AddressMessage, AddressScope};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
-use super::routing::{destination_of, has_preference_in_range, is_getvpn_rule, table_of};
+use super::routing::{route_destination, has_preference_in_range, is_getvpn_rule, route_table_id};
 use super::{
-    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_dump, to_ip_address, to_network_error,
+    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_netlink_dump, to_ip_address, to_network_error,
 };
 use crate::firewall::UplinkAddresses;
 use crate::network::NetworkError;
@@ -42,7 +42,7 @@ impl RtnetlinkClient {
     ) -> Result<(HostNetwork, usize), NetworkError> {
         let indices = self.interface_indices(interfaces).await?;
         let mut found =
-            collect_dump(self.handle.address().get().execute(), "show addresses").await?;
+            collect_netlink_dump(self.handle.address().get().execute(), "show addresses").await?;
         found.retain(|address| address.header.index != tun_index);
         let global = found.iter().filter(|it| {
             it.header.family == AddressFamily::Inet && it.header.scope == AddressScope::Universe
@@ -76,7 +76,7 @@ impl RtnetlinkClient {
             for route in self.list_routes(family).await? {
                 if route.header.protocol == ROUTE_PROTOCOL {
                     ours += 1;
-                } else if table_of(&route) != LOCAL_TABLE_ID {
+                } else if route_table_id(&route) != LOCAL_TABLE_ID {
                     // Detect third-party routes that point at the TUN device. This can happen if an
                     // IPv6 route is added without `dev`, because the kernel then resolves the
                     // gateway through our routing rules.
@@ -85,9 +85,9 @@ impl RtnetlinkClient {
                         .iter()
                         .any(|it| matches!(it, RouteAttribute::Gateway(_)));
                     if has_gateway && route.attributes.contains(&RouteAttribute::Oif(tun_index)) {
-                        looping_route = destination_of(&route);
+                        looping_route = route_destination(&route);
                     }
-                    let table = routing.tables.entry(table_of(&route)).or_default();
+                    let table = routing.tables.entry(route_table_id(&route)).or_default();
                     table.extend(classify_route(&route, &indices, &addresses));
                 }
             }
@@ -135,7 +135,7 @@ impl RtnetlinkClient {
         let mut routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let all = self.list_routes(family).await?;
-            let main = all.iter().filter(|route| table_of(route) == MAIN_TABLE_ID);
+            let main = all.iter().filter(|route| route_table_id(route) == MAIN_TABLE_ID);
             routes.extend(main.filter_map(parse_route_message));
         }
         routes.sort_by_key(|(metric, _)| *metric);
@@ -147,7 +147,7 @@ impl RtnetlinkClient {
         &self,
     ) -> Result<Vec<u32>, NetworkError> {
         let mut found =
-            collect_dump(self.handle.address().get().execute(), "show addresses").await?;
+            collect_netlink_dump(self.handle.address().get().execute(), "show addresses").await?;
         found.retain(|found| local_address(found).is_some_and(|address| !is_link_local(address)));
         Ok(found.iter().map(|found| found.header.index).collect())
     }
@@ -159,7 +159,7 @@ impl RtnetlinkClient {
     ) -> Result<Vec<AddressMessage>, NetworkError> {
         let index = self.interface_index(interface).await?;
         let request = self.handle.address().get().set_link_index_filter(index);
-        collect_dump(request.execute(), "show addresses").await
+        collect_netlink_dump(request.execute(), "show addresses").await
     }
 
     pub(in crate::network) async fn source_address_for(
@@ -221,7 +221,7 @@ fn classify_route(
     if !has_egress || devices.contains(&LOOPBACK_INDEX) {
         return None;
     }
-    let network = destination_of(route)?;
+    let network = route_destination(route)?;
     let unprotected = !devices.iter().any(|device| protected.contains(device));
     // For IPv4, the kernel prefers an address in the gateway's subnet.
     let neighbour = gateway.filter(IpAddr::is_ipv4).unwrap_or(network.addr());
@@ -287,7 +287,7 @@ fn parse_rule(message: &RuleMessage) -> Option<HostRule> {
 /// Converts a netlink route message to `(metric, route)`. Anything other than a simple unicast
 /// route with one next hop becomes a `throw` route.
 fn parse_route_message(route: &RouteMessage) -> Option<(u32, Route)> {
-    let destination = destination_of(route).filter(|it| !is_link_local(it.addr()))?;
+    let destination = route_destination(route).filter(|it| !is_link_local(it.addr()))?;
     let (mut device, mut gateway, mut mtu, mut preferred_source) = (None, None, None, None);
     let (mut metric, mut is_simple) = (0, route.header.kind == RouteType::Unicast);
     for attribute in &route.attributes {

@@ -11,7 +11,7 @@ use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkMessage,
 };
 
-use super::{RtnetlinkClient, check_netlink_result, collect_dump, extract_errno, to_network_error};
+use super::{RtnetlinkClient, check_netlink_result, collect_netlink_dump, extract_errno, to_network_error};
 use crate::network::NetworkError;
 use crate::network::link_attributes::{link_kind, link_name};
 
@@ -76,7 +76,7 @@ impl RtnetlinkClient {
     }
 
     pub(in crate::network) async fn list_links(&self) -> Result<Vec<LinkMessage>, NetworkError> {
-        collect_dump(self.handle.link().get().execute(), "show interfaces").await
+        collect_netlink_dump(self.handle.link().get().execute(), "show interfaces").await
     }
 
     async fn link_by_name(&self, interface: &str) -> Result<LinkMessage, NetworkError> {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 
-use super::routing::table_of;
+use super::routing::route_table_id;
 use super::{RtnetlinkClient, to_ip_address};
 use crate::network::NetworkError;
 use crate::network::routing_plan::{MAIN_TABLE_ID, is_link_local};
@@ -19,7 +19,7 @@ impl RtnetlinkClient {
             let routes = self.list_routes(family).await?;
             let main = routes
                 .iter()
-                .filter(|route| table_of(route) == MAIN_TABLE_ID);
+                .filter(|route| route_table_id(route) == MAIN_TABLE_ID);
             found.extend(main.flat_map(gateway_addresses));
         }
         found.retain(|address| !is_link_local(*address));

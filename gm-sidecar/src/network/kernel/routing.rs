@@ -14,7 +14,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, Rule
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 
 use super::{
-    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, check_netlink_result, collect_dump,
+    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, check_netlink_result, collect_netlink_dump,
     to_ip_address,
 };
 use crate::network::NetworkError;
@@ -83,7 +83,7 @@ impl RtnetlinkClient {
     ) -> Result<(), NetworkError> {
         self.remove_rules(|_| true).await?;
         self.remove_routes(|route| {
-            let in_our_tables = table_of(route) == table || table_of(route) == table + 1;
+            let in_our_tables = route_table_id(route) == table || route_table_id(route) == table + 1;
             route.header.protocol == ROUTE_PROTOCOL || in_our_tables
         })
         .await
@@ -103,7 +103,7 @@ impl RtnetlinkClient {
         })
         .await?;
         self.remove_routes(|found| {
-            let (table, destination) = (table_of(found), destination_of(found));
+            let (table, destination) = (route_table_id(found), route_destination(found));
             found.header.protocol == ROUTE_PROTOCOL
                 && !routes
                     .iter()
@@ -153,7 +153,7 @@ impl RtnetlinkClient {
         let mut rules = Vec::new();
         for version in [IpVersion::V4, IpVersion::V6] {
             rules.extend(
-                collect_dump(self.handle.rule().get(version).execute(), "show rules").await?,
+                collect_netlink_dump(self.handle.rule().get(version).execute(), "show rules").await?,
             );
         }
         Ok(rules)
@@ -165,7 +165,7 @@ impl RtnetlinkClient {
     ) -> Result<Vec<RouteMessage>, NetworkError> {
         let mut request = RouteMessage::default();
         request.header.address_family = family;
-        let found = collect_dump(self.handle.route().get(request).execute(), "show routes").await;
+        let found = collect_netlink_dump(self.handle.route().get(request).execute(), "show routes").await;
         let mut routes = found?;
         // Ignore cloned routes, which are transient per-destination cache entries.
         routes.retain(|route| !route.header.flags.contains(RouteFlags::Cloned));
@@ -277,7 +277,7 @@ fn build_route_message(route: &Route, tun: u32) -> RouteMessage {
 }
 
 /// Returns the destination prefix of `route`.
-pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
+pub(super) fn route_destination(route: &RouteMessage) -> Option<IpNet> {
     let explicit = route
         .attributes
         .iter()
@@ -294,7 +294,7 @@ pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
     IpNet::new(address, route.header.destination_prefix_length).ok()
 }
 
-pub(super) fn table_of(route: &RouteMessage) -> u32 {
+pub(super) fn route_table_id(route: &RouteMessage) -> u32 {
     let explicit = route
         .attributes
         .iter()

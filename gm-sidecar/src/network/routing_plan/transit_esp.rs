@@ -38,7 +38,7 @@ pub(super) fn build_rules(
             ..RoutingRule::new(family, MAIN_TABLE_ID)
         };
         let intercepted = RoutingRule {
-            table: params.transit_table_id(),
+            table: params.esp_intercept_table_id(),
             ..arriving.clone()
         };
         for selector in inbound_bypass_selectors(plan).filter(|it| it.family() == family) {
@@ -132,7 +132,7 @@ pub(super) fn add_routes(
             desired
                 .routes
                 .extend(parts.map(|(destination, behind)| Route {
-                    table: params.transit_table_id(),
+                    table: params.esp_intercept_table_id(),
                     destination,
                     kind: if behind {
                         RouteKind::Local

@@ -305,7 +305,7 @@ impl RekeyDraft<'_> {
         sa.excluded = excluded.iter().copied().map(ExcludedMember::from).collect();
         let in_current_epoch = excluded.iter().filter(|it| it.epoch == group.epoch);
         let excluded_leaves: Vec<u32> = in_current_epoch.map(|member| member.leaf).collect();
-        let change = plan_tree_exclusion(
+        let change = plan_lkh_member_removal(
             tree,
             &excluded_leaves,
             group.members.former_member_leaves(),
@@ -445,7 +445,7 @@ impl RekeyDraft<'_> {
 /// The update covers every leaf in `required`. It also covers as many leaves of `departed` members
 /// as fit in the message, lowest first. The rest wait for the next rekey, so that they cannot delay
 /// an eviction.
-fn plan_tree_exclusion(
+fn plan_lkh_member_removal(
     tree: &KeyTree,
     required: &[u32],
     departed: &BTreeSet<u32>,

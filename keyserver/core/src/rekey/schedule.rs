@@ -118,7 +118,7 @@ pub(super) fn needs_volume_rekey(group: &Group, chain: Option<&KeyChain>, time: 
 
 /// Returns the time at which the next traffic key activates. This is the old key's expiry time
 /// minus the deactivation delay. During the overlap, the old key can still decrypt packets.
-pub(super) fn successor_activation_time(group: &GroupPolicy, expires_at: LogTime) -> LogTime {
+pub(super) fn next_key_activation_time(group: &GroupPolicy, expires_at: LogTime) -> LogTime {
     expires_at.minus_millis(u64::from(group.deactivation_delay_ms))
 }
 
@@ -143,7 +143,7 @@ pub(super) fn next_key_due_time(group: &GroupPolicy, chain: Option<&KeyChain>) -
     };
     let prestaged = usize::from(group.prestaged_keys);
     match prestaged.checked_sub(1) {
-        None => successor_activation_time(group, last.ends).minus_millis(rekey_lead_time_ms(group)),
+        None => next_key_activation_time(group, last.ends).minus_millis(rekey_lead_time_ms(group)),
         Some(_) => live
             .len()
             .checked_sub(prestaged)

@@ -257,7 +257,7 @@ impl KeyServer {
                 if key_encryption_key {
                     self.queue_key_change(group_id, KeyChange::RotateKek, None);
                 }
-                self.queue_admin_change(group_id, KeyChange::Trigger { replace })
+                self.queue_admin_key_change(group_id, KeyChange::Trigger { replace })
             }
             AdminRequest::Evict { group, member } => {
                 let (group_id, state) = self.find_group(&group)?;
@@ -272,7 +272,7 @@ impl KeyServer {
                         .respond_immediately(self.build_already_evicted_response(group_id)));
                 }
                 let others = Vec::new();
-                self.queue_admin_change(group_id, KeyChange::Evict { identity, others })
+                self.queue_admin_key_change(group_id, KeyChange::Evict { identity, others })
             }
             AdminRequest::EvictTogether {
                 group,
@@ -289,7 +289,7 @@ impl KeyServer {
                 };
                 let identity = find(member)?;
                 let others = others.into_iter().map(find).collect::<Result<_, _>>()?;
-                self.queue_admin_change(group_id, KeyChange::Evict { identity, others })
+                self.queue_admin_key_change(group_id, KeyChange::Evict { identity, others })
             }
             AdminRequest::Admit { group, member } => {
                 let (group_id, state) = self.find_group(&group)?;
@@ -365,13 +365,13 @@ impl KeyServer {
         let known = self.state.group(policy.group_id);
         match known.filter(|group| group.policy.name == policy.name && group.rekey_sa.is_some()) {
             Some(_) => {
-                self.queue_admin_change(policy.group_id, KeyChange::Policy(Box::new(policy)))
+                self.queue_admin_key_change(policy.group_id, KeyChange::Policy(Box::new(policy)))
             }
             None => self.propose_admin_action(now, Action::PutGroup(Box::new(policy)), entropy),
         }
     }
 
-    fn queue_admin_change(&mut self, group_id: u32, change: KeyChange) -> AdminRequestId {
+    fn queue_admin_key_change(&mut self, group_id: u32, change: KeyChange) -> AdminRequestId {
         let ticket = self.admin_requests.add_pending_request(None);
         self.queue_key_change(group_id, change, Some(ticket));
         ticket

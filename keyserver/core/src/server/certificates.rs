@@ -21,7 +21,7 @@ use crate::state::command::{Action, Command, ExcludedMember, RegisterParams, Rek
 const CERTIFICATE_EXPIRY_GRACE_MS: u64 = 10_000;
 /// Minimum time between two removals of expired members. Certificates that expire in between are
 /// batched into one key change.
-const MIN_REMOVAL_INTERVAL: Duration = Duration::from_secs(60);
+const MIN_MEMBER_REMOVAL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Upcoming expiry times of member certificates. Only the primary tracks them.
 #[derive(Debug, Default)]
@@ -142,7 +142,7 @@ impl KeyServer {
             }
         }
         if !expired.is_empty() {
-            expiries.not_before = Some(now + MIN_REMOVAL_INTERVAL);
+            expiries.not_before = Some(now + MIN_MEMBER_REMOVAL_INTERVAL);
         }
         for (group_id, registration_ids) in expired {
             let (group, state) = (self.group_name(group_id), self.state.group(group_id));

@@ -221,8 +221,8 @@ impl KeyServer {
         let gdoi = group.and_then(|group| group.policy.registration.gdoi);
         let needs_sender_ids = group.is_none_or(|group| group.policy.needs_sender_ids());
         let mut other_names =
-            (offer.identity).other_certificate_names_and_expiry(offer.request.certificate.as_ref());
-        other_names.push(MemberIdentity::new_gdoi_flag());
+            (offer.identity).alternative_names_with_expiry(offer.request.certificate.as_ref());
+        other_names.push(MemberIdentity::new_gdoi_member_marker());
         let register = RegisterParams {
             group_id: offer.group_id,
             identity: offer.identity.clone(),

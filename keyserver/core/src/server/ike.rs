@@ -186,7 +186,7 @@ impl KeyServer {
             return Ok(None);
         }
         let certificate = request.certificate.as_ref();
-        let mut other_names = identity.other_certificate_names_and_expiry(certificate);
+        let mut other_names = identity.alternative_names_with_expiry(certificate);
         if registration::is_gdoi_capable(group, identity, certificate) {
             other_names.push(MemberIdentity::new_gdoi_capable_flag());
         }

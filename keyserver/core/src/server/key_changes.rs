@@ -113,7 +113,7 @@ impl KeyServer {
             self.start_next_rekey(now, *group_id, entropy);
             self.timers.set_deadline(
                 *group_id,
-                self.next_key_change_or_resync_time(now, *group_id),
+                self.next_rekey_deadline(now, *group_id),
             );
         }
     }
@@ -133,7 +133,7 @@ impl KeyServer {
         let request = work.queued.pop_front_if(|_| group.can_start_key_change());
         if request.is_none()
             && self
-                .next_key_change_or_resync_time(now, group_id)
+                .next_rekey_deadline(now, group_id)
                 .is_none_or(|due| due > now)
         {
             return;
@@ -229,7 +229,7 @@ impl KeyServer {
     /// Returns when a group next needs a rekey, either to change keys or to resynchronise the
     /// members' anti-replay clocks. Returns `None` if nothing is scheduled or a key change is being
     /// committed.
-    fn next_key_change_or_resync_time(&self, now: Instant, group_id: u32) -> Option<Instant> {
+    fn next_rekey_deadline(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let scheduled = self.next_key_change_time(now, group_id)?;
         let ready = self
             .state

@@ -162,7 +162,7 @@ impl KeyServer {
                 self.proposals.poll(None, is_tick)
             }
             (Role::Secondary { .. }, _) => {
-                let time = self.clock.time_on_secondary_at(self.applied_at);
+                let time = self.clock.follower_time_at(self.applied_at);
                 self.proposals.poll(Some(time), |_| true)
             }
             (Role::Primary | Role::NoQuorum, _) => self.proposals.poll(None, |_| true),

@@ -15,7 +15,7 @@ use super::KeyServer;
 /// A slow or failed key server must not hold up a rekey. Senders switch keys after the activation
 /// delay, whether or not all receivers have the new keys.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
-const ACTIVATION_DELAY_DIVISOR: u32 = 4;
+const REPLICATION_TIMEOUT_DIVISOR: u32 = 4;
 
 /// One group's rekeys that are waiting for replication, oldest first.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ impl ReplicationQueue {
             number,
             exclusion_notices,
             index,
-            deadline: now + REPLICATION_TIMEOUT.min(activation / ACTIVATION_DELAY_DIVISOR),
+            deadline: now + REPLICATION_TIMEOUT.min(activation / REPLICATION_TIMEOUT_DIVISOR),
         });
     }
 

@@ -86,7 +86,7 @@ impl KeyServer {
     pub(super) fn outgoing_message_timestamp(&self, now: Instant) -> LogTime {
         match self.role {
             Role::Primary => self.clock.time_at(now),
-            Role::Secondary { .. } | Role::NoQuorum => self.clock.time_on_secondary_at(now),
+            Role::Secondary { .. } | Role::NoQuorum => self.clock.follower_time_at(now),
         }
     }
 

@@ -46,10 +46,10 @@ pub(super) fn build_groupkey_push(
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
     let force_reregistration = force_reregistration
         || policy.registration.gdoi.is_none()
-        || changes_overlapping_sas(&group.policy, policy)
+        || may_move_traffic_between_sas(&group.policy, policy)
         // A GROUPKEY-PUSH cannot change the activation time of a key that members already have.
         || !rekey.rescheduled.is_empty()
-        || excludes_kek_holder(group, rekey);
+        || removes_member_with_gdoi_kek(group, rekey);
     let (deletes, payloads) = if force_reregistration || rekey.reason == RekeyReason::Epoch {
         // Delete all keys, which makes every GDOI member re-register. This is the only way to lock
         // a GDOI member out.
@@ -80,7 +80,7 @@ pub(super) fn build_groupkey_push(
 
 /// Returns whether a policy change can move traffic from one SA to another. A GROUPKEY-PUSH cannot
 /// express that, because members learn the order of the SAs only at registration.
-fn changes_overlapping_sas(old: &GroupPolicy, new: &GroupPolicy) -> bool {
+fn may_move_traffic_between_sas(old: &GroupPolicy, new: &GroupPolicy) -> bool {
     let [old, new] = [old, new].map(|policy| {
         let rules = policy
             .security_associations
@@ -105,7 +105,7 @@ fn changes_overlapping_sas(old: &GroupPolicy, new: &GroupPolicy) -> bool {
 ///
 /// An identity can be evicted while it is not registered (remote port 0). It always counts, because
 /// it may have used GDOI in the past.
-fn excludes_kek_holder(group: &Group, rekey: &Rekey) -> bool {
+fn removes_member_with_gdoi_kek(group: &Group, rekey: &Rekey) -> bool {
     let mut excluded = rekey.excluded_members();
     let may_know_kek = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
     excluded.any(|it| it.remote.port() == 0 || may_know_kek(it.registration_id))

@@ -17,9 +17,9 @@ const MAX_REKEY_COALESCING_WINDOW_MS: u64 = 1_000;
 
 /// Minimum number of SPIs to skip if the key server may have been restored from a disk or VM
 /// snapshot. Members may still use SPIs that were allocated after the snapshot. A random number
-/// below `SKIPPED_SPIS_JITTER` is added.
-const MIN_SKIPPED_SPIS: usize = 1_024;
-const SKIPPED_SPIS_JITTER: usize = 3_072;
+/// below `SPI_SKIP_JITTER` is added.
+const MIN_SPIS_TO_SKIP_AFTER_RESTORE: usize = 1_024;
+const SPI_SKIP_JITTER: usize = 3_072;
 
 impl RekeyDraft<'_> {
     /// Skips ahead in the SPI sequence, in case the state was restored from an old disk or VM
@@ -40,8 +40,8 @@ impl RekeyDraft<'_> {
         let encrypts_ipv6 = slot.association.chains.contains_key(&6);
         let mut random = [0; 2];
         self.entropy.fill(&mut random);
-        let extra = usize::from(u16::from_be_bytes(random)) % SKIPPED_SPIS_JITTER;
-        let skipped = self.spis.by_ref().take(MIN_SKIPPED_SPIS + extra);
+        let extra = usize::from(u16::from_be_bytes(random)) % SPI_SKIP_JITTER;
+        let skipped = self.spis.by_ref().take(MIN_SPIS_TO_SKIP_AFTER_RESTORE + extra);
         self.rekey
             .traffic_keys
             .extend(skipped.map(|spi| NewTrafficKey {
@@ -131,7 +131,7 @@ impl RekeyDraft<'_> {
                 .flat_map(|chain| chain.upcoming_keys(activation_time))
             {
                 let activates = last_expiry.map_or(activation_time, |expires_at| {
-                    schedule::successor_activation_time(self.policy, expires_at)
+                    schedule::next_key_activation_time(self.policy, expires_at)
                 });
                 let expires_at = activates.plus_millis(policy.lifetime_ms);
                 staged += usize::from(last_expiry.is_some());
@@ -177,7 +177,7 @@ impl RekeyDraft<'_> {
         for _ in staged..target_count {
             last_expiry = self.add_traffic_key(
                 slot,
-                schedule::successor_activation_time(self.policy, last_expiry).max(earliest),
+                schedule::next_key_activation_time(self.policy, last_expiry).max(earliest),
             )?;
         }
         Ok(())
