@@ -12,7 +12,7 @@ use crate::wire::IkeSpi;
 use crate::{Entropy, Secret};
 
 /// Length of a cookie secret in bytes.
-const SECRET_LENGTH: usize = 32;
+const COOKIE_SECRET_LENGTH: usize = 32;
 
 struct CookieSecret {
     version: u8,
@@ -33,7 +33,7 @@ impl CookieGenerator {
     pub(crate) fn new(now: Instant, lifetime: Duration, entropy: &mut dyn Entropy) -> Self {
         let current = CookieSecret {
             version: 0,
-            secret: Secret::random(SECRET_LENGTH, entropy),
+            secret: Secret::random(COOKIE_SECRET_LENGTH, entropy),
         };
         Self {
             current,
@@ -52,7 +52,7 @@ impl CookieGenerator {
         let version = self.current.version.wrapping_add(1);
         let fresh = CookieSecret {
             version,
-            secret: Secret::random(SECRET_LENGTH, entropy),
+            secret: Secret::random(COOKIE_SECRET_LENGTH, entropy),
         };
         let previous = std::mem::replace(&mut self.current, fresh);
         self.previous = (!stale).then_some(previous);

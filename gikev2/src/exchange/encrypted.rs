@@ -19,7 +19,7 @@ impl EncryptedPayload<'_> {
     pub fn open(&self, key: &AeadKey) -> Result<PayloadChain, OpenError> {
         Ok(PayloadChain {
             first: self.first_inner,
-            bytes: open_padded(key, self.associated_data, self.body)?,
+            bytes: decrypt_and_unpad(key, self.associated_data, self.body)?,
         })
     }
 }
@@ -30,12 +30,12 @@ impl EncryptedFragment<'_> {
     /// # Errors
     /// [`OpenError`], in which case the fragment must be dropped silently.
     pub fn open(&self, key: &AeadKey) -> Result<Zeroizing<Vec<u8>>, OpenError> {
-        open_padded(key, self.associated_data, self.body)
+        decrypt_and_unpad(key, self.associated_data, self.body)
     }
 }
 
 /// Verifies and decrypts `body` (IV, ciphertext and ICV) and removes the padding.
-pub(crate) fn open_padded(
+pub(crate) fn decrypt_and_unpad(
     key: &AeadKey,
     associated_data: &[u8],
     body: &[u8],
@@ -66,7 +66,7 @@ pub fn seal(
 ) -> Result<Vec<u8>, WriteError> {
     let length = chain.bytes.len().saturating_add(ENCRYPTED_PAYLOAD_OVERHEAD);
     let mut message = encode_headers(header, PayloadType::ENCRYPTED, [chain.first.0, 0], length)?;
-    seal_padded(&mut message, key, iv, &chain.bytes)?;
+    pad_and_encrypt(&mut message, key, iv, &chain.bytes)?;
     Ok(message)
 }
 
@@ -103,7 +103,7 @@ pub fn seal_fragment(
     let mut message = encode_headers(header, PayloadType::ENCRYPTED_FRAGMENT, head, length)?;
     message.extend_from_slice(&position.number.to_be_bytes());
     message.extend_from_slice(&position.total.to_be_bytes());
-    seal_padded(&mut message, key, iv, chunk)?;
+    pad_and_encrypt(&mut message, key, iv, chunk)?;
     Ok(message)
 }
 
@@ -132,7 +132,7 @@ fn encode_headers(
 
 /// Encrypts `plaintext` followed by a Pad Length of zero. Appends the IV, ciphertext and ICV to
 /// `message`. The bytes already in `message` are the associated data.
-pub(crate) fn seal_padded(
+pub(crate) fn pad_and_encrypt(
     message: &mut Vec<u8>,
     key: &AeadKey,
     iv: [u8; IV_LENGTH],

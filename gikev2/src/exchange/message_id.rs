@@ -6,7 +6,7 @@
 
 /// The position of a request's Message ID relative to the receive window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WindowPosition {
+pub(crate) enum MessageIdStatus {
     /// A new request with the expected Message ID.
     Next,
     /// A retransmission of the previous request. The response may still be pending.
@@ -28,13 +28,13 @@ impl ReceiveWindow {
     }
 
     /// Returns the position of `message_id` relative to the window.
-    pub(crate) fn classify_message_id(&self, message_id: u32) -> WindowPosition {
+    pub(crate) fn classify_message_id(&self, message_id: u32) -> MessageIdStatus {
         if message_id == self.next {
-            WindowPosition::Next
+            MessageIdStatus::Next
         } else if self.next.checked_sub(1) == Some(message_id) {
-            WindowPosition::Retransmitted
+            MessageIdStatus::Retransmitted
         } else {
-            WindowPosition::Outside
+            MessageIdStatus::Outside
         }
     }
 
@@ -72,13 +72,13 @@ mod tests {
     #[test]
     fn only_the_next_and_the_last_request_are_inside_the_window() {
         let mut window = ReceiveWindow::starting_at(1);
-        assert_eq!(window.classify_message_id(1), WindowPosition::Next);
-        assert_eq!(window.classify_message_id(0), WindowPosition::Retransmitted);
+        assert_eq!(window.classify_message_id(1), MessageIdStatus::Next);
+        assert_eq!(window.classify_message_id(0), MessageIdStatus::Retransmitted);
         window.advance();
-        assert_eq!(window.classify_message_id(0), WindowPosition::Outside);
-        assert_eq!(window.classify_message_id(1), WindowPosition::Retransmitted);
-        assert_eq!(window.classify_message_id(2), WindowPosition::Next);
-        assert_eq!(window.classify_message_id(3), WindowPosition::Outside);
+        assert_eq!(window.classify_message_id(0), MessageIdStatus::Outside);
+        assert_eq!(window.classify_message_id(1), MessageIdStatus::Retransmitted);
+        assert_eq!(window.classify_message_id(2), MessageIdStatus::Next);
+        assert_eq!(window.classify_message_id(3), MessageIdStatus::Outside);
     }
 
     #[test]
@@ -88,6 +88,6 @@ mod tests {
         assert_eq!(counter.allocate(), None);
         let mut window = ReceiveWindow::starting_at(u32::MAX);
         window.advance();
-        assert_eq!(window.classify_message_id(0), WindowPosition::Outside);
+        assert_eq!(window.classify_message_id(0), MessageIdStatus::Outside);
     }
 }

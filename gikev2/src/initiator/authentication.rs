@@ -105,7 +105,7 @@ impl Initiator {
         };
         sa.transcript = Transcript::default();
         let authenticated_sa = Box::new(AuthenticatedSa {
-            keyed_sa: *sa,
+            ike_sa_with_keys: *sa,
             identity,
             registered: false,
         });

@@ -6,7 +6,7 @@ use std::time::Instant;
 use crate::Entropy;
 use crate::crypto::digest::sha256;
 use crate::exchange::key_schedule::Role;
-use crate::exchange::message_id::WindowPosition;
+use crate::exchange::message_id::MessageIdStatus;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::protect::{self, DecryptOutcome};
 use crate::wire::payload::PayloadChain;
@@ -34,7 +34,7 @@ impl Initiator {
         parameters: RegistrationParameters,
         entropy: &mut dyn Entropy,
     ) -> bool {
-        let sa = self.state.keyed_sa();
+        let sa = self.state.ike_sa_with_keys();
         let Some(sa) = sa.filter(|sa| sa.schedule.suite().key_wrap) else {
             return false;
         };
@@ -107,7 +107,7 @@ impl Initiator {
             }
         };
         let sent = self
-            .send_request(&mut cx, &mut authenticated_sa.keyed_sa, exchange, payloads)
+            .send_request(&mut cx, &mut authenticated_sa.ike_sa_with_keys, exchange, payloads)
             .is_ok();
         self.state = State::Established(
             authenticated_sa,
@@ -125,7 +125,7 @@ impl Initiator {
         {
             return;
         }
-        let Some(IkeSaWithKeys { schedule, peer, .. }) = self.state.keyed_sa() else {
+        let Some(IkeSaWithKeys { schedule, peer, .. }) = self.state.ike_sa_with_keys() else {
             return;
         };
         if matches!(message.protected, Some(ProtectedPayload::Fragment(_))) && !peer.fragmentation {
@@ -189,8 +189,8 @@ impl Initiator {
     ) {
         let header = message.header;
         match self.window.classify_message_id(header.message_id) {
-            WindowPosition::Outside => return,
-            WindowPosition::Retransmitted => {
+            MessageIdStatus::Outside => return,
+            MessageIdStatus::Retransmitted => {
                 if let Some(cached) = &self.cached_response
                     && cached.message_id == header.message_id
                     && self.last_request_hash == sha256(&[bytes])
@@ -201,12 +201,12 @@ impl Initiator {
                 }
                 return;
             }
-            WindowPosition::Next => {}
+            MessageIdStatus::Next => {}
         }
         let State::Established(authenticated_sa, _) = &self.state else {
             return;
         };
-        let IkeSaWithKeys { schedule, peer, .. } = &authenticated_sa.keyed_sa;
+        let IkeSaWithKeys { schedule, peer, .. } = &authenticated_sa.ike_sa_with_keys;
         let is_unfragmented = matches!(message.protected, Some(ProtectedPayload::Unfragmented(_)));
         let allowed = match header.exchange {
             // Ignore INFORMATIONAL and CREATE_CHILD_SA requests if they are fragmented. Valid
@@ -272,7 +272,7 @@ impl Initiator {
             return;
         };
         let Ok(datagrams) = authenticated_sa
-            .keyed_sa
+            .ike_sa_with_keys
             .schedule
             .seal(&header, &chain, None)
         else {

@@ -26,7 +26,7 @@ impl Initiator {
     /// Returns the current keys, or `None` before IKE_SA_INIT completes or after the SA is closed.
     /// Debug builds only.
     pub fn export_ike_sa_keys(&self) -> Option<ExportedIkeSaKeys> {
-        let schedule = &self.state.keyed_sa()?.schedule;
+        let schedule = &self.state.ike_sa_with_keys()?.schedule;
         let [derivation, initiator_encryption, responder_encryption] = schedule.export_keys();
         Some(ExportedIkeSaKeys {
             initiator_spi: self.initiator_spi,

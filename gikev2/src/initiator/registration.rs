@@ -20,7 +20,7 @@ pub(super) fn parse_registration_response(
     parameters: &RegistrationParameters,
     response: Payloads,
 ) -> Result<Registration, InitiatorError> {
-    let IkeSaWithKeys { schedule, peer, .. } = &authenticated_sa.keyed_sa;
+    let IkeSaWithKeys { schedule, peer, .. } = &authenticated_sa.ike_sa_with_keys;
     let registration_id = response
         .find_notify(NotifyType::GETVPN_REGISTRATION_ID)
         .filter(|_| peer.is_getvpn)

@@ -23,10 +23,10 @@ pub(super) enum State {
 
 impl State {
     /// Returns the IKE SA, or `None` during IKE_SA_INIT and after the SA is closed.
-    pub(super) fn keyed_sa(&self) -> Option<&IkeSaWithKeys> {
+    pub(super) fn ike_sa_with_keys(&self) -> Option<&IkeSaWithKeys> {
         match self {
             Self::Intermediate(sa, _) | Self::Authenticating(sa) => Some(sa),
-            Self::Established(authenticated_sa, _) => Some(&authenticated_sa.keyed_sa),
+            Self::Established(authenticated_sa, _) => Some(&authenticated_sa.ike_sa_with_keys),
             Self::SaInit(_) | Self::Closed => None,
         }
     }
@@ -61,7 +61,7 @@ pub(super) struct IkeSaWithKeys {
 
 /// An IKE SA whose key server is authenticated.
 pub(super) struct AuthenticatedSa {
-    pub(super) keyed_sa: IkeSaWithKeys,
+    pub(super) ike_sa_with_keys: IkeSaWithKeys,
     pub(super) identity: crate::wire::Identification,
     /// Whether the member is registered with a group over this IKE SA.
     pub(super) registered: bool,

@@ -104,7 +104,7 @@ impl WorkingKeyPath {
         let mut chain = vec![sa_key];
         let mut visited = BTreeSet::new();
         let known = self
-            .find_key_chain(&mut chain, &mut visited, wrap_keys)
+            .find_wrapping_key_chain(&mut chain, &mut visited, wrap_keys)
             .ok_or(KeyPathError::NoPath)?;
 
         // Decrypt the chain, starting from a key that the member already has. Each decrypted key
@@ -156,7 +156,7 @@ impl WorkingKeyPath {
     /// * `Some(Some(index))` if the search reaches `self.keys[index]`.
     /// * `Some(None)` if it reaches the default wrapping key (GSK_w).
     /// * `None` if it reaches no known key.
-    fn find_key_chain<'m>(
+    fn find_wrapping_key_chain<'m>(
         &self,
         chain: &mut Vec<&'m WrappedKey>,
         visited: &mut BTreeSet<u32>,
@@ -177,7 +177,7 @@ impl WorkingKeyPath {
             .filter(|candidate| candidate.key_id == kwk_id)
         {
             chain.push(candidate);
-            if let Some(found) = self.find_key_chain(chain, visited, wrap_keys) {
+            if let Some(found) = self.find_wrapping_key_chain(chain, visited, wrap_keys) {
                 return Some(found);
             }
             chain.pop();

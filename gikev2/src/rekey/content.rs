@@ -64,12 +64,12 @@ pub(super) fn rekey_sa_from_registration(
         .signature_algorithm()
         .ok_or("the Rekey SA policy has no signature algorithm")?;
     let auth_key = registration.auth_key.as_deref().ok_or("no AUTH_KEY")?;
-    let auth_key = parse_auth_key(auth_key, algorithm)
+    let auth_key = parse_verification_key(auth_key, algorithm)
         .ok_or("the key server's public key (AUTH_KEY) does not match the signature algorithm")?;
     let keys = key_download::split_rekey_sa_keys(policy, material)?;
-    let expires = expiry_time(now, policy).ok_or("no lifetime")?;
+    let expires = rekey_sa_expiry_time(now, policy).ok_or("no lifetime")?;
     let first_message_id = policy.initial_message_id.unwrap_or(0);
-    let next_auth_key = parse_next_auth_key(&registration.gsa, algorithm)?;
+    let next_auth_key = parse_next_verification_key(&registration.gsa, algorithm)?;
     let algorithm = algorithm.to_vec();
     let mut sa = RekeySa::new(
         policy.spi,
@@ -85,7 +85,7 @@ pub(super) fn rekey_sa_from_registration(
 
 /// Returns the public key that will verify rekeys once the key server rotates its signing key, if
 /// the policy announces one.
-fn parse_next_auth_key(
+fn parse_next_verification_key(
     gsa: &GroupSecurityAssociation,
     algorithm_identifier: &[u8],
 ) -> Result<Option<PublicKey>, PolicyOrKeyError> {
@@ -93,7 +93,7 @@ fn parse_next_auth_key(
     let Some(bytes) = group_wide.and_then(|policy| policy.next_auth_key.as_deref()) else {
         return Ok(None);
     };
-    parse_auth_key(bytes, algorithm_identifier)
+    parse_verification_key(bytes, algorithm_identifier)
         .map(Some)
         .ok_or("the key server's next public key does not match the signature algorithm")
 }
@@ -124,20 +124,20 @@ pub(super) fn rekey_sa_from_inband_rekey(
     let keys = key_download::split_rekey_sa_keys(policy, material)?;
     let algorithm = current.algorithm_identifier.clone();
     let auth_key = current.auth_key.clone();
-    let expires = expiry_time(now, policy).unwrap_or(now + MAX_REKEY_SA_LIFETIME);
+    let expires = rekey_sa_expiry_time(now, policy).unwrap_or(now + MAX_REKEY_SA_LIFETIME);
     let mut sa = RekeySa::new(policy.spi, keys, algorithm, auth_key, 0, expires);
     sa.next_auth_key.clone_from(&current.next_auth_key);
     Ok(Some(sa))
 }
 
 /// Parses an AUTH_KEY. Returns `None` if it is invalid or does not match the signature algorithm.
-fn parse_auth_key(auth_key: &[u8], algorithm_identifier: &[u8]) -> Option<PublicKey> {
+fn parse_verification_key(auth_key: &[u8], algorithm_identifier: &[u8]) -> Option<PublicKey> {
     PublicKey::from_spki(auth_key)
         .ok()
         .filter(|key| key.supports_algorithm(algorithm_identifier))
 }
 
-fn expiry_time(now: Instant, policy: &RekeySaPolicy) -> Option<Instant> {
+fn rekey_sa_expiry_time(now: Instant, policy: &RekeySaPolicy) -> Option<Instant> {
     let seconds = policy.lifetime_seconds.filter(|seconds| *seconds > 0)?;
     Some(now + Duration::from_secs(seconds.into()).min(MAX_REKEY_SA_LIFETIME))
 }
@@ -180,13 +180,13 @@ pub(super) fn parse(
         .member_key_bag()
         .and_then(|bag| bag.auth_key.as_deref())
     {
-        let key = parse_auth_key(auth_key, &sa.algorithm_identifier).ok_or(RekeyError::Content(
+        let key = parse_verification_key(auth_key, &sa.algorithm_identifier).ok_or(RekeyError::Content(
             "the key server's new public key (AUTH_KEY) does not match the signature algorithm",
         ))?;
         content.auth_key = Some(key);
     }
     content.next_auth_key =
-        parse_next_auth_key(&gsa, &sa.algorithm_identifier).map_err(RekeyError::Content)?;
+        parse_next_verification_key(&gsa, &sa.algorithm_identifier).map_err(RekeyError::Content)?;
     if let (Some(policy), Some(bag)) = (gsa.rekey_sa_policy(), keys.rekey_sa_key_bag()) {
         let unwrapped = path
             .unwrap_sa_key(default_key, &bag.sa_keys, keys.wrap_keys())
@@ -197,7 +197,7 @@ pub(super) fn parse(
             .auth_key
             .clone()
             .unwrap_or_else(|| sa.auth_key.clone());
-        let expires = expiry_time(now, policy)
+        let expires = rekey_sa_expiry_time(now, policy)
             .ok_or(RekeyError::Content("the new Rekey SA has no lifetime"))?;
         let first_message_id = policy.initial_message_id.unwrap_or(0);
         let algorithm = sa.algorithm_identifier.clone();

@@ -50,7 +50,7 @@ pub struct TreeChange {
 
 /// The LKH keys sent to a member at registration. They form a path from the root (the Rekey SA key)
 /// to the member's leaf.
-pub struct RegistrationKeys {
+pub struct RegistrationLkhKeys {
     /// The Rekey SA's keying material, which is the root of the key tree. It is encrypted with the
     /// next key on the path to the member's leaf.
     pub sa_key: WrappedKey,
@@ -325,7 +325,7 @@ impl KeyTree {
         &self,
         leaf: u32,
         rekey_sa_key: &Secret,
-    ) -> Result<RegistrationKeys, KeyTreeError> {
+    ) -> Result<RegistrationLkhKeys, KeyTreeError> {
         let leaf_node = self
             .nodes
             .get(&TreePosition::from_leaf_index(leaf))
@@ -338,7 +338,7 @@ impl KeyTree {
             child = node;
         }
         wrap_keys.reverse();
-        Ok(RegistrationKeys {
+        Ok(RegistrationLkhKeys {
             sa_key: wrap_with_node_key(0, rekey_sa_key, child)?,
             wrap_keys,
             leaf_key_id: leaf_node.key_id,

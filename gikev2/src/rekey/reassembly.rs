@@ -20,7 +20,7 @@ use super::RekeyError;
 
 /// Maximum number of rekeys being reassembled at once. A key server sends one rekey at a time, but
 /// the network may interleave the fragments of several rekeys.
-pub(super) const MAX_FRAGMENT_SETS: usize = 4;
+pub(super) const MAX_CONCURRENT_REASSEMBLIES: usize = 4;
 
 /// A decrypted rekey whose signature has not been checked yet. Holds the payloads, the flags byte
 /// of the Encrypted payload's header, and the hash of each datagram.
@@ -58,7 +58,7 @@ impl FragmentSet {
 impl RekeyReassembly {
     /// Stores a fragment and its datagram hash. Returns the rekey once all fragments have arrived.
     ///
-    /// The fragments stay buffered until [`Self::discard_up_to`] is called. This lets a
+    /// The fragments stay buffered until [`Self::discard_up_to_message_id`] is called. This lets a
     /// retransmission replace forged fragments after a failed signature check.
     pub(super) fn add_fragment(
         &mut self,
@@ -108,7 +108,7 @@ impl RekeyReassembly {
         if set.reassembly.deadline().is_none() {
             return; // Drop the oversized message.
         }
-        if self.sets.len() >= MAX_FRAGMENT_SETS {
+        if self.sets.len() >= MAX_CONCURRENT_REASSEMBLIES {
             self.sets.remove(0);
         }
         self.sets.push(set);
@@ -116,7 +116,7 @@ impl RekeyReassembly {
 
     /// Discards the fragments of all rekeys with a Message ID of at most `message_id`. These rekeys
     /// would now be rejected as replays.
-    pub(super) fn discard_up_to(&mut self, message_id: u32) {
+    pub(super) fn discard_up_to_message_id(&mut self, message_id: u32) {
         self.sets.retain(|set| set.message_id > message_id);
     }
 

@@ -295,7 +295,7 @@ impl Receiver {
     /// Removes Rekey SAs that have expired or are no longer needed after being replaced or deleted.
     /// Also discards fragments whose reassembly has timed out.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.sas.retain(|sa| removal_time(sa) > now);
+        self.sas.retain(|sa| rekey_sa_removal_time(sa) > now);
         for sa in &mut self.sas {
             sa.handle_timeout(now);
         }
@@ -305,7 +305,7 @@ impl Receiver {
     /// deadline.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let sas = || self.sas.iter();
-        let removals = sas().map(|sa| (removal_time(sa), "end of a Rekey SA"));
+        let removals = sas().map(|sa| (rekey_sa_removal_time(sa), "end of a Rekey SA"));
         let fragments = sas().filter_map(|sa| Some((sa.reassembly_deadline()?, "reassembly")));
         removals.chain(fragments).min()
     }
@@ -327,7 +327,7 @@ impl Receiver {
 }
 
 /// Returns the time at which a Rekey SA can be removed.
-fn removal_time(sa: &RekeySa) -> Instant {
+fn rekey_sa_removal_time(sa: &RekeySa) -> Instant {
     match sa.retires_at {
         Some(retires_at) => sa.expires_at.min(retires_at + RETIRED_SA_RETENTION),
         None => sa.expires_at,

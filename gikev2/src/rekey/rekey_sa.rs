@@ -162,7 +162,7 @@ impl RekeySa {
             self.auth_key = key;
         }
         self.next_message_id = message_id.checked_add(1);
-        self.reassembly.discard_up_to(message_id);
+        self.reassembly.discard_up_to_message_id(message_id);
         self.last_message = Some(LastAuthenticatedRekey {
             message_id,
             digests,
@@ -261,7 +261,7 @@ mod tests {
     use crate::crypto::signature::SignatureAlgorithm;
     use crate::exchange::encrypted::seal_fragment;
     use crate::exchange::reassembly::MAX_REASSEMBLED_LEN;
-    use crate::rekey::reassembly::MAX_FRAGMENT_SETS;
+    use crate::rekey::reassembly::MAX_CONCURRENT_REASSEMBLIES;
     use crate::wire::fragment::FragmentNumber;
     use crate::wire::{EncryptionId, ExchangeType, Flags, Header, PayloadType};
 
@@ -322,7 +322,7 @@ mod tests {
                 let _ = sa.authenticate(now, &message, &bytes);
                 let (sets, bytes) = sa.reassembly.buffer_usage();
                 assert!(
-                    sets <= MAX_FRAGMENT_SETS && bytes <= MAX_FRAGMENT_SETS * MAX_REASSEMBLED_LEN
+                    sets <= MAX_CONCURRENT_REASSEMBLIES && bytes <= MAX_CONCURRENT_REASSEMBLIES * MAX_REASSEMBLED_LEN
                 );
             }
         }

@@ -48,7 +48,7 @@ const RESPONSE_MESSAGE_KIND: MessageKind = MessageKind {
 
 /// Returns an all-zero MAC key. The key server uses it when asking a member to register again,
 /// because it may no longer have that member's key. Such a response is unauthenticated.
-fn null_mac_key() -> Secret {
+fn all_zero_mac_key() -> Secret {
     Secret::new(vec![0; 32])
 }
 
@@ -117,7 +117,7 @@ pub(super) fn parse_registration_check_response(
 ) -> Option<RegistrationCheckResponse> {
     match parse_time_response(message, registration_id, nonce, key) {
         Some(pseudotime_ms) => Some(RegistrationCheckResponse::Registered { pseudotime_ms }),
-        None => parse_time_response(message, registration_id, nonce, &null_mac_key())
+        None => parse_time_response(message, registration_id, nonce, &all_zero_mac_key())
             .map(|_| RegistrationCheckResponse::RegisterAgain),
     }
 }
@@ -159,7 +159,7 @@ impl TimeQuery {
     ///
     /// See [`Self::build_response`].
     pub fn build_reregister_response(&self) -> Result<Vec<u8>, WriteError> {
-        self.build_response(0, &null_mac_key())
+        self.build_response(0, &all_zero_mac_key())
     }
 
     /// Builds a response that carries the group clock (pseudotime). The result excludes the non-ESP

@@ -237,7 +237,7 @@ impl IkeSa {
     }
 
     /// Records the hash of an unfragmented request or first fragment, to recognize retransmissions.
-    pub(super) fn record_request(&mut self, message: &Message<'_>, datagram: &[u8]) {
+    pub(super) fn record_request_hash(&mut self, message: &Message<'_>, datagram: &[u8]) {
         if protect::is_unfragmented_or_first_fragment(message) {
             self.last_request = Some((message.header.message_id, sha256(&[datagram])));
         }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::exchange::key_schedule::Role;
-use crate::exchange::message_id::WindowPosition;
+use crate::exchange::message_id::MessageIdStatus;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::protect::DecryptOutcome;
 use crate::exchange::reassembly::ReassemblyBuffer;
@@ -55,14 +55,14 @@ impl Responder {
             return self.handle_response(cx, sa, &message);
         }
         match sa.window.classify_message_id(header.message_id) {
-            WindowPosition::Outside => return SaDisposition::Keep,
-            WindowPosition::Retransmitted => {
+            MessageIdStatus::Outside => return SaDisposition::Keep,
+            MessageIdStatus::Retransmitted => {
                 let response =
                     sa.retransmit_response(cx.now, reply_path.remote, &message, datagram);
                 self.queue_datagrams(reply_path, response);
                 return SaDisposition::Keep;
             }
-            WindowPosition::Next => {}
+            MessageIdStatus::Next => {}
         }
         let key_wrap = sa.schedule.suite().key_wrap;
         if !sa
@@ -74,12 +74,12 @@ impl Responder {
         let (chain, flags) = match sa.schedule.open(cx.now, &message, &mut sa.reassembly) {
             DecryptOutcome::Rejected => return SaDisposition::Keep,
             DecryptOutcome::Incomplete => {
-                sa.record_request(&message, datagram);
+                sa.record_request_hash(&message, datagram);
                 return self.enforce_reassembly_limit(sa);
             }
             DecryptOutcome::Complete(chain, flags) => (chain, flags),
         };
-        sa.record_request(&message, datagram);
+        sa.record_request_hash(&message, datagram);
         sa.window.advance();
         sa.update_reply_path(reply_path);
         self.handle_request(cx, sa, reply_path, &header, flags, &chain)

@@ -35,7 +35,7 @@ impl Responder {
         registration: RegistrationResponse,
         entropy: &mut dyn Entropy,
     ) -> Result<(), RegistrationResponseError> {
-        let mut sa = self.take_pending_sa(handle)?;
+        let mut sa = self.take_sa_with_pending_registration(handle)?;
         let response = seal_registration_response(&mut sa, registration)
             .ok_or(RegistrationResponseError::Encoding);
         let outcome = response.map(|datagrams| self.queue_datagrams(sa.reply_path, datagrams));
@@ -68,14 +68,14 @@ impl Responder {
         rejection: RegistrationRejection,
         entropy: &mut dyn Entropy,
     ) -> Result<(), RegistrationResponseError> {
-        let mut sa = self.take_pending_sa(handle)?;
+        let mut sa = self.take_sa_with_pending_registration(handle)?;
         let disposition =
             self.reject_registration(&mut ExchangeContext { now, entropy }, &mut sa, rejection);
         self.reinsert_or_destroy_sa(sa, disposition);
         Ok(())
     }
 
-    fn take_pending_sa(
+    fn take_sa_with_pending_registration(
         &mut self,
         handle: RegistrationHandle,
     ) -> Result<IkeSa, RegistrationResponseError> {

@@ -98,7 +98,7 @@ impl Responder {
             .ok_or_else(SaInitRejection::new_no_proposal_chosen)?;
         if peer_ke.method != suite.method {
             let selected_method = suite.method.0.to_be_bytes();
-            return Err(SaInitRejection::new_retry_request(
+            return Err(SaInitRejection::new_retry_response(
                 NotifyType::INVALID_KE_PAYLOAD,
                 &selected_method,
             ));
@@ -227,7 +227,7 @@ impl Responder {
             return Ok(());
         }
         let cookie = self.cookies.generate(nonce, remote, spi);
-        Err(SaInitRejection::new_retry_request(
+        Err(SaInitRejection::new_retry_response(
             NotifyType::COOKIE,
             &cookie,
         ))
@@ -331,7 +331,7 @@ impl SaInitRejection {
 
     /// Creates a rejection that asks the peer to retry IKE_SA_INIT. The rejection is not reported
     /// to the application.
-    fn new_retry_request(notify_type: NotifyType, data: &[u8]) -> Self {
+    fn new_retry_response(notify_type: NotifyType, data: &[u8]) -> Self {
         Self {
             notify: Some(Notify::new(notify_type, data)),
             reason: None,

@@ -13,7 +13,7 @@ use super::writer::Writer;
 pub const MAX_KEY_BAGS: usize = 512;
 /// Maximum number of attributes in one entry (key bag) of a Key Download payload. The limit is high
 /// because a rekey may carry one encrypted key per subtree of the logical key hierarchy.
-pub const MAX_KEYS_PER_BAG: usize = 4096;
+pub const MAX_ATTRIBUTES_PER_KEY_BAG: usize = 4096;
 /// Valid lengths of a wrapped key (RFC 5649), in bytes. The maximum corresponds to a 256-byte
 /// plaintext key (RFC 9838 §4.4.2.1.2).
 const WRAPPED_KEY_LEN_RANGE: std::ops::RangeInclusive<usize> = 16..=264;
@@ -250,7 +250,7 @@ fn parse_group_key_bag(
 fn parse_sa_keys(reader: &mut Reader<'_>) -> Result<(Vec<WrappedKey>, Vec<Attribute>), ParseError> {
     let mut sa_keys = Vec::new();
     let mut unknown = Vec::new();
-    let mut attributes = AttributeReader::new(reader, MAX_KEYS_PER_BAG);
+    let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES_PER_KEY_BAG);
     while let Some(attribute) = attributes.next_attribute()? {
         match GroupKeyBagAttributeType(attribute.attribute_type) {
             GroupKeyBagAttributeType::SA_KEY => {
@@ -285,7 +285,7 @@ fn write_group_key_bag(
 impl MemberKeyBag {
     fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut bag = Self::default();
-        let mut attributes = AttributeReader::new(reader, MAX_KEYS_PER_BAG);
+        let mut attributes = AttributeReader::new(reader, MAX_ATTRIBUTES_PER_KEY_BAG);
         while let Some(attribute) = attributes.next_attribute()? {
             match MemberKeyBagAttributeType(attribute.attribute_type) {
                 MemberKeyBagAttributeType::WRAP_KEY => {

@@ -280,10 +280,10 @@ impl Payload {
             PayloadType::DELETE => Self::Delete(Delete::parse(body)?),
             PayloadType::VENDOR_ID => Self::VendorId(VendorId::parse(body)),
             PayloadType::TRAFFIC_SELECTORS_INITIATOR => {
-                Self::TrafficSelectorsInitiator(ts::parse_payload(body)?)
+                Self::TrafficSelectorsInitiator(ts::parse_ts_payload(body)?)
             }
             PayloadType::TRAFFIC_SELECTORS_RESPONDER => {
-                Self::TrafficSelectorsResponder(ts::parse_payload(body)?)
+                Self::TrafficSelectorsResponder(ts::parse_ts_payload(body)?)
             }
             PayloadType::GROUP_IDENTIFICATION => {
                 Self::GroupIdentification(Identification::parse(body)?)
@@ -324,7 +324,7 @@ impl Payload {
             Self::Delete(value) => value.write(writer)?,
             Self::VendorId(value) => value.write(writer),
             Self::TrafficSelectorsInitiator(value) | Self::TrafficSelectorsResponder(value) => {
-                ts::write_payload(writer, value)?;
+                ts::write_ts_payload(writer, value)?;
             }
             Self::GroupSecurityAssociation(value) => value.write(writer)?,
             Self::KeyDownload(value) => value.write(writer)?,

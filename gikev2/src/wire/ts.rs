@@ -294,7 +294,7 @@ impl TrafficSelector {
 const MAX_TRAFFIC_SELECTORS: usize = 64;
 
 /// Parses the body of a TSi or TSr payload (RFC 7296 §3.13).
-pub(crate) fn parse_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelector>, ParseError> {
+pub(crate) fn parse_ts_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelector>, ParseError> {
     let count = usize::from(reader.read_u8("number of traffic selectors")?);
     reader.take("traffic selectors reserved", 3)?;
     if count > MAX_TRAFFIC_SELECTORS {
@@ -306,7 +306,7 @@ pub(crate) fn parse_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelect
 }
 
 /// Encodes the body of a TSi or TSr payload.
-pub(crate) fn write_payload(
+pub(crate) fn write_ts_payload(
     writer: &mut Writer,
     selectors: &[TrafficSelector],
 ) -> Result<(), WriteError> {

@@ -156,7 +156,7 @@ impl Receiver {
                 sa.roll_back_replay_state(message_id);
             }
             if let Some(auth_key) = new_signer {
-                self.set_auth_key(&auth_key);
+                self.set_verification_key(&auth_key);
             }
             return Err(error);
         }
@@ -174,7 +174,7 @@ impl Receiver {
             self.working_key_path = path;
         }
         if let Some(auth_key) = content.auth_key.or(new_signer) {
-            self.set_auth_key(&auth_key);
+            self.set_verification_key(&auth_key);
         }
         let new_rekey = content.new_rekey_sa.as_ref().map(|sa| sa.spi);
         if let Some(new) = content.new_rekey_sa {
@@ -202,7 +202,7 @@ impl Receiver {
     }
 
     /// Sets the signature verification key of all Rekey SAs.
-    fn set_auth_key(&mut self, auth_key: &PublicKey) {
+    fn set_verification_key(&mut self, auth_key: &PublicKey) {
         for sa in &mut self.sas {
             sa.auth_key = auth_key.clone();
         }

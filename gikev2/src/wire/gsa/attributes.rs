@@ -63,7 +63,7 @@ impl<'a> RawAttribute<'a> {
     }
 
     /// Stores a 4-byte TLV value in `slot`, rejecting duplicates.
-    pub(crate) fn store_u32(
+    pub(crate) fn store_tlv_u32(
         &self,
         slot: &mut Option<u32>,
         field: &'static str,
@@ -73,7 +73,7 @@ impl<'a> RawAttribute<'a> {
     }
 
     /// Stores an 8-byte TLV value in `slot`, rejecting duplicates.
-    pub(crate) fn store_u64(
+    pub(crate) fn store_tlv_u64(
         &self,
         slot: &mut Option<u64>,
         field: &'static str,

@@ -109,7 +109,7 @@ impl DataSaPolicy {
             }
             match GsaAttributeType(attribute.attribute_type) {
                 GsaAttributeType::KEY_LIFETIME => {
-                    attribute.store_u32(&mut policy.lifetime_seconds, "GSA_KEY_LIFETIME")?;
+                    attribute.store_tlv_u32(&mut policy.lifetime_seconds, "GSA_KEY_LIFETIME")?;
                 }
                 GsaAttributeType::INITIAL_MESSAGE_ID => {
                     let field = attribute.field_location("GSA_INITIAL_MESSAGE_ID");
@@ -122,7 +122,7 @@ impl DataSaPolicy {
                     policy.next_spis.push(Spi(spi));
                 }
                 GsaAttributeType::ACTIVATION_DELAY_MS => {
-                    attribute.store_u32(&mut policy.activation_delay_ms, "ACTIVATION_DELAY_MS")?;
+                    attribute.store_tlv_u32(&mut policy.activation_delay_ms, "ACTIVATION_DELAY_MS")?;
                 }
                 GsaAttributeType::ASSOCIATION => {
                     let field = attribute.field_location("ASSOCIATION");
@@ -131,7 +131,7 @@ impl DataSaPolicy {
                 }
                 GsaAttributeType::PSEUDOTIME_WINDOW_MS => {
                     attribute
-                        .store_u32(&mut policy.pseudotime_window_ms, "PSEUDOTIME_WINDOW_MS")?;
+                        .store_tlv_u32(&mut policy.pseudotime_window_ms, "PSEUDOTIME_WINDOW_MS")?;
                 }
                 GsaAttributeType::ENCAPSULATION => {
                     let field = attribute.field_location("ENCAPSULATION");
@@ -144,7 +144,7 @@ impl DataSaPolicy {
                     field.set_once(&mut policy.encapsulation, value)?;
                 }
                 GsaAttributeType::LIFETIME_KILOBYTES => {
-                    attribute.store_u64(&mut policy.lifetime_kilobytes, "LIFETIME_KILOBYTES")?;
+                    attribute.store_tlv_u64(&mut policy.lifetime_kilobytes, "LIFETIME_KILOBYTES")?;
                 }
                 _ => policy.unknown.push(attribute.to_attribute()),
             }

@@ -79,7 +79,7 @@ impl GroupWidePolicy {
                     attribute.store_tv_value(&mut policy.sender_id_bits, "GWP_SENDER_ID_BITS")?;
                 }
                 GroupWideAttributeType::PSEUDOTIME => {
-                    attribute.store_u64(&mut policy.pseudotime_ms, "PSEUDOTIME")?;
+                    attribute.store_tlv_u64(&mut policy.pseudotime_ms, "PSEUDOTIME")?;
                 }
                 GroupWideAttributeType::ACCESS_LIST => {
                     let field = attribute.field_location("ACCESS_LIST");
@@ -99,7 +99,7 @@ impl GroupWidePolicy {
                     attribute.store_tv_value(&mut policy.rekey_span_seconds, "REKEY_SPAN")?;
                 }
                 GroupWideAttributeType::POLICY_REVISION => {
-                    attribute.store_u64(&mut policy.policy_revision, "POLICY_REVISION")?;
+                    attribute.store_tlv_u64(&mut policy.policy_revision, "POLICY_REVISION")?;
                 }
                 GroupWideAttributeType::NEXT_AUTH_KEY => {
                     let field = attribute.field_location("NEXT_AUTH_KEY");

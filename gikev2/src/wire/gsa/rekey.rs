@@ -57,11 +57,11 @@ impl RekeySaPolicy {
         while let Some(attribute) = attributes.next_attribute()? {
             match GsaAttributeType(attribute.attribute_type) {
                 GsaAttributeType::KEY_LIFETIME => {
-                    attribute.store_u32(&mut policy.lifetime_seconds, "GSA_KEY_LIFETIME")?;
+                    attribute.store_tlv_u32(&mut policy.lifetime_seconds, "GSA_KEY_LIFETIME")?;
                 }
                 GsaAttributeType::INITIAL_MESSAGE_ID => {
                     attribute
-                        .store_u32(&mut policy.initial_message_id, "GSA_INITIAL_MESSAGE_ID")?;
+                        .store_tlv_u32(&mut policy.initial_message_id, "GSA_INITIAL_MESSAGE_ID")?;
                 }
                 GsaAttributeType::NEXT_SPI => policy
                     .next_spis

@@ -26,7 +26,7 @@ pub struct Sealer {
 
 impl Sealer {
     /// Returns the ESP packet layout.
-    pub const fn layout(&self) -> EspLayout {
+    pub const fn esp_layout(&self) -> EspLayout {
         EspLayout {
             delay_header: self.pseudotime.is_some(),
         }
@@ -42,7 +42,7 @@ impl Sealer {
     /// Panics unless `packet` is exactly [`EspLayout::sealed_length`] bytes long.
     #[inline]
     pub fn seal(&self, aead: &dyn PacketAead, counter: u64, inner_len: usize, packet: &mut [u8]) {
-        let layout = self.layout();
+        let layout = self.esp_layout();
         assert_eq!(
             packet.len(),
             layout.sealed_length(inner_len),

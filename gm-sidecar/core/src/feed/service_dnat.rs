@@ -130,7 +130,7 @@ impl DnatTable {
                     .into_iter()
                     .collect();
             }
-            let slots = assign_endpoint_indices(old_slots, eligible);
+            let slots = order_endpoints_stably(old_slots, eligible);
             let lost_flows = old.is_none_or(|old| !old.serving.is_subset(&serving));
             let keep_flows =
                 (target.protocol == ServiceProtocol::Udp && lost_flows).then(|| serving.clone());
@@ -229,7 +229,7 @@ fn select_endpoints(
 
 /// Arranges `endpoints` in a list. Where possible, each endpoint keeps the index that it had in
 /// `old`.
-fn assign_endpoint_indices(
+fn order_endpoints_stably(
     old: &[SocketAddr],
     mut endpoints: BTreeSet<SocketAddr>,
 ) -> Vec<SocketAddr> {

@@ -412,7 +412,7 @@ impl Outbound {
             .counter
             .reserve(count)
             .map_err(|_| DropReason::CounterExhausted)?;
-        let layout = context.sealer.layout();
+        let layout = context.sealer.esp_layout();
         let mut bytes = 0;
         for (index, counter) in counters.enumerate() {
             let inner = length(index);

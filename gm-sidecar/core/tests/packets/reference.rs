@@ -38,7 +38,7 @@ fn sealer() -> Sealer {
 #[test]
 fn sealing_matches_reference_packet() {
     let inner = hex::decode(INNER).expect("hex");
-    let layout = sealer().layout();
+    let layout = sealer().esp_layout();
     let mut packet = vec![0xee; layout.sealed_length(inner.len())];
     packet[layout.inner_offset()..][..inner.len()].copy_from_slice(&inner);
     sealer().seal(&*RustCrypto.expand(&key()), 1, inner.len(), &mut packet);
