@@ -220,8 +220,8 @@ impl Initiator {
 
     /// Completes the additional key exchange and updates the IKE SA keys.
     ///
-    /// The caller must first add the response to the running MAC with `update_int_auth`. That MAC
-    /// needs the old keys.
+    /// The caller must first add the response to the running MAC with `update_int_auth`.
+    /// That MAC needs the old keys.
     pub(super) fn handle_intermediate_response(
         &mut self,
         cx: &mut ExchangeContext<'_>,

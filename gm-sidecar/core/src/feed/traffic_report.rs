@@ -1,5 +1,5 @@
-//! Builds the [`TrafficReport`] that a pod sends to the operator. It lists unencrypted flows seen by the
-//! kernel and unanswered connectivity probes.
+//! Builds the [`TrafficReport`] that a pod sends to the operator. It lists unencrypted flows seen by
+//! the kernel and unanswered connectivity probes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
