@@ -162,8 +162,8 @@ impl MemberIdentity {
         names.filter(|name| name != self).chain(expiry).collect()
     }
 
-    /// Returns whether this is the "registered over GDOI" marker ([`Self::new_gdoi_member_marker`]) rather
-    /// than a real identity.
+    /// Returns whether this is the "registered over GDOI" marker ([`Self::new_gdoi_member_marker`])
+    /// rather than a real identity.
     pub(crate) fn is_gdoi_flag(&self) -> bool {
         self.id_type == REGISTERED_VIA_GDOI_MARKER
     }
