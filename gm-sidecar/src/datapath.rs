@@ -47,7 +47,7 @@ pub use gm_core::sad::TrafficTotals;
 pub fn start(config: Config) -> Result<Handle, StartError> {
     let fds = DatapathFds::open(&config)?;
     let handle = Handle::start(config, fds)?;
-    handle.prepare_device()?;
+    handle.configure_tun_and_sockets()?;
     handle.activate();
     Ok(handle)
 }

@@ -250,7 +250,7 @@ fn run_check(path: &Path, files_only: bool) -> Result<(), ExitError> {
     if files_only {
         return Ok(());
     }
-    for obstacle in check::find_startup_blockers(&config) {
+    for obstacle in check::run_preflight_checks(&config) {
         print_output(format_args!(
             "warning: `run` would fail on this host: {obstacle}\n"
         ))?;

@@ -103,10 +103,10 @@ impl IkeSockets {
     /// Binds a socket for each address family in `key_servers` that has no socket yet.
     pub fn ensure_bound(&mut self, key_servers: &[SocketAddr]) -> Result<(), IkeError> {
         if self.v4.is_none() && key_servers.iter().any(SocketAddr::is_ipv4) {
-            self.v4 = Some(self.bind_with_fallback(Ipv4Addr::UNSPECIFIED.into())?);
+            self.v4 = Some(self.bind_or_use_ephemeral_port(Ipv4Addr::UNSPECIFIED.into())?);
         }
         if self.v6.is_none() && key_servers.iter().any(SocketAddr::is_ipv6) {
-            self.v6 = Some(self.bind_with_fallback(Ipv6Addr::UNSPECIFIED.into())?);
+            self.v6 = Some(self.bind_or_use_ephemeral_port(Ipv6Addr::UNSPECIFIED.into())?);
         }
         Ok(())
     }
@@ -126,8 +126,8 @@ impl IkeSockets {
     /// Binds the configured port, falling back to an ephemeral port if permission is denied. Ports
     /// below `ip_unprivileged_port_start` require `CAP_NET_BIND_SERVICE`, and key servers respond
     /// to any source port.
-    fn bind_with_fallback(&self, address: IpAddr) -> Result<Arc<UdpSocket>, IkeError> {
-        match self.listen(SocketAddr::new(address, self.port)) {
+    fn bind_or_use_ephemeral_port(&self, address: IpAddr) -> Result<Arc<UdpSocket>, IkeError> {
+        match self.bind_udp_socket(SocketAddr::new(address, self.port)) {
             Err(IkeError::Forbidden { action })
                 if action == BIND_ERROR_CONTEXT && self.port != 0 =>
             {
@@ -135,7 +135,7 @@ impl IkeSockets {
                     port = self.port,
                     "no permission to bind the registration port; using an ephemeral port"
                 );
-                self.listen(SocketAddr::new(address, 0))
+                self.bind_udp_socket(SocketAddr::new(address, 0))
             }
             other => other,
         }
@@ -217,7 +217,7 @@ impl IkeSockets {
         }
     }
 
-    fn listen(&self, address: SocketAddr) -> Result<Arc<UdpSocket>, IkeError> {
+    fn bind_udp_socket(&self, address: SocketAddr) -> Result<Arc<UdpSocket>, IkeError> {
         let with_context = |action| {
             move |source: io::Error| match source.kind() {
                 io::ErrorKind::AddrInUse => IkeError::PortInUse(address.port()),

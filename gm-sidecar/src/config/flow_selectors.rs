@@ -11,10 +11,10 @@ use ipnet::IpNet;
 /// Converts configured flows to traffic selectors. Each combination of IP family, source port range
 /// and destination port range yields one selector.
 pub(crate) fn build_selectors(entries: &[FlowEntry]) -> Vec<Selector> {
-    entries.iter().flat_map(expand_entry).collect()
+    entries.iter().flat_map(flow_entry_to_selectors).collect()
 }
 
-fn expand_entry(entry: &FlowEntry) -> Vec<Selector> {
+fn flow_entry_to_selectors(entry: &FlowEntry) -> Vec<Selector> {
     let families = match entry.source.or(entry.destination) {
         Some(IpNet::V4(_)) => &[Family::V4][..],
         Some(IpNet::V6(_)) => &[Family::V6],

@@ -17,20 +17,20 @@ use nix::poll::PollTimeout;
 
 /// How long a thread busy-polls before it sleeps. Longer polling starves applications on small
 /// hosts: with two CPUs, one TCP stream was 20% slower at 200 µs than at 60 µs.
-const SPIN_DURATION: Duration = Duration::from_micros(60);
+const BUSY_POLL_DURATION: Duration = Duration::from_micros(60);
 /// Divisor that limits wasted CPU time. A thread spends at most 1/16 of its time on busy polls that
 /// find no packet.
 const POLL_BUDGET_DIVISOR: u32 = 16;
 /// Maximum busy-poll budget that an idle thread can accumulate.
 const MAX_POLL_BUDGET: Duration = Duration::from_millis(5);
 
-/// Packets per [`RATE_WINDOW`] at which a receive thread starts to sleep between reads, so that it
+/// Packets per [`PACKET_RATE_INTERVAL`] at which a receive thread starts to sleep between reads, so that it
 /// can read larger batches.
 ///
 /// Request/response traffic stays below this rate. So does traffic that uses GRO, because a GRO
 /// batch counts as one packet.
 const COALESCING_RATE_THRESHOLD: u32 = 32;
-const RATE_WINDOW: Duration = Duration::from_millis(1);
+const PACKET_RATE_INTERVAL: Duration = Duration::from_millis(1);
 /// How long the thread sleeps at high packet rates to let packets accumulate.
 const RECEIVE_COALESCING_DELAY: Duration = Duration::from_micros(50);
 /// Timer slack of the packet threads, in nanoseconds. The kernel's default is 50,000.
@@ -47,8 +47,8 @@ const MAX_SINGLE_PACKET_LEN: u64 = 2048;
 /// The thread then stops busy polling for a while. On a contended CPU, sleeping gives lower
 /// latency, because the kernel wakes a sleeping thread immediately.
 const CPU_CONTENTION_THRESHOLD: Duration = Duration::from_millis(1);
-const CONTENTION_PAUSE_FACTOR: u32 = 32;
-const MAX_CONTENTION_PAUSE: Duration = Duration::from_secs(1);
+const CPU_CONTENTION_BACKOFF_FACTOR: u32 = 32;
+const MAX_CPU_CONTENTION_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Longest gap between packets, including wakeup latency, at which busy polling is worthwhile.
 const STEADY_TRAFFIC_MAX_GAP: Duration = Duration::from_micros(300);
@@ -95,9 +95,9 @@ impl ArrivalRate {
     fn record_arrivals(&mut self, now: Instant, arrivals: u32) {
         self.arrivals = self.arrivals.saturating_add(arrivals);
         let elapsed = now.saturating_duration_since(self.window_start);
-        if elapsed >= RATE_WINDOW {
+        if elapsed >= PACKET_RATE_INTERVAL {
             let windows =
-                u32::try_from(elapsed.as_micros() / RATE_WINDOW.as_micros()).unwrap_or(u32::MAX);
+                u32::try_from(elapsed.as_micros() / PACKET_RATE_INTERVAL.as_micros()).unwrap_or(u32::MAX);
             *self = Self {
                 is_high: self.arrivals / windows.max(1) >= COALESCING_RATE_THRESHOLD,
                 ..Self::new(now)
@@ -121,12 +121,12 @@ impl PollBudget {
         }
     }
 
-    /// Refills the busy-poll time budget. Returns whether at least `SPIN_DURATION` is available.
-    fn has_poll_budget(&mut self, now: Instant) -> bool {
+    /// Refills the busy-poll time budget. Returns whether at least `BUSY_POLL_DURATION` is available.
+    fn refill_and_check_budget(&mut self, now: Instant) -> bool {
         let earned = now.saturating_duration_since(self.refilled_at) / POLL_BUDGET_DIVISOR;
         self.remaining = self.remaining.saturating_add(earned).min(MAX_POLL_BUDGET);
         self.refilled_at = now;
-        self.remaining >= SPIN_DURATION
+        self.remaining >= BUSY_POLL_DURATION
     }
 
     /// Deducts the duration of an unsuccessful busy poll from the budget.
@@ -176,7 +176,7 @@ impl BusyPoll {
 
     /// Updates the traffic estimate after a batch of reads. `batch` covers both the TUN device and
     /// the sockets. `arrivals` counts only the packets from the sockets.
-    pub(super) fn record(&mut self, now: Instant, arrivals: u32, batch: BatchStats) {
+    pub(super) fn record_batch(&mut self, now: Instant, arrivals: u32, batch: BatchStats) {
         // At a high receive rate, the thread sleeps between reads to batch packets. That would only
         // delay request/response traffic, so let each sent packet cancel out a received one.
         self.rate.arrivals = self.rate.arrivals.saturating_sub(batch.reads - arrivals);
@@ -212,9 +212,9 @@ impl BusyPoll {
         }
         let start = Instant::now();
         let mut ready = 0;
-        if self.should_spin(is_high_load, start) {
-            ready = spin(&mut poll, start);
-            self.record_spin(start, start.elapsed(), ready > 0);
+        if self.should_busy_poll(is_high_load, start) {
+            ready = busy_poll_until_ready(&mut poll, start);
+            self.record_busy_poll(start, start.elapsed(), ready > 0);
         }
         if ready == 0 {
             ready = poll(timeout);
@@ -223,19 +223,19 @@ impl BusyPoll {
         ready
     }
 
-    fn should_spin(&mut self, is_high_load: bool, now: Instant) -> bool {
+    fn should_busy_poll(&mut self, is_high_load: bool, now: Instant) -> bool {
         (is_high_load || self.short_waits >= MIN_SHORT_WAITS_TO_BUSY_POLL)
             && !self.single_cpu
             && now >= self.paused_until
-            && self.budget.has_poll_budget(now)
+            && self.budget.refill_and_check_budget(now)
     }
 
-    fn record_spin(&mut self, start: Instant, elapsed: Duration, found: bool) {
+    fn record_busy_poll(&mut self, start: Instant, elapsed: Duration, found: bool) {
         if elapsed >= CPU_CONTENTION_THRESHOLD {
             self.paused_until = start
                 + elapsed
-                    .saturating_mul(CONTENTION_PAUSE_FACTOR)
-                    .min(MAX_CONTENTION_PAUSE);
+                    .saturating_mul(CPU_CONTENTION_BACKOFF_FACTOR)
+                    .min(MAX_CPU_CONTENTION_BACKOFF);
         }
         if !found {
             self.budget.deduct_poll_time(elapsed);
@@ -253,11 +253,11 @@ impl BusyPoll {
     }
 }
 
-/// Busy-polls until a descriptor is ready or `SPIN_DURATION` has passed since `start`.
-fn spin(mut poll: impl FnMut(PollTimeout) -> usize, start: Instant) -> usize {
+/// Busy-polls until a descriptor is ready or `BUSY_POLL_DURATION` has passed since `start`.
+fn busy_poll_until_ready(mut poll: impl FnMut(PollTimeout) -> usize, start: Instant) -> usize {
     loop {
         let ready = poll(PollTimeout::ZERO);
-        if ready > 0 || start.elapsed() >= SPIN_DURATION {
+        if ready > 0 || start.elapsed() >= BUSY_POLL_DURATION {
             return ready;
         }
         thread::yield_now();
@@ -275,9 +275,9 @@ mod tests {
     fn count_unsuccessful_spins(budget: &mut PollBudget, from: Instant, waits: u32) -> u32 {
         (0..waits)
             .filter(|&wait| {
-                let spun = budget.has_poll_budget(from + STEP * wait);
+                let spun = budget.refill_and_check_budget(from + STEP * wait);
                 if spun {
-                    budget.deduct_poll_time(SPIN_DURATION);
+                    budget.deduct_poll_time(BUSY_POLL_DURATION);
                 }
                 spun
             })
@@ -290,7 +290,7 @@ mod tests {
     fn steady_flow_always_has_poll_budget() {
         let start = Instant::now();
         let mut budget = PollBudget::new(start);
-        assert!((0..1000).all(|wait| budget.has_poll_budget(start + STEP * wait)));
+        assert!((0..1000).all(|wait| budget.refill_and_check_budget(start + STEP * wait)));
     }
 
     #[test]
@@ -299,9 +299,9 @@ mod tests {
         let mut budget = PollBudget::new(start);
         let spins = count_unsuccessful_spins(&mut budget, start, 10_000);
         let limit = STEP * 10_000 / POLL_BUDGET_DIVISOR + MAX_POLL_BUDGET;
-        assert!(SPIN_DURATION * spins <= limit, "{spins} spins");
+        assert!(BUSY_POLL_DURATION * spins <= limit, "{spins} spins");
         assert!(
-            SPIN_DURATION * (spins + 2) > limit - MAX_POLL_BUDGET,
+            BUSY_POLL_DURATION * (spins + 2) > limit - MAX_POLL_BUDGET,
             "{spins} spins"
         );
     }
@@ -312,7 +312,7 @@ mod tests {
         let mut budget = PollBudget::new(start);
         count_unsuccessful_spins(&mut budget, start, 10_000);
         let later = start + Duration::from_secs(60);
-        assert!(budget.has_poll_budget(later));
+        assert!(budget.refill_and_check_budget(later));
         assert_eq!(budget.remaining, MAX_POLL_BUDGET);
     }
 
@@ -341,7 +341,7 @@ mod tests {
         let mut busy_poll = BusyPoll::new();
         let mut is_sparse = |long_wait, packets, bytes| {
             busy_poll.last_wait_long = long_wait;
-            busy_poll.record(
+            busy_poll.record_batch(
                 Instant::now(),
                 0,
                 BatchStats {
@@ -390,14 +390,14 @@ mod tests {
         for wait in [STEP, STEP * 9].repeat(100) {
             busy_poll.record_wait(wait);
             assert!(
-                !busy_poll.should_spin(false, now),
+                !busy_poll.should_busy_poll(false, now),
                 "1,000 requests a second"
             );
         }
         (0..10).for_each(|_| busy_poll.record_wait(STEP));
-        assert!(busy_poll.should_spin(false, now));
-        busy_poll.record_spin(now, Duration::from_millis(3), true);
-        assert!(!busy_poll.should_spin(true, now + Duration::from_millis(50)));
-        assert!(busy_poll.should_spin(false, now + MAX_CONTENTION_PAUSE));
+        assert!(busy_poll.should_busy_poll(false, now));
+        busy_poll.record_busy_poll(now, Duration::from_millis(3), true);
+        assert!(!busy_poll.should_busy_poll(true, now + Duration::from_millis(50)));
+        assert!(busy_poll.should_busy_poll(false, now + MAX_CPU_CONTENTION_BACKOFF));
     }
 }

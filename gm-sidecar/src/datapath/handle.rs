@@ -214,12 +214,12 @@ impl Handle {
     }
 
     /// Configures a newly created TUN device and its sockets.
-    pub(super) fn prepare_device(&self) -> Result<(), StartError> {
+    pub(super) fn configure_tun_and_sockets(&self) -> Result<(), StartError> {
         let tun_error = |source| StartError::Tun {
             name: self.tun_name.clone(),
             source,
         };
-        if let Some(socket) = self.any_socket() {
+        if let Some(socket) = self.socket_for_ioctl() {
             if let Err(error) = tun_netlink::set_queue_length(self.tun_index, TUN_QUEUE_LEN) {
                 tracing::warn!(%error, "cannot increase the TUN device's queue length; bursts may lose packets");
             }
@@ -302,7 +302,7 @@ impl Handle {
     }
 
     /// Returns an arbitrary socket, for interface ioctls.
-    fn any_socket(&self) -> Option<RawFd> {
+    fn socket_for_ioctl(&self) -> Option<RawFd> {
         let source = self.fds.sockets.first()?.sockets_for_receiving().next()?;
         Some(source.socket.as_raw_fd())
     }
@@ -319,7 +319,7 @@ impl Handle {
         if mtu == self.tun_mtu.load(Ordering::Relaxed) {
             return;
         }
-        let Some(socket) = self.any_socket() else {
+        let Some(socket) = self.socket_for_ioctl() else {
             return;
         };
         match sys::set_mtu(socket, &self.tun_name, mtu) {

@@ -152,7 +152,7 @@ impl RxFastPath {
         if worker.is_none() {
             let (flows, receiver) = sync_channel(MAX_PENDING_FLOWS);
             let (rules, sockets) = (self.rules.clone(), self.sockets.clone());
-            let run = move || run_worker(&rules, &sockets, &receiver);
+            let run = move || run_nft_update_thread(&rules, &sockets, &receiver);
             let thread = std::thread::Builder::new().name("getvpn-flows".to_owned());
             *worker = thread
                 .spawn(run)
@@ -176,7 +176,7 @@ impl RxFastPath {
     }
 }
 
-fn run_worker(rules: &FastPathRules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
+fn run_nft_update_thread(rules: &FastPathRules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
     if let Err(error) = enable_fast_path(rules, sockets) {
         tracing::info!(%error, "raw ESP is received through the IP stack, which is slower");
         return;

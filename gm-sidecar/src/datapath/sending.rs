@@ -18,7 +18,7 @@ use super::transmitter::Transmitter;
 const MAX_READS_PER_BATCH: u32 = 64;
 /// Maximum number of large packets read from the TUN device per packet sent. Reading faster than
 /// sending moves waiting packets from the kernel's FIFO into this thread's fair queue.
-const MAX_READ_AHEAD_PACKETS: u32 = 4;
+const MAX_TUN_READS_PER_SEND: u32 = 4;
 /// Backoff after a failed read. A deleted TUN device always polls as ready, which would cause a
 /// busy loop.
 const READ_ERROR_BACKOFF: Duration = Duration::from_millis(100);
@@ -79,7 +79,7 @@ impl Sender {
             let (mut ahead, mut skipped_backlog) = (0, false);
             while !failed
                 && reads < max_reads
-                && ahead < MAX_READ_AHEAD_PACKETS
+                && ahead < MAX_TUN_READS_PER_SEND
                 && let Some(buffer) = backlog.next_read_buffer()
             {
                 match nix::unistd::read(&self.tun, buffer) {

@@ -133,7 +133,7 @@ impl Sockets {
             }
         }
         if sockets.raw[family_index(Family::V4)].is_some() {
-            sockets.fast_path = open_fast_path(config).ok();
+            sockets.fast_path = open_fast_path_socket(config).ok();
         }
         if sockets.udp.iter().all(Vec::is_empty) && sockets.raw.iter().all(Option::is_none) {
             return Err(StartError::NoEspSocket);
@@ -307,7 +307,7 @@ fn open_raw(config: &Config, family: Family) -> io::Result<Socket> {
 
 /// Opens the packet socket of the receive fast path. The socket receives only ESP packets marked by
 /// the nftables ingress rule.
-fn open_fast_path(config: &Config) -> io::Result<Socket> {
+fn open_fast_path_socket(config: &Config) -> io::Result<Socket> {
     // Use protocol 0, so that the socket receives nothing until `enable_fast_path` binds it.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
     socket.attach_filter(&steering::build_fwmark_filter(fast_path_mark(config.mark)))?;

@@ -158,7 +158,7 @@ impl Transmitter<'_> {
     fn send_batch(&self, route: &Route, batch: &[u8], segment_size: usize) -> SendOutcome {
         match self.try_send(route, batch, segment_size) {
             Ok(()) => SendOutcome::Sent,
-            Err(error) if is_too_big(&error, batch.len() > segment_size) => self
+            Err(error) if is_mtu_error(&error, batch.len() > segment_size) => self
                 .sockets
                 .path_mtu(route.destination)
                 .map_or(SendOutcome::Failed, SendOutcome::TooBig),
@@ -189,7 +189,7 @@ impl Transmitter<'_> {
                 hop_limit: REPLICATED_MULTICAST_HOP_LIMIT,
                 ..*route
             };
-            outcome = worst_outcome(outcome, self.send_batch(&copy, batch, segment_size));
+            outcome = worse_send_outcome(outcome, self.send_batch(&copy, batch, segment_size));
         }
         outcome
     }
@@ -197,7 +197,7 @@ impl Transmitter<'_> {
 
 /// Returns the worse of two send results. `TooBig` is the worst, then `Failed`, then `Sent`. If
 /// both are `TooBig`, returns the smaller MTU.
-fn worst_outcome(one: SendOutcome, other: SendOutcome) -> SendOutcome {
+fn worse_send_outcome(one: SendOutcome, other: SendOutcome) -> SendOutcome {
     match (one, other) {
         (SendOutcome::TooBig(one), SendOutcome::TooBig(other)) => {
             SendOutcome::TooBig(one.min(other))
@@ -231,7 +231,7 @@ impl PacketSink for Transmitter<'_> {
 
 /// Returns whether `error` means that the path MTU was exceeded. Kernels before 6.14 return
 /// `EINVAL` for a GSO batch with oversized segments.
-fn is_too_big(error: &io::Error, is_gso_batch: bool) -> bool {
+fn is_mtu_error(error: &io::Error, is_gso_batch: bool) -> bool {
     match error.raw_os_error() {
         Some(libc::EMSGSIZE) => true,
         Some(libc::EINVAL) => is_gso_batch,

@@ -64,7 +64,7 @@ impl Worker {
                 )
                 .is_ok()
             {
-                self.serve(
+                self.forward_packets(
                     &mut receiving,
                     Some(&mut sending),
                     &mut busy_poll,
@@ -85,7 +85,7 @@ impl Worker {
                     load = LoadMeter::new(Instant::now());
                     return;
                 }
-                self.serve(&mut receiving, None, &mut busy_poll, &mut load);
+                self.forward_packets(&mut receiving, None, &mut busy_poll, &mut load);
                 done.store(true, Ordering::Release);
                 // Wake the send thread so that it exits. The write fails only if a wakeup is
                 // already pending.
@@ -98,7 +98,7 @@ impl Worker {
     ///
     /// Under low load, `sending` is `Some` and this thread handles both directions. Under high
     /// load, `sending` is `None` and this thread only receives.
-    fn serve(
+    fn forward_packets(
         &self,
         receiving: &mut ReceiveState,
         mut sending: Option<&mut SendState<'_>>,
@@ -143,7 +143,7 @@ impl Worker {
                     receiving.queue.free_spare_buffers();
                 }
             }
-            busy_poll.record(now, arrivals, batch);
+            busy_poll.record_batch(now, arrivals, batch);
             let totals = || shared.traffic_counters(*queue).read();
             let is_high = load.update(now, batch.more, totals, || {
                 self.sender.sockets.is_congested()

@@ -77,7 +77,7 @@ pub(super) fn collect_warnings(config: &Config) -> Vec<String> {
 
 /// Returns the problems that would prevent `gm-sidecar run` from starting on this host, one
 /// sentence each.
-pub(super) fn find_startup_blockers(config: &Config) -> Vec<String> {
+pub(super) fn run_preflight_checks(config: &Config) -> Vec<String> {
     let mut found = Vec::new();
     if !privileges::has_net_admin() {
         found.push("the capability CAP_NET_ADMIN is missing; run as root".to_owned());

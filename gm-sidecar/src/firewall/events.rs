@@ -61,7 +61,7 @@ impl RulesetWatcher {
     pub async fn changed(&self) -> io::Result<RulesetChange> {
         loop {
             let first = self.parse_recv_result(self.socket.recv_from_full().await)?;
-            if let Some(change) = merge_changes(first, self.drain()?) {
+            if let Some(change) = merge_changes(first, self.drain_events()?) {
                 return Ok(change);
             }
         }
@@ -69,7 +69,7 @@ impl RulesetWatcher {
 
     /// Reads all pending nftables events and returns the latest ruleset change. A single read is
     /// not enough, because one nftables transaction produces several netlink datagrams.
-    fn drain(&self) -> io::Result<Option<RulesetChange>> {
+    fn drain_events(&self) -> io::Result<Option<RulesetChange>> {
         let mut last = None;
         loop {
             match self.socket.socket_ref().recv_from_full() {
@@ -164,7 +164,7 @@ mod tests {
     /// `nft` exits.
     fn change_after(events: &RulesetWatcher, command: &str) -> Option<RulesetChange> {
         run_nft(&["-f", "-"], command).expect("nft");
-        events.drain().expect("a socket")
+        events.drain_events().expect("a socket")
     }
 
     #[test]

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 
 use super::fragments::fragment_mark;
 use super::match_expressions::{format_selector_match, has_ports, without_ports};
-use super::rule_order::{Direction, ordered_entries};
+use super::rule_order::{Direction, access_list_in_match_order};
 
 /// The addresses of the protected interfaces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,7 +84,7 @@ pub(super) fn build_chains(
 /// those that the firewall would otherwise drop.
 fn build_fragment_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let mut rules = vec!["ip frag-off & 0x1fff == 0 udp dport != 4500 return".to_owned()];
-    for (selector, entry) in ordered_entries(plan, Direction::Inbound) {
+    for (selector, entry) in access_list_in_match_order(plan, Direction::Inbound) {
         if selector.family() != Family::V4 || selector.protocol.is_some_and(|it| it != UDP) {
             continue;
         }

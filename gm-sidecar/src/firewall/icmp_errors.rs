@@ -12,7 +12,7 @@ use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, TrafficPlan};
 use gm_core::spd::Selector;
 
 use super::match_expressions::MEMBER_TRAFFIC_MARK;
-use super::rule_order::{Direction, ordered_entries};
+use super::rule_order::{Direction, access_list_in_match_order};
 
 /// Name of the chain that checks the packet quoted in an ICMP error.
 pub(super) const QUOTED_PACKET_CHAIN: &str = "quoted";
@@ -59,7 +59,7 @@ const IPV6_OFFSETS: QuotedPacketOffsets = QuotedPacketOffsets {
 
 /// Builds the nftables rules that jump to `QUOTED_PACKET_CHAIN` for ICMP errors. The list is empty
 /// if the policy encrypts no outbound traffic.
-pub(super) fn build_jump_rules(plan: &TrafficPlan) -> Vec<String> {
+pub(super) fn build_icmp_error_jump_rules(plan: &TrafficPlan) -> Vec<String> {
     if !plan.outbound_rules().any(|(encrypted, _)| encrypted) {
         return Vec::new();
     }
@@ -81,7 +81,7 @@ pub(super) fn build_quoted_packet_rules(plan: &TrafficPlan) -> Vec<String> {
         };
         format!("{} {verdict}", format_quoted_packet_match(selector))
     };
-    ordered_entries(plan, Direction::Inbound)
+    access_list_in_match_order(plan, Direction::Inbound)
         .iter()
         .map(rule)
         .collect()

@@ -21,7 +21,7 @@ impl Direction {
 
 /// Returns the access list in evaluation order, pairing each entry with its selector for
 /// `direction`.
-pub(super) fn ordered_entries(
+pub(super) fn access_list_in_match_order(
     plan: &TrafficPlan,
     direction: Direction,
 ) -> Vec<(Selector, &KernelPolicyEntry)> {

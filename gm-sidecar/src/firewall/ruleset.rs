@@ -18,7 +18,7 @@ use super::match_expressions::{
     family_keywords, format_address_match, format_interface_set, format_range,
     format_selector_match, has_ports, non_initial_fragment_expression, without_ports,
 };
-use super::rule_order::{Direction, ordered_entries};
+use super::rule_order::{Direction, access_list_in_match_order};
 use super::{
     BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, UNMATCHED_SOURCE_NAME_PREFIX,
     format_delete_table_script, fragments, host_rules, icmp_errors, nat_forwarding,
@@ -36,7 +36,7 @@ pub(crate) const ND_AND_MLD_TYPES: &str = "nd-router-solicit, nd-router-advert, 
 
 /// Maximum number of `(source, destination)` address pairs that nftables records as examples of
 /// packets whose source the access list does not cover.
-const MAX_UNMATCHED_SAMPLES: usize = 16;
+const MAX_UNMATCHED_PACKET_SAMPLES: usize = 16;
 
 /// Position of a policy chain relative to NAT.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Firewall {
         for family in ["ipv4", "ipv6"] {
             let _ = writeln!(
                 text,
-                "\tset {UNMATCHED_SOURCE_NAME_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_SAMPLES}; flags dynamic; }}"
+                "\tset {UNMATCHED_SOURCE_NAME_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_PACKET_SAMPLES}; flags dynamic; }}"
             );
         }
         if self.operator.is_none() {
@@ -321,9 +321,9 @@ fn build_policy_rules(
         return rules;
     }
     if direction == Direction::Outbound {
-        rules.extend(icmp_errors::build_jump_rules(plan));
+        rules.extend(icmp_errors::build_icmp_error_jump_rules(plan));
     }
-    for (selector, entry) in ordered_entries(plan, direction) {
+    for (selector, entry) in access_list_in_match_order(plan, direction) {
         rules.extend(build_rules_for_entry(&selector, entry, direction, stage));
     }
     if stage == PolicyCheckStage::BeforeNat {

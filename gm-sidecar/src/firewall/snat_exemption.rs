@@ -19,12 +19,12 @@ use crate::netfilter::conntrack;
 const ESP_IN_UDP_PORT: u16 = 4500;
 
 /// Files that list the iptables-legacy tables for IPv4 and IPv6.
-const LEGACY_TABLE_LISTS: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
+const IPTABLES_LEGACY_PROC_FILES: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
 
 /// Returns whether iptables-legacy has a NAT table. The kernel sends no event when one appears.
 pub fn has_legacy_nat() -> bool {
     let has_nat = |path| fs::read_to_string(path).is_ok_and(|names| names.contains("nat"));
-    LEGACY_TABLE_LISTS.iter().any(has_nat)
+    IPTABLES_LEGACY_PROC_FILES.iter().any(has_nat)
 }
 
 /// Installs or removes the rules that exempt the member's packets from source NAT. They are needed

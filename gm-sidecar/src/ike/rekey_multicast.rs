@@ -75,7 +75,7 @@ impl IkeSockets {
             .collect();
         for group in stale {
             if let Some(MulticastSubscription::Shared) = self.groups.remove(&group) {
-                self.with_shared_socket(&group, interfaces, leave);
+                self.join_or_leave_on_ike_socket(&group, interfaces, leave);
             }
         }
         for group in desired {
@@ -102,7 +102,7 @@ impl IkeSockets {
     ) -> io::Result<MulticastSubscription> {
         let address = group.address;
         if address.port() == self.local_port(address) && self.socket_for_peer(address).is_some() {
-            self.with_shared_socket(group, interfaces, join);
+            self.join_or_leave_on_ike_socket(group, interfaces, join);
             return Ok(MulticastSubscription::Shared);
         }
         let domain = Domain::for_address(address);
@@ -119,7 +119,7 @@ impl IkeSockets {
         ))
     }
 
-    fn with_shared_socket(
+    fn join_or_leave_on_ike_socket(
         &self,
         group: &RekeyMulticastGroup,
         interfaces: &[u32],

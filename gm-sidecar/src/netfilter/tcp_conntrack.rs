@@ -145,7 +145,7 @@ impl ConntrackTable {
         self.request(
             ConntrackMessage::New,
             connection,
-            vec![build_liberal_tracking_attribute(None)],
+            vec![build_tcp_be_liberal_attribute(None)],
             0,
         )
         .map(drop)
@@ -160,7 +160,7 @@ impl ConntrackTable {
             Attribute::CtaTupleReply(original.reversed().encode()),
             Attribute::CtaStatus(Status::Confirmed | Status::SeenReply | Status::Assured),
             Attribute::CtaTimeout(ESTABLISHED_TIMEOUT_SECONDS),
-            build_liberal_tracking_attribute(Some(TCP_CONNTRACK_ESTABLISHED)),
+            build_tcp_be_liberal_attribute(Some(TCP_CONNTRACK_ESTABLISHED)),
         ];
         if translated != original {
             attributes.push(build_nat_attribute(CTA_NAT_SRC, translated.source));
@@ -199,7 +199,7 @@ impl ConntrackTable {
     }
 }
 
-fn build_liberal_tracking_attribute(state: Option<u8>) -> Attribute {
+fn build_tcp_be_liberal_attribute(state: Option<u8>) -> Attribute {
     // Enable `BE_LIBERAL`, which makes conntrack accept out-of-window segments. The attribute is a
     // flags byte followed by a mask byte, so the bit is set in both.
     let flags =

@@ -68,10 +68,10 @@ pub fn clamp_mss(packet: &mut [u8], header: &Header, mtu: usize) -> bool {
         }
         at += length;
     }
-    segment_size.is_some_and(|at| lower_mss(transport, at, limit, !authenticated))
+    segment_size.is_some_and(|at| clamp_mss_option(transport, at, limit, !authenticated))
 }
 
-fn lower_mss(transport: &mut [u8], at: usize, limit: u16, round: bool) -> bool {
+fn clamp_mss_option(transport: &mut [u8], at: usize, limit: u16, round: bool) -> bool {
     let before = [transport[at], transport[at + 1]];
     let mut limit = limit.min(u16::from_be_bytes(before));
     if round && limit > MIN_MSS {

@@ -27,7 +27,7 @@ const MAX_KEY_ACTIVATION_WAIT: Duration = Duration::from_secs(60);
 
 /// Maximum number of rules during an access list change, when the old and new lists are merged to
 /// avoid packet loss. If the merged list is longer, the new list applies immediately.
-const MAX_TRANSITION_RULES: usize = 1024;
+const MAX_MERGED_ACCESS_LIST_RULES: usize = 1024;
 
 /// The currently active access list of one group.
 #[derive(Debug, Default)]
@@ -133,7 +133,7 @@ impl ActiveAccessList {
                     (announced, transition.old_rules.as_slice(), ends)
                 };
                 (self.entries, self.inbound_only) = merge_access_lists(ours, other);
-                if self.entries.len() <= MAX_TRANSITION_RULES {
+                if self.entries.len() <= MAX_MERGED_ACCESS_LIST_RULES {
                     self.transition_rules = Some(other.to_vec());
                     self.due = Some(due);
                     self.transition = Some(transition);

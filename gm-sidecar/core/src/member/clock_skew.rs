@@ -11,7 +11,7 @@ const MIN_SAMPLES_TO_REPORT_SKEW: u8 = 3;
 
 /// Minimum number of seconds between time queries to a key server (one sample per second). Without
 /// this limit, one sender with a wrong clock would make all members query constantly.
-const QUERY_COOLDOWN_SAMPLES: u8 = 60;
+const MIN_TIME_QUERY_INTERVAL_SECS: u8 = 60;
 
 /// How many senders disagree with this member's anti-replay clock (pseudotime).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl SkewDetector {
     pub(super) fn try_start_time_query(&mut self) -> bool {
         let allowed = self.cooldown == 0;
         if allowed {
-            self.cooldown = QUERY_COOLDOWN_SAMPLES;
+            self.cooldown = MIN_TIME_QUERY_INTERVAL_SECS;
         }
         allowed
     }
@@ -68,7 +68,7 @@ impl SkewDetector {
         if !is_majority && (self.skewed_samples < MIN_SAMPLES_TO_REPORT_SKEW || self.cooldown > 0) {
             return ClockSkew::None;
         }
-        (self.skewed_samples, self.cooldown) = (0, QUERY_COOLDOWN_SAMPLES);
+        (self.skewed_samples, self.cooldown) = (0, MIN_TIME_QUERY_INTERVAL_SECS);
         if is_majority {
             self.majority_streak = 0;
             return ClockSkew::Majority;

@@ -66,7 +66,7 @@ pub struct Membership {
     /// Time and reason of the next registration attempt.
     next_attempt: Option<(Instant, RegistrationReason)>,
     reason: RegistrationReason,
-    unknown_spi: UnknownSpiLimiter,
+    unknown_spi: UnknownSpiRateLimiter,
     policy: GroupPolicy,
     /// The access list that is currently enforced. It can briefly lag behind `policy`, because all
     /// members switch to a new list at an agreed time.
@@ -168,7 +168,7 @@ struct MembershipStatistics {
 
 /// Rate limiter for registrations triggered by unknown SPIs, which an attacker can forge.
 #[derive(Debug)]
-struct UnknownSpiLimiter {
+struct UnknownSpiRateLimiter {
     interval: Duration,
     not_before: Option<Instant>,
 }
@@ -184,7 +184,7 @@ impl Membership {
             pending_connect: None,
             next_attempt: Some((now, RegistrationReason::First)),
             reason: RegistrationReason::First,
-            unknown_spi: UnknownSpiLimiter {
+            unknown_spi: UnknownSpiRateLimiter {
                 interval: timing.unknown_spi_interval,
                 not_before: None,
             },

@@ -56,7 +56,7 @@ impl GroupPolicy {
     /// There is one exception. If the group has no access list, omitted activation and deactivation
     /// delays are reset.
     pub(super) fn merge_gsa(&mut self, gsa: &GroupSecurityAssociation) {
-        self.assign_association_numbers(gsa);
+        self.assign_missing_sa_numbers(gsa);
         let group_wide = gsa.group_wide.as_ref();
         let list = group_wide.and_then(|policy| policy.access_list.as_ref());
         if let Some(list) = list {
@@ -97,7 +97,7 @@ impl GroupPolicy {
         }
     }
 
-    fn assign_association_numbers(&mut self, gsa: &GroupSecurityAssociation) {
+    fn assign_missing_sa_numbers(&mut self, gsa: &GroupSecurityAssociation) {
         for policy in gsa.data_sa_policies() {
             let selectors = (policy.source, policy.destination);
             if policy.association.is_none() && !self.implicit_associations.contains(&selectors) {
@@ -115,7 +115,7 @@ impl GroupPolicy {
         let group_wide = rejected.group_wide.as_ref();
         let has_access_list = group_wide.is_some_and(|policy| policy.access_list.is_some());
         if !self.has_access_list && !has_access_list {
-            self.assign_association_numbers(rejected);
+            self.assign_missing_sa_numbers(rejected);
             self.add_rules_from_selectors(rejected);
             if group_wide.is_some_and(|policy| policy.direction == Some(WireDirection::Both)) {
                 self.receive_only = false;
@@ -128,7 +128,7 @@ impl GroupPolicy {
     ///
     /// getvpn key servers send the ID in an attribute. Without that attribute, SAs with equal
     /// selectors get the same ID in every message.
-    pub(super) fn sa_policies_with_numbers<'a>(
+    pub(super) fn data_sa_policies_by_id<'a>(
         &self,
         gsa: &'a GroupSecurityAssociation,
     ) -> Vec<(u16, &'a DataSaPolicy)> {
@@ -148,7 +148,7 @@ impl GroupPolicy {
     /// Adds a protect rule for the selectors of each data SA. Without a rule, the SA's traffic
     /// would leave unencrypted.
     fn add_rules_from_selectors(&mut self, gsa: &GroupSecurityAssociation) {
-        for (association, policy) in self.sa_policies_with_numbers(gsa) {
+        for (association, policy) in self.data_sa_policies_by_id(gsa) {
             let protocol = match (policy.source.protocol, policy.destination.protocol) {
                 (0, destination) => destination,
                 (source, _) => source,
@@ -193,7 +193,7 @@ impl GroupPolicy {
 ///
 /// Rules refer to SAs by an association number. The key server assigns a new number whenever an SA
 /// parameter changes.
-pub(super) fn find_renumbered_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16, u16)> {
+pub(super) fn find_changed_sa_numbers(before: &[Rule], after: &[Rule]) -> Vec<(u16, u16)> {
     let number = |rule: &Rule| match rule.action {
         Action::Protect { association } => Some(association),
         Action::Clear => None,

@@ -96,7 +96,7 @@ impl PseudotimeEstimate {
     ///
     /// Corrects the local pseudotime only if two consecutive checks show the same skew. One check
     /// is not enough, because a key server's clock can be wrong for a few seconds after a failover.
-    pub(super) fn apply_periodic_sample(
+    pub(super) fn correct_clock_drift(
         &mut self,
         sent_at: Instant,
         now: Instant,
@@ -113,7 +113,7 @@ impl PseudotimeEstimate {
 
     /// Returns whether the local pseudotime is too far ahead for this member to correct alone. A
     /// rekey must then correct all members at once.
-    pub(super) fn needs_group_resync(&self) -> bool {
+    pub(super) fn is_clock_too_far_ahead(&self) -> bool {
         self.last_skew_ms > MAX_CORRECTABLE_SKEW_MS
     }
 
@@ -166,7 +166,7 @@ mod tests {
             let mut estimate = PseudotimeEstimate::default();
             estimate.set(now, 10_000);
             for sample in samples {
-                estimate.apply_periodic_sample(now, now, sample);
+                estimate.correct_clock_drift(now, now, sample);
             }
             assert_eq!(
                 estimate.get().map(|it| it.milliseconds),

@@ -111,7 +111,7 @@ pub(super) struct TrafficKeys {
 impl TrafficKey {
     /// Identifies the traffic that this key protects, by the SA number used in rules and the
     /// address family. A new key replaces only keys for the same traffic.
-    fn association_and_family(&self) -> (u16, Family) {
+    fn sa_number_and_family(&self) -> (u16, Family) {
         (self.association, self.family)
     }
 
@@ -154,7 +154,7 @@ impl TrafficKeys {
         let CandidateKey(old) = candidate;
         let succeeds = |key: &TrafficKey| {
             old.replaceable
-                && key.association_and_family() == old.association_and_family()
+                && key.sa_number_and_family() == old.sa_number_and_family()
                 && key.is_active(now)
         };
         self.expired_spis.contains(&old.spi_and_fingerprint())
@@ -201,7 +201,7 @@ impl TrafficKeys {
                 // This member may have started using an older key ahead of schedule. Store the
                 // actual activation time, so that the older key still sorts before the new one.
                 for old in &mut self.keys {
-                    if old.association_and_family() == new.association_and_family()
+                    if old.sa_number_and_family() == new.sa_number_and_family()
                         && old.is_active(now)
                         && old.expires < new.expires
                         && old.activate_at > new.activate_at
@@ -218,11 +218,11 @@ impl TrafficKeys {
     ///
     /// This can happen when a GDOI rekey arrives late. The rekey has no timestamp, so the member
     /// cannot subtract its age from the activation delay.
-    pub(super) fn activate_before_expiry(&mut self, now: Instant, deactivation_delay: Duration) {
+    pub(super) fn activate_new_keys_before_old_expire(&mut self, now: Instant, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let new = &self.keys[index];
             let older = self.keys.iter().filter(|old| {
-                old.association_and_family() == new.association_and_family()
+                old.sa_number_and_family() == new.sa_number_and_family()
                     && old.activate_at < new.activate_at
             });
             let expiry = older.map(|old| old.expires).max().unwrap_or(now);
@@ -241,7 +241,7 @@ impl TrafficKeys {
     ///
     /// Rules refer to SAs by number, and a new list can change the numbers. `replaced` holds the
     /// `(old, new)` pairs. The old keys can then carry traffic until the new keys activate.
-    pub(super) fn renumber_associations(&mut self, replaced: &[(u16, u16)]) {
+    pub(super) fn update_sa_numbers(&mut self, replaced: &[(u16, u16)]) {
         for key in &mut self.keys {
             if let Some((_, new)) = replaced.iter().find(|(old, _)| *old == key.association) {
                 key.association = *new;
@@ -264,7 +264,7 @@ impl TrafficKeys {
     /// `switchover`, when the new access list takes effect.
     ///
     /// The SA then accepts packets for `grace`. If `grace` is `None`, it is deleted immediately.
-    pub(super) fn retire_all_except(
+    pub(super) fn retire_keys_not_in(
         &mut self,
         candidates: &[CandidateKey],
         now: Instant,
@@ -277,7 +277,7 @@ impl TrafficKeys {
             }
             let following = candidates
                 .iter()
-                .filter(|new| new.0.association_and_family() == key.association_and_family());
+                .filter(|new| new.0.sa_number_and_family() == key.sa_number_and_family());
             let first = following
                 .map(CandidateKey::activation_time)
                 .min()
@@ -326,7 +326,7 @@ impl TrafficKeys {
         // Among keys with the same activation time, treat the key that expires last as the newest.
         self.keys.sort_by_key(|key| {
             (
-                key.association_and_family(),
+                key.sa_number_and_family(),
                 key.activate_at,
                 key.expires,
                 key.spi,
@@ -337,7 +337,7 @@ impl TrafficKeys {
             let Some(key) = head.last_mut() else { continue };
             let successor = tail
                 .iter()
-                .take_while(|next| next.association_and_family() == key.association_and_family())
+                .take_while(|next| next.sa_number_and_family() == key.sa_number_and_family())
                 .find(|next| next.will_be_used_for_sending());
             let delay = deactivation_delay.filter(|_| key.replaceable);
             let replaced = successor.and_then(|next| Some(next.activate_at + delay?));
@@ -397,7 +397,7 @@ impl TrafficKeys {
     ) -> Option<Instant> {
         self.keys
             .iter()
-            .filter(|key| key.association_and_family() == (association, family))
+            .filter(|key| key.sa_number_and_family() == (association, family))
             .filter(|key| key.effective_activation_time() < key.stop_sending_at)
             .map(TrafficKey::effective_activation_time)
             .min()
@@ -409,7 +409,7 @@ impl TrafficKeys {
         let is_last = |key: &&TrafficKey| {
             let mut others = self.keys.iter();
             !others.any(|other| {
-                other.association_and_family() == key.association_and_family()
+                other.sa_number_and_family() == key.sa_number_and_family()
                     && other.expires > key.expires
             })
         };

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::replay::ReplayStream;
+use super::replay::ReplayWindowKey;
 use super::{
     InstalledDataPlane, InstalledSa, OuterHeader, QueueCount, ReplayWindows, TrafficCounters,
 };
@@ -206,7 +206,7 @@ impl Inbound {
                 SequenceNumbering::Sequential => (SenderId(0).into(), sequence.into()),
                 SequenceNumbering::PerSender if has_counter => (sender.into(), counter),
                 SequenceNumbering::PerSender => (
-                    ReplayStream::from_iv_prefix((iv >> 32) as u32),
+                    ReplayWindowKey::from_iv_prefix((iv >> 32) as u32),
                     sequence.into(),
                 ),
             };
@@ -256,7 +256,7 @@ impl Inbound {
         let verdict = if group == sa.group { cached } else { search() };
         match verdict {
             Verdict::Protect { association, .. } if association == sa.association => Ok(()),
-            _ if installed.is_allowed_in_transition(flow, sa) => Ok(()),
+            _ if installed.is_allowed_during_policy_change(flow, sa) => Ok(()),
             _ => Err(DropReason::SelectorMismatch),
         }
     }

@@ -139,7 +139,7 @@ impl InstalledSa {
     }
 
     /// Returns the SA's ESP packet layout.
-    pub fn layout(&self) -> EspLayout {
+    pub fn esp_layout(&self) -> EspLayout {
         EspLayout {
             delay_header: self.anti_replay.time_window.is_some(),
         }
@@ -259,7 +259,7 @@ impl InstalledDataPlane {
         });
         let inner_mtu = by_spi
             .iter()
-            .map(|sa| max_inner_len(link_mtu, sa.layout(), sa.family, sa.encapsulation))
+            .map(|sa| max_inner_len(link_mtu, sa.esp_layout(), sa.family, sa.encapsulation))
             .min()
             .unwrap_or(smallest_inner_mtu(link_mtu));
         Ok(Self {
@@ -307,24 +307,24 @@ impl InstalledDataPlane {
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         match self.access_list.lookup(flow) {
             ours @ Verdict::Protect { .. } => ours,
-            ours => self.lookup_in_transition_lists(flow).next().unwrap_or(ours),
+            ours => self.lookup_in_previous_or_next_policy(flow).next().unwrap_or(ours),
         }
     }
 
     /// Returns whether this flow may use this SA during a policy change. Checks the previous or
     /// upcoming access list, because peers can switch lists slightly early or late.
-    pub fn is_allowed_in_transition(&self, flow: &Flow, sa: &InstalledSa) -> bool {
+    pub fn is_allowed_during_policy_change(&self, flow: &Flow, sa: &InstalledSa) -> bool {
         let expected = Verdict::Protect {
             group: sa.group,
             association: sa.association,
         };
-        self.lookup_in_transition_lists(flow)
+        self.lookup_in_previous_or_next_policy(flow)
             .any(|verdict| verdict == expected)
     }
 
     /// Looks up a flow in each access list that is being phased in or out. Returns only the
     /// verdicts that require encryption.
-    fn lookup_in_transition_lists(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
+    fn lookup_in_previous_or_next_policy(&self, flow: &Flow) -> impl Iterator<Item = Verdict> {
         self.transition_lists
             .iter()
             .filter_map(|&(group, ref list)| match list.lookup_in_group(flow, 0) {

@@ -73,7 +73,7 @@ impl SealContext<'_> {
     /// Returns the inner MTU that corresponds to `outer_mtu`.
     fn inner_mtu_for(&self, outer_mtu: u16) -> usize {
         self.sa
-            .layout()
+            .esp_layout()
             .max_inner_len(outer_mtu.into(), self.sa.family, self.sa.encapsulation)
     }
 }
@@ -275,7 +275,7 @@ impl Outbound {
             && header.total_length > LARGE_PACKET_THRESHOLD
             && self.pmtu_probes.try_start_probe(header.destination, now);
         Ok(SealContext {
-            inner_mtu: sa.layout().max_inner_len(
+            inner_mtu: sa.esp_layout().max_inner_len(
                 usize::from(outer_mtu),
                 header.family,
                 sa.encapsulation,

@@ -13,7 +13,7 @@ use crate::ip::flow::address_to_u128;
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// At most one in this many large packets becomes a path MTU probe. This limits packet loss if
 /// routers drop the probes without sending ICMP errors.
-const PACKETS_PER_PROBE: u8 = 31;
+const MIN_PACKETS_PER_PMTU_PROBE: u8 = 31;
 const BUCKET_COUNT: usize = 64;
 
 /// Rate limiter for path MTU probes. Destinations that share a bucket also share its limit.
@@ -38,7 +38,7 @@ impl PmtuProbeLimiter {
         }
         let bucket = &mut self.0[address_to_u128(destination) as usize % BUCKET_COUNT];
         bucket.packets = bucket.packets.saturating_add(1);
-        let is_due = bucket.packets >= PACKETS_PER_PROBE
+        let is_due = bucket.packets >= MIN_PACKETS_PER_PMTU_PROBE
             && bucket
                 .last_probe
                 .is_none_or(|last| now.saturating_duration_since(last) >= PROBE_INTERVAL);

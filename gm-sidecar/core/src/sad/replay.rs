@@ -124,9 +124,9 @@ impl From<Spi> for ReplaySaId {
 /// authenticated fields select the window, so a replayed packet is checked against the same window
 /// as the original.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ReplayStream(u64);
+pub struct ReplayWindowKey(u64);
 
-impl ReplayStream {
+impl ReplayWindowKey {
     /// Identifies a sender by the high 32 bits of its IV. Used for senders whose IVs have no
     /// Sender-ID or counter.
     pub(super) fn from_iv_prefix(prefix: u32) -> Self {
@@ -143,20 +143,20 @@ impl ReplayStream {
     }
 }
 
-impl From<SenderId> for ReplayStream {
+impl From<SenderId> for ReplayWindowKey {
     fn from(sender: SenderId) -> Self {
         Self(sender.0.into())
     }
 }
 
 struct ReplayTableEntry {
-    key: (ReplaySaId, ReplayStream),
+    key: (ReplaySaId, ReplayWindowKey),
     used: bool,
     window: SenderWindow,
 }
 
 pub struct ReplayTable {
-    indices: BTreeMap<(ReplaySaId, ReplayStream), usize>,
+    indices: BTreeMap<(ReplaySaId, ReplayWindowKey), usize>,
     entries: Vec<ReplayTableEntry>,
     capacity: usize,
     clock_hand: usize,
@@ -170,7 +170,7 @@ impl ReplayTable {
     /// Maximum memory per replay window, in bytes. This includes the window's `BTreeMap` entry,
     /// assuming that the map's nodes are half full.
     pub const BYTES_PER_WINDOW: usize =
-        size_of::<ReplayTableEntry>() + 3 * size_of::<((ReplaySaId, ReplayStream), usize)>();
+        size_of::<ReplayTableEntry>() + 3 * size_of::<((ReplaySaId, ReplayWindowKey), usize)>();
 
     /// Creates an empty table. `capacity` is the maximum number of replay windows and is raised to
     /// at least 1. Each window needs up to [`Self::BYTES_PER_WINDOW`].
@@ -185,7 +185,7 @@ impl ReplayTable {
         }
     }
 
-    fn find(&self, key: (ReplaySaId, ReplayStream)) -> Option<usize> {
+    fn find(&self, key: (ReplaySaId, ReplayWindowKey)) -> Option<usize> {
         match self.entries.get(self.recent) {
             Some(entry) if entry.key == key => Some(self.recent),
             _ => self.indices.get(&key).copied(),
@@ -198,7 +198,7 @@ impl ReplayTable {
     pub fn check_replay(
         &mut self,
         sa: impl Into<ReplaySaId>,
-        stream: impl Into<ReplayStream>,
+        stream: impl Into<ReplayWindowKey>,
         counter: u64,
     ) -> bool {
         let Some(index) = self.find((sa.into(), stream.into())) else {
@@ -217,7 +217,7 @@ impl ReplayTable {
     pub fn accept(
         &mut self,
         sa: impl Into<ReplaySaId>,
-        stream: impl Into<ReplayStream>,
+        stream: impl Into<ReplayWindowKey>,
         counter: u64,
     ) -> bool {
         let key = (sa.into(), stream.into());
@@ -232,7 +232,7 @@ impl ReplayTable {
         })
     }
 
-    fn insert(&mut self, key: (ReplaySaId, ReplayStream)) -> usize {
+    fn insert(&mut self, key: (ReplaySaId, ReplayWindowKey)) -> usize {
         let fresh = ReplayTableEntry {
             key,
             used: true,

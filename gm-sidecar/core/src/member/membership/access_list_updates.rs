@@ -5,7 +5,7 @@ use std::time::Instant;
 use gikev2::wire::GroupSecurityAssociation;
 
 use super::Membership;
-use crate::member::policy::find_renumbered_associations;
+use crate::member::policy::find_changed_sa_numbers;
 use crate::spd::Rule;
 
 impl Membership {
@@ -26,8 +26,8 @@ impl Membership {
             }
             return true;
         }
-        let replaced = find_renumbered_associations(before, &self.policy.rules);
-        self.keys.renumber_associations(&replaced);
+        let replaced = find_changed_sa_numbers(before, &self.policy.rules);
+        self.keys.update_sa_numbers(&replaced);
         // Schedule a delayed switchover only if the member is already registered. The first access
         // list must apply at once, or protected traffic would leave as plaintext until its key
         // activates.

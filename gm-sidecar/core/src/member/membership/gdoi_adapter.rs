@@ -204,7 +204,7 @@ impl Membership {
             let has_key = |spi| data.iter().any(|(known, _)| *known == spi);
             let teks = &mut policy.teks;
             teks.retain(|tek| has_key(tek.spi) || !self.is_known_spi(Spi(tek.spi.0)));
-            self.fill_in_omitted_settings(now, convert::to_gsa(&policy, None), entropy)
+            self.inherit_omitted_policy_settings(now, convert::to_gsa(&policy, None), entropy)
         });
         // When the key server resets the group to reassign Sender-IDs, it also requests the
         // deletion of all TEKs. This stops routers from using an old TEK with a new Sender-ID. This
@@ -226,7 +226,7 @@ impl Membership {
         };
         self.apply_rekey(now, update, entropy);
         self.keys
-            .activate_before_expiry(now, self.policy.deactivation_delay.unwrap_or_default());
+            .activate_new_keys_before_old_expire(now, self.policy.deactivation_delay.unwrap_or_default());
         self.refresh_keys_and_rules(now);
         self.block_gdoi_traffic(now, unprotected);
         if let Some(error) = errors.first() {
@@ -239,7 +239,7 @@ impl Membership {
     ///
     /// If the message specifies an SA direction, that direction applies only to the message's own
     /// TEKs.
-    fn fill_in_omitted_settings(
+    fn inherit_omitted_policy_settings(
         &mut self,
         now: Instant,
         mut gsa: GroupSecurityAssociation,

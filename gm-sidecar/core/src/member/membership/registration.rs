@@ -79,7 +79,7 @@ impl Membership {
         let grace = self.policy.deactivation_delay.unwrap_or_default();
         let grace = (!std::mem::take(&mut self.group_recreated)).then_some(grace);
         self.keys
-            .retire_all_except(&candidates, now, switchover, grace);
+            .retire_keys_not_in(&candidates, now, switchover, grace);
         self.keys.postpone_newer_keys(&candidates, now);
         let ids = registration.sender_ids().iter().copied();
         let senders = AssignedSenderIds {
@@ -171,7 +171,7 @@ impl Membership {
             deactivation: policy.deactivation_delay.unwrap_or_default(),
         };
         let mut candidates = Vec::new();
-        for (association, data) in policy.sa_policies_with_numbers(registration.gsa()) {
+        for (association, data) in policy.data_sa_policies_by_id(registration.gsa()) {
             let secret = registration.tek_secret(data.spi);
             let candidate = CandidateKey::new(association, data, secret, now, delays, entropy)?;
             candidates.push(candidate);

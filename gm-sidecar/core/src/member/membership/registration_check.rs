@@ -129,9 +129,9 @@ impl Membership {
         if let RegistrationCheckResponse::Registered { pseudotime_ms } = response {
             let corrected = self
                 .pseudotime
-                .apply_periodic_sample(sent_at, now, pseudotime_ms);
+                .correct_clock_drift(sent_at, now, pseudotime_ms);
             self.adjust_key_deadlines(now, corrected);
-            if self.pseudotime.needs_group_resync() {
+            if self.pseudotime.is_clock_too_far_ahead() {
                 self.report_clock_ahead(now, entropy);
             }
         } else {

@@ -24,7 +24,7 @@ use crate::member::traffic_keys::{CandidateKey, KeyDelays, UnusablePolicy};
 ///
 /// No group can configure a longer activation delay. A new SA that activates later is therefore
 /// meant for a future scheduled rollover, and the deletion does not wait for it.
-const MAX_ACTIVATION_DELAY: Duration = Duration::from_secs(60);
+const MAX_WAIT_FOR_REPLACEMENT_SA: Duration = Duration::from_secs(60);
 
 /// The smallest advance of the pseudotime that counts as a clock jump instead of drift.
 const MIN_CLOCK_JUMP_MS: u64 = 5_000;
@@ -233,7 +233,7 @@ impl Membership {
                 activation: self.policy.activation_delay,
                 deactivation: self.policy.deactivation_delay.unwrap_or_default(),
             };
-            for (association, data) in self.policy.sa_policies_with_numbers(gsa) {
+            for (association, data) in self.policy.data_sa_policies_by_id(gsa) {
                 if must_send && self.keys.sender_ids().is_empty() {
                     // Skip this SA and re-register to get a Sender-ID. All supported ciphers use
                     // counter mode, so sending requires one (RFC 9838 §2.4.1.4).
@@ -265,7 +265,7 @@ impl Membership {
         }
         // Keep the deleted SAs until the first new SA activates, when all senders switch to it. Do
         // not keep them longer, or a deleted SA that is not yet active could start being used.
-        if let Some(active) = first_activation.filter(|active| *active <= MAX_ACTIVATION_DELAY) {
+        if let Some(active) = first_activation.filter(|active| *active <= MAX_WAIT_FOR_REPLACEMENT_SA) {
             replaced_after = replaced_after.max(active);
         }
         let delete_at = now.checked_sub(age).unwrap_or(now) + replaced_after;

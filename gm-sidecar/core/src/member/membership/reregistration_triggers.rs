@@ -89,7 +89,7 @@ impl Membership {
         }
         if self.registered.is_some()
             && self.next_attempt.is_none()
-            && self.keys.must_report_exhaustion(now, delay)
+            && self.keys.must_report_volume_limit(now, delay)
         {
             self.request_registration(now, RegistrationReason::TrafficKeyVolume, Duration::ZERO);
         }

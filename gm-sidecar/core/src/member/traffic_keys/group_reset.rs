@@ -37,7 +37,7 @@ impl TrafficKeys {
                 continue;
             }
             let is_earlier = |old: &&TrafficKey| {
-                old.association_and_family() == key.association_and_family()
+                old.sa_number_and_family() == key.sa_number_and_family()
                     && old.activate_at < activation
             };
             let ends = self
@@ -66,7 +66,7 @@ impl TrafficKeys {
             }
             for later in candidates
                 .iter()
-                .filter(|it| it.0.association_and_family() == earlier.0.association_and_family())
+                .filter(|it| it.0.sa_number_and_family() == earlier.0.sa_number_and_family())
             {
                 let known = self.keys.iter_mut().find(|key| key.spi == later.spi());
                 if let Some(known) = known.filter(|_| later.activation_time() > now) {
@@ -87,7 +87,7 @@ impl TrafficKeys {
                 continue;
             }
             let overtakes = |new: &&TrafficKey| {
-                new.association_and_family() == old.association_and_family()
+                new.sa_number_and_family() == old.sa_number_and_family()
                     && new.deleted.is_none()
                     && new.received > old.received
                     && new.activate_at < old.activate_at

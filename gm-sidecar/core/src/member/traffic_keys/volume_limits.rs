@@ -61,7 +61,7 @@ impl TrafficKeys {
     /// * It was sent more than `activation_delay` before the key's scheduled activation, so the key
     ///   server ignored it. It is repeated when the key activates.
     /// * No replacement key activates. A failover or restore may have lost the report.
-    pub(in crate::member) fn must_report_exhaustion(
+    pub(in crate::member) fn must_report_volume_limit(
         &self,
         now: Instant,
         activation_delay: Duration,
@@ -71,7 +71,7 @@ impl TrafficKeys {
                 |at: Instant| at + activation_delay < key.activate_at && key.activate_at <= now;
             let is_replaced = || {
                 self.keys.iter().any(|next| {
-                    next.association_and_family() == key.association_and_family()
+                    next.sa_number_and_family() == key.sa_number_and_family()
                         && next.activate_at > key.activate_at
                         && next.activate_at <= now + activation_delay
                 })
@@ -110,14 +110,14 @@ impl TrafficKeys {
             return false;
         };
         let (lineage, since) = (
-            used.association_and_family(),
+            used.sa_number_and_family(),
             used.effective_activation_time(),
         );
         let next = self
             .keys
             .iter_mut()
             .filter(|key| {
-                key.association_and_family() == lineage
+                key.sa_number_and_family() == lineage
                     && key.spi != spi
                     && key.activate_at >= since
             })
