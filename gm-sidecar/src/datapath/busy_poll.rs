@@ -24,8 +24,8 @@ const POLL_BUDGET_DIVISOR: u32 = 16;
 /// Maximum busy-poll budget that an idle thread can accumulate.
 const MAX_POLL_BUDGET: Duration = Duration::from_millis(5);
 
-/// Packets per [`PACKET_RATE_INTERVAL`] at which a receive thread starts to sleep between reads, so that it
-/// can read larger batches.
+/// Packets per [`PACKET_RATE_INTERVAL`] at which a receive thread starts to sleep between reads, so
+/// that it can read larger batches.
 ///
 /// Request/response traffic stays below this rate. So does traffic that uses GRO, because a GRO
 /// batch counts as one packet.
@@ -121,7 +121,7 @@ impl PollBudget {
         }
     }
 
-    /// Refills the busy-poll time budget. Returns whether at least `BUSY_POLL_DURATION` is available.
+    /// Refills the busy-poll time budget. Returns whether it covers one `BUSY_POLL_DURATION`.
     fn refill_and_check_budget(&mut self, now: Instant) -> bool {
         let earned = now.saturating_duration_since(self.refilled_at) / POLL_BUDGET_DIVISOR;
         self.remaining = self.remaining.saturating_add(earned).min(MAX_POLL_BUDGET);

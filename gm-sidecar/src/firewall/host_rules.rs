@@ -1,4 +1,5 @@
-//! Rules that only gateways and VMs need: DHCP, fragmented ESP, and firewalld's reverse path filter.
+//! Rules that only gateways and VMs need: DHCP, fragmented ESP, and firewalld's reverse path
+//! filter.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

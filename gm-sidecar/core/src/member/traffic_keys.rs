@@ -104,7 +104,8 @@ pub(super) struct TrafficKeys {
     keys: Vec<TrafficKey>,
     /// Sender-IDs from the latest registration, used for newly installed keys.
     senders: AssignedSenderIds,
-    /// SPIs and fingerprints of expired keys, oldest first. Restored key servers may reuse an SPI for a new key.
+    /// SPIs and fingerprints of expired keys, oldest first. Restored key servers may reuse an SPI
+    /// for a new key.
     expired_spis: VecDeque<(Spi, [u8; 32])>,
 }
 
