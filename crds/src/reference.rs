@@ -70,7 +70,9 @@ fn describe_type(node: &Value) -> String {
         number(key).map_or_else(String::new, |max| format!(", at most {max} {unit}"))
     };
     if let Some(values) = node.get("enum").and_then(Value::as_array) {
-        let supported = values.iter().filter(|value| !is_unsupported_enum_value(value));
+        let supported = values
+            .iter()
+            .filter(|value| !is_unsupported_enum_value(value));
         return supported
             .map(format_as_inline_code)
             .collect::<Vec<_>>()

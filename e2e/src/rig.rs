@@ -145,7 +145,7 @@ impl Rig {
     pub fn run(&self, node: &str, program: &[&str]) -> Result<String> {
         let namespace = match node {
             "core" => self.name.core_router_netns_name(),
-            node => self.lab.node_or_host(node)?.namespace.clone(),
+            node => self.lab.find_node_or_lan_host(node)?.namespace.clone(),
         };
         let (program, arguments) = program.split_first().context("the command is empty")?;
         let mut command = ::processes::build_netns_command(&namespace, program);
@@ -155,7 +155,7 @@ impl Rig {
     /// Returns the first group's member list from the admin API.
     pub fn member_rows(&self) -> Result<Vec<MemberRow>> {
         let group = self.group();
-        Ok(LabAdminClient::new(&self.name)?.call_group_primary(
+        Ok(LabAdminClient::new(&self.name)?.call_primary_key_server(
             &self.lab,
             &group,
             async |client| client.members(&group).await,

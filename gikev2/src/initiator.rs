@@ -312,12 +312,14 @@ impl Initiator {
         let message_id = self
             .request_ids
             .allocate()
-            .ok_or(InitiatorError::Configuration("the IKE SA's message IDs are exhausted"))?;
+            .ok_or(InitiatorError::Configuration(
+                "the IKE SA's message IDs are exhausted",
+            ))?;
         let chain = PayloadChain::write(payloads).map_err(encode_error)?;
         let header = self.build_header(exchange, false, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
             schedule
-                .update_int_auth(Role::Initiator, &header, 0, &chain)
+                .update_intermediate_mac(Role::Initiator, &header, 0, &chain)
                 .map_err(encode_error)?;
         }
         let fragment_size = fragmentation.then_some(self.config.fragment_size);

@@ -33,7 +33,7 @@ use crate::netfilter::is_table_missing;
 pub use events::{RulesetChange, RulesetWatcher};
 pub use host_rules::UplinkAddresses;
 pub use plaintext_sources::{PlaintextSource, PlaintextSourceTracker};
-pub use snat_exemption::{has_legacy_nat, sync_snat_exemption};
+pub use snat_exemption::{has_iptables_legacy_nat, sync_snat_exemption};
 
 pub(crate) use counters::read_packet_counts;
 pub(crate) use fragments::{fast_path_mark, fragment_mark, needs_fragment_marking};

@@ -248,8 +248,12 @@ impl RoutingManager {
                 parity,
                 inputs.host.has_later_rules,
             );
-            source_addresses::set_preferred_sources(&mut plan.routes, &inputs.host.sources, &inputs.plan);
-            plan.with_prohibit_fallbacks()
+            source_addresses::set_preferred_sources(
+                &mut plan.routes,
+                &inputs.host.sources,
+                &inputs.plan,
+            );
+            plan.with_fallback_prohibit_routes()
         };
         let mut desired = compact(plan.clone());
         if desired.rules.len() > MAX_ROUTING_RULES as usize {
@@ -307,7 +311,7 @@ impl RoutingManager {
         (self.plan, self.table_parity) = (plan, parity);
         // The old rules may be evaluated before the new ones. Delete them from last to first, so
         // that a packet whose rule is gone reaches the new rules instead of a later old rule.
-        for index in known_sources::indices_in_install_order(&old_rules)
+        for index in known_sources::order_rules_for_installation(&old_rules)
             .into_iter()
             .rev()
         {
@@ -389,7 +393,7 @@ impl RoutingManager {
         &self,
         tun_index: u32,
     ) -> Result<(HostNetwork, usize), NetworkError> {
-        let preferences = self.preference..self.end_preference();
+        let preferences = self.preference..self.last_rule_preference();
         let (mut host, count) = self
             .kernel
             .read_host_network(&self.params.interfaces, preferences, tun_index)
@@ -423,7 +427,7 @@ impl RoutingManager {
             .remove_member_routing_except(
                 &[
                     preferences,
-                    self.end_preference()..self.end_preference() + 1,
+                    self.last_rule_preference()..self.last_rule_preference() + 1,
                 ],
                 &self.routes,
             )
@@ -449,9 +453,11 @@ impl RoutingManager {
                 goto_offset: Some(0),
                 ..RoutingRule::new(family, MAIN_TABLE_ID)
             };
-            self.kernel.add_rule(&end, self.end_preference()).await?;
+            self.kernel
+                .add_rule(&end, self.last_rule_preference())
+                .await?;
         }
-        for index in known_sources::indices_in_install_order(&desired) {
+        for index in known_sources::order_rules_for_installation(&desired) {
             if let (Some(rule), Ok(offset)) = (desired.get(index), u32::try_from(index)) {
                 let preference = first.saturating_add(offset);
                 self.kernel
@@ -468,7 +474,7 @@ impl RoutingManager {
     }
 
     /// Returns the preference of the `nop` rule that follows all our other rules.
-    fn end_preference(&self) -> u32 {
+    fn last_rule_preference(&self) -> u32 {
         self.preference.saturating_add(2 * MAX_ROUTING_RULES)
     }
 
@@ -477,8 +483,8 @@ impl RoutingManager {
     /// Unlike `lookup main`, the `goto` respects the host's own policy routing. It also keeps a
     /// packet that has no route in the main table from falling through to the TUN device.
     fn replace_main_lookup_with_goto(&self, rule: &RoutingRule, preference: u32) -> RoutingRule {
-        let to_end =
-            (rule.table == MAIN_TABLE_ID).then(|| self.end_preference().saturating_sub(preference));
+        let to_end = (rule.table == MAIN_TABLE_ID)
+            .then(|| self.last_rule_preference().saturating_sub(preference));
         RoutingRule {
             goto_offset: rule.goto_offset.or(to_end),
             ..rule.clone()

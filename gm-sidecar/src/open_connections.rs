@@ -25,7 +25,9 @@ use crate::firewall::{
     has_table, remove_table,
 };
 use crate::netfilter::conntrack;
-use crate::netfilter::set_elements::{ElementBatch, ElementField, ElementValue, SetElementClient};
+use crate::netfilter::set_elements::{
+    ElementField, ElementValue, SetElementBatch, SetElementClient,
+};
 use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpConntrackEntry, TcpTuple};
 pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::TcpSockets;
@@ -190,7 +192,7 @@ fn move_nat_entries(
 ) -> io::Result<()> {
     let mut writer = SetElementClient::default();
     for chunk in connections.chunks(MAX_PAUSED_CONNECTIONS) {
-        let (mut pause, mut resume) = (ElementBatch::default(), ElementBatch::default());
+        let (mut pause, mut resume) = (SetElementBatch::default(), SetElementBatch::default());
         for (
             TcpTuple {
                 source,

@@ -221,7 +221,7 @@ impl Config {
     /// Compares two configurations, ignoring the settings that can be reloaded at runtime. Those
     /// settings are [`Self::configured_key_servers`] and
     /// [`Self::certificate_renew_before_seconds`].
-    pub fn eq_ignoring_reloadable(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_reloadable_settings(&self, other: &Self) -> bool {
         let mut same = self.clone();
         if let Some(metrics) = &mut same.metrics {
             metrics.certificate_renew_before_seconds = other.certificate_renew_before_seconds();

@@ -230,7 +230,7 @@ fn describe_plaintext_exception(
         MemberDirection::InboundOnly => {
             ", but the member has `direction: InboundOnly`: it is sent unencrypted".to_owned()
         }
-        _ if query.may_be_registration(REGISTRATION_PORTS) => {
+        _ if query.may_be_registration_or_rekey(REGISTRATION_PORTS) => {
             ", unless it is a registration or a rekey: those go unencrypted between members and key servers, regardless of the rules"
                 .to_owned()
         }

@@ -12,7 +12,9 @@ use crds::admin::client::Client;
 use crds::admin::status::ServerStatus;
 use futures::future::join_all;
 use operator_core::key_server::build::ADMIN_PORT;
-use operator_core::key_server::observed_state::{ObservedKeyServers, PodState, PodView};
+use operator_core::key_server::observed_state::{
+    ObservedKeyServerPod, ObservedKeyServers, PodState,
+};
 use operator_core::names;
 use runtime::pem;
 use rustls::ClientConfig;
@@ -110,7 +112,7 @@ impl KeyServerClient {
     /// pods that do not respond.
     pub async fn fetch_statuses(
         &self,
-        pods: &BTreeMap<usize, PodView>,
+        pods: &BTreeMap<usize, ObservedKeyServerPod>,
     ) -> BTreeMap<usize, ServerStatus> {
         let requests = pods.iter().filter_map(|(ordinal, pod)| {
             if pod.state == PodState::NotRunning {
@@ -150,7 +152,7 @@ impl KeyServerClient {
     }
 
     /// Returns a client for one pod, with the timeout for write requests.
-    pub fn client_for_pod(&self, ordinal: usize, pod: &PodView) -> Option<Client> {
+    pub fn client_for_pod(&self, ordinal: usize, pod: &ObservedKeyServerPod) -> Option<Client> {
         let address = SocketAddr::new(pod.address?, ADMIN_PORT);
         let host = names::key_server_dns_name(&self.group, &self.namespace, ordinal);
         let name = ServerName::try_from(host).ok()?;

@@ -187,7 +187,9 @@ impl Site {
         const NETWORK_TOO_SMALL_MESSAGE: &str =
             "is too small: the prefix length must be at most 27 for IPv4 and 120 for IPv6";
         match network {
-            IpNet::V4(network) if (1..=MAX_LAN_PREFIX_LENGTHS.0).contains(&network.prefix_len()) => {
+            IpNet::V4(network)
+                if (1..=MAX_LAN_PREFIX_LENGTHS.0).contains(&network.prefix_len()) =>
+            {
                 let known = self.networks.0;
                 if known.prefix_len() != 0 && known != network {
                     return Err(
@@ -196,7 +198,9 @@ impl Site {
                 }
                 self.networks.0 = network;
             }
-            IpNet::V6(network) if (1..=MAX_LAN_PREFIX_LENGTHS.1).contains(&network.prefix_len()) => {
+            IpNet::V6(network)
+                if (1..=MAX_LAN_PREFIX_LENGTHS.1).contains(&network.prefix_len()) =>
+            {
                 self.networks.1 = network;
             }
             _ => return Err(NETWORK_TOO_SMALL_MESSAGE),

@@ -356,7 +356,8 @@ impl Client {
     ) -> Result<A, ClientError> {
         let mut address = address.to_owned();
         for _ in 0..MAX_REDIRECTS {
-            let exchange = self.send_without_redirects(&address, method.clone(), path, body.clone());
+            let exchange =
+                self.send_without_redirects(&address, method.clone(), path, body.clone());
             let result = tokio::time::timeout(self.timeout, exchange)
                 .await
                 .unwrap_or_else(|_| {

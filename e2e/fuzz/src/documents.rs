@@ -186,7 +186,7 @@ pub(crate) fn ios(input: &[u8]) {
             key_servers: vec![[192, 0, 2, 1].into()],
             routers: Vec::new(),
         };
-        let _ = cisco_ios::convert_for_routers(&sources, &addresses);
+        let _ = cisco_ios::convert_for_router_migration(&sources, &addresses);
     }
 }
 

@@ -89,7 +89,7 @@ fn policy(data_sa_count: u32) -> GroupSecurityAssociation {
         transforms: vec![
             Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
             Transform::new_key_wrap(KeyWrapId::KW_5649_256),
-            Transform::new_signature_authentication(&ED25519),
+            Transform::new_rekey_signature_authentication(&ED25519),
         ],
         lifetime_seconds: Some(86_400),
         initial_message_id: None,

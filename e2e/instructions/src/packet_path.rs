@@ -46,7 +46,7 @@ impl PacketAead for NoCipher {
 }
 
 impl AeadProvider for NoCipher {
-    fn expand(&self, _: &KeyMaterial) -> Box<dyn PacketAead> {
+    fn new_cipher(&self, _: &KeyMaterial) -> Box<dyn PacketAead> {
         Box::new(Self)
     }
 
@@ -72,7 +72,7 @@ pub struct Features {
 pub const ALL_FEATURES: Features = Features {
     rules: 100,
     other_associations: 6,
-    anti_replay: AntiReplaySettings::with_time_window(Duration::from_secs(5)),
+    anti_replay: AntiReplaySettings::time_and_counter_based(Duration::from_secs(5)),
 };
 
 /// The baseline configuration: one rule, one SA and no anti-replay.

@@ -50,7 +50,7 @@ struct RingProvider;
 struct RingKey(LessSafeKey);
 
 impl AeadProvider for RingProvider {
-    fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
+    fn new_cipher(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
         let key = UnboundKey::new(&AES_256_GCM, key.key()).expect("32 bytes");
         Box::new(RingKey(LessSafeKey::new(key)))
     }

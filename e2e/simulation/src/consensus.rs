@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use keyserver_core::leadership::intersects_every_majority;
+use keyserver_core::leadership::overlaps_every_quorum;
 use keyserver_core::server::Role;
 use keyserver_core::state::command::CommandKey;
 
@@ -224,7 +224,7 @@ impl Consensus {
         self.schedule_role_change(notify_at, leader, Some(leader), Role::Primary);
         let voters = self.reachable_majority(leader)?.into_iter();
         let witnesses = voters.filter(|server| self.voter_states[*server].current);
-        self.witnessed = intersects_every_majority(witnesses.count(), self.size());
+        self.witnessed = overlaps_every_quorum(witnesses.count(), self.size());
         let length = self.replicas[leader].stored;
         (length < self.log.len()).then(|| self.truncate(length))
     }

@@ -34,7 +34,7 @@ pub(super) fn subject(name: &str) -> CertificateSubject {
 }
 
 fn issue_credentials(ca: &LabCa, name: &str, anchors: &Arc<TrustAnchors>) -> Result<Credentials> {
-    let (certificate, key) = ca.issue_in_memory(&subject(name))?;
+    let (certificate, key) = ca.issue_certificate_in_memory(&subject(name))?;
     let signer = PrivateKey::from_pkcs8(key.serialized_der())?;
     Ok(Credentials::Certificate(CertificateCredentials {
         chain: vec![certificate.der().to_vec()],

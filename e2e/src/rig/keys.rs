@@ -17,7 +17,7 @@ impl Rig {
     pub fn rekey(&self, request: &RekeyRequest) -> Result<u64> {
         let (admin, group) = (LabAdminClient::new(&self.name)?, self.group());
         Self::wait_for("the rekey to be committed", WAIT_TIMEOUT, || {
-            let accepted = admin.call_group_primary(&self.lab, &group, async |client| {
+            let accepted = admin.call_primary_key_server(&self.lab, &group, async |client| {
                 client.rekey(&group, request).await
             })?;
             Ok(Some(accepted.generation))
@@ -65,7 +65,7 @@ impl Rig {
                 return Ok(Some(()));
             }
             requested |= listed;
-            admin.call_group_primary(&self.lab, &group, async |client| {
+            admin.call_primary_key_server(&self.lab, &group, async |client| {
                 client.evict(&group, &request).await
             })?;
             Ok(Some(()))

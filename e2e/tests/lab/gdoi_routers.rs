@@ -48,7 +48,7 @@ fn admit_routers_only(rig: &Rig, change: impl FnOnce(&mut GroupPolicy)) {
     change(&mut policy);
     let admin = LabAdminClient::new(rig.lab.lab_name()).expect("an administrator");
     Rig::wait_for("the policy", TIMEOUT, || {
-        let put = admin.call_group_primary(&rig.lab, "wan", async |client| {
+        let put = admin.call_primary_key_server(&rig.lab, "wan", async |client| {
             client.put_group(&policy).await
         });
         Ok(Some(put?))
@@ -197,7 +197,7 @@ fn routers_keep_keys_through_rekeys_and_failovers_until_evicted() {
     };
     let admin = LabAdminClient::new(rig.lab.lab_name()).expect("an administrator");
     Rig::wait_for("the eviction", TIMEOUT, || {
-        let evicted = admin.call_group_primary(&rig.lab, "wan", async |client| {
+        let evicted = admin.call_primary_key_server(&rig.lab, "wan", async |client| {
             client.evict("wan", &request).await
         });
         Ok(Some(evicted?))

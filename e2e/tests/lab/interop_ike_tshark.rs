@@ -49,7 +49,9 @@ fn grant(signer: &dyn Signer) -> RegistrationResponse {
         transforms: vec![
             Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
             Transform::new_key_wrap(KeyWrapId::KW_5649_256),
-            Transform::new_signature_authentication(signer.algorithm().algorithm_identifier()),
+            Transform::new_rekey_signature_authentication(
+                signer.algorithm().algorithm_identifier(),
+            ),
         ],
         lifetime_seconds: Some(86_400),
         initial_message_id: Some(group::MESSAGE_ID),

@@ -198,7 +198,7 @@ fn replace_certificate(
         content
     });
     let [chain, key] = &files;
-    ca.issue_with_expiry(&subject, last_day, chain, key)
+    ca.issue_certificate_with_expiry(&subject, last_day, chain, key)
         .expect("certificate");
     original
 }

@@ -74,7 +74,7 @@ fn site_hosts_communicate_through_gateways_and_fail_over() {
         .expect("down");
     let route = ["ip", "route", "delete", "default", "metric", "1"];
     rig.run("paris", &route).expect("the first gateway's route");
-    let host = |name: &str| rig.lab.node_or_host(name).expect("a host");
+    let host = |name: &str| rig.lab.find_node_or_lan_host(name).expect("a host");
     let pairs = [
         (host("paris"), host("vault")),
         (host("vault"), host("paris")),

@@ -42,7 +42,7 @@ fn put_policy(rig: &Rig, policy: &GroupPolicy) {
     // Retry, because an election can leave the outcome unknown. Putting the same policy again has
     // no effect.
     Rig::wait_for("the policy to be accepted", TIMEOUT, || {
-        let accepted = admin.call_group_primary(&rig.lab, &policy.name, async |client| {
+        let accepted = admin.call_primary_key_server(&rig.lab, &policy.name, async |client| {
             client.put_group(policy).await
         })?;
         Ok(Some(accepted))

@@ -69,7 +69,7 @@ fn assert_still_evicted(rig: &mut Rig) {
         rig.group(),
     );
     Rig::wait_for("the eviction to be listed", TIMEOUT, || {
-        let listed = admin.call_group_primary(&rig.lab, &group, async |client| {
+        let listed = admin.call_primary_key_server(&rig.lab, &group, async |client| {
             client.evicted(&group).await
         })?;
         Ok((listed.len() == 1).then_some(()))
@@ -153,7 +153,7 @@ fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
         LabAdminClient::new(rig.lab.lab_name()).expect("admin"),
         &rig.lab.groups[0].policy,
     );
-    let put = admin.call_group_primary(&rig.lab, &policy.name, async |client| {
+    let put = admin.call_primary_key_server(&rig.lab, &policy.name, async |client| {
         client.put_group(policy).await
     });
     put.expect("accepted");
@@ -194,7 +194,7 @@ fn recovery_from_one_key_server_repeats_no_nonce_and_loses_no_packet() {
     // The client contacts ks-0 first.
     let admin = LabAdminClient::new(rig.lab.lab_name()).expect("admin");
     admin
-        .call_group_primary(&rig.lab, &rig.group(), async |client| {
+        .call_primary_key_server(&rig.lab, &rig.group(), async |client| {
             client.recover(&RecoverRequest::default()).await
         })
         .expect("accepted");

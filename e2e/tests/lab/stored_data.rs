@@ -18,7 +18,7 @@ fn groups_json(rig: &Rig, server: &str) -> anyhow::Result<Value> {
     let admin = LabAdminClient::new(rig.lab.lab_name())?;
     let mut groups = Vec::new();
     for group in admin.fetch_status(rig.lab.node(server)?)?.groups {
-        let evicted = admin.call_group_primary(&rig.lab, "branch", async |client| {
+        let evicted = admin.call_primary_key_server(&rig.lab, "branch", async |client| {
             client.evicted(&group.name).await
         })?;
         groups.push(json!({

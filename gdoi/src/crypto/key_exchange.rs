@@ -54,7 +54,8 @@ impl KeyExchange {
                 }
             }
             KeyExchangeGroup::P256 => {
-                let private = PendingKeyExchange::new(group.to_ikev2_key_exchange_method(), entropy)?;
+                let private =
+                    PendingKeyExchange::new(group.to_ikev2_key_exchange_method(), entropy)?;
                 Self {
                     public: private.public_value().to_vec(),
                     private: EphemeralKey::Curve(Box::new(private)),

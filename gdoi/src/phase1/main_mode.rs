@@ -61,7 +61,8 @@ pub(crate) fn build_psk_auth(
     let mut chain = PayloadChain::new();
     chain.push_bytes(PayloadType::IDENTIFICATION, &identity)?;
     chain.push_bytes(PayloadType::HASH, auth_hash.as_bytes())?;
-    keys.protection.encrypt_message(ExchangeType::MAIN_MODE, 0, iv, &chain)
+    keys.protection
+        .encrypt_message(ExchangeType::MAIN_MODE, 0, iv, &chain)
 }
 
 /// Verifies pre-shared key authentication in main mode message 5 or 6. `role` is the sender's role.

@@ -221,7 +221,9 @@ fn replay_pull(
     for (number, (header, datagram)) in (1..).zip(pull) {
         assert_eq!(header.exchange, ExchangeType::GROUPKEY_PULL);
         values.assert_next(&format!("IV of PULL {number}"), &iv);
-        let decrypted = protection.decrypt_message(header, iv, datagram).expect("whole blocks");
+        let decrypted = protection
+            .decrypt_message(header, iv, datagram)
+            .expect("whole blocks");
         let payloads = protection.verify_hash(message_id, &nonces, &decrypted);
         let payloads = payloads.unwrap_or_else(|| panic!("HASH({number})"));
         iv = decrypted.next_iv;

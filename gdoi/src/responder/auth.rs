@@ -101,7 +101,9 @@ impl Responder {
         let credentials = self.config.certificate.as_ref();
         let credentials = credentials.ok_or(RejectReason::NoCertificate)?;
         let (keys, transcript) = (&auth_state.keys, &auth_state.transcript);
-        let decrypted = keys.protection.decrypt_message(header, auth_state.iv, message);
+        let decrypted = keys
+            .protection
+            .decrypt_message(header, auth_state.iv, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
         let payloads = decrypted.parse_payloads()?;
         let remaining = auth_state.chain_validations_left.checked_sub(1);
@@ -112,7 +114,10 @@ impl Responder {
         let exchange = ExchangeType::MAIN_MODE;
         let (response, last_block) = credentials
             .build_auth_payloads(keys, Role::Responder, transcript, cx.entropy)
-            .and_then(|chain| keys.protection.encrypt_message(exchange, 0, decrypted.next_iv, &chain))
+            .and_then(|chain| {
+                keys.protection
+                    .encrypt_message(exchange, 0, decrypted.next_iv, &chain)
+            })
             .map_err(|_| RejectReason::NoCertificate)?;
         Ok(AuthenticatedPeer {
             identity,

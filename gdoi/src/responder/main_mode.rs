@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use gikev2::Entropy;
-use gikev2::responder::half_open::HalfOpenCapacity;
+use gikev2::responder::half_open::HalfOpenAdmission;
 use gikev2::wire::IkeSpi;
 
 use super::association::{
@@ -150,9 +150,9 @@ impl Responder {
             max_half_open,
             per_source,
         ) {
-            HalfOpenCapacity::Free => Ok(()),
-            HalfOpenCapacity::Full => Err(RejectReason::HalfOpenLimit),
-            HalfOpenCapacity::Evict(oldest) => {
+            HalfOpenAdmission::Free => Ok(()),
+            HalfOpenAdmission::Full => Err(RejectReason::HalfOpenLimit),
+            HalfOpenAdmission::Evict(oldest) => {
                 self.delete_sa(oldest.1, cx.entropy);
                 Ok(())
             }

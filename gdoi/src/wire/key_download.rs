@@ -119,7 +119,9 @@ impl KeyDownload {
                     integrity: integrity.map(|it| Secret::from_slice(it.value)),
                 });
             }
-            (KEY_PACKET_KEK, _) if self.kek.is_some() => return Err(duplicate("key packet of a KEK")),
+            (KEY_PACKET_KEK, _) if self.kek.is_some() => {
+                return Err(duplicate("key packet of a KEK"));
+            }
             (KEY_PACKET_KEK, spi) if spi.len() == 16 => {
                 let signature_key = attributes.find(ATTR_SIGNATURE_KEY);
                 let mut bytes = [0; 16];

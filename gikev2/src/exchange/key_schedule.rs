@@ -187,7 +187,7 @@ impl KeySchedule {
     /// Adds an IKE_INTERMEDIATE message to the running MAC (IntAuth) of `sender`'s messages.
     ///
     /// Call this before [`Self::update_keys`], because the MAC must use the old keys.
-    pub(crate) fn update_int_auth(
+    pub(crate) fn update_intermediate_mac(
         &mut self,
         sender: Role,
         header: &Header,

@@ -160,7 +160,7 @@ fn int_auth_matches_test_vector() {
         };
         let chain = PayloadChain::write(payloads).expect("a chain");
         schedule
-            .update_int_auth(sender, &header, 0, &chain)
+            .update_intermediate_mac(sender, &header, 0, &chain)
             .expect("short");
         schedule.intermediate_auth_data(message_id + 1)
     };

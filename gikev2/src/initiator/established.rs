@@ -107,7 +107,12 @@ impl Initiator {
             }
         };
         let sent = self
-            .send_request(&mut cx, &mut authenticated_sa.ike_sa_with_keys, exchange, payloads)
+            .send_request(
+                &mut cx,
+                &mut authenticated_sa.ike_sa_with_keys,
+                exchange,
+                payloads,
+            )
             .is_ok();
         self.state = State::Established(
             authenticated_sa,
@@ -147,9 +152,9 @@ impl Initiator {
         };
         match std::mem::replace(&mut self.state, State::Closed) {
             State::Intermediate(mut sa, key_exchange) => {
-                let updated = sa
-                    .schedule
-                    .update_int_auth(Role::Responder, &header, flags, &chain);
+                let updated =
+                    sa.schedule
+                        .update_intermediate_mac(Role::Responder, &header, flags, &chain);
                 let next = updated
                     .map_err(|_| {
                         InitiatorError::InvalidPayloads("the IKE_INTERMEDIATE response is too long")

@@ -220,7 +220,7 @@ impl Initiator {
 
     /// Completes the additional key exchange and updates the IKE SA keys.
     ///
-    /// The caller must first add the response to the running MAC with `update_int_auth`.
+    /// The caller must first add the response to the running MAC with `update_intermediate_mac`.
     /// That MAC needs the old keys.
     pub(super) fn handle_intermediate_response(
         &mut self,

@@ -180,9 +180,11 @@ pub(super) fn parse(
         .member_key_bag()
         .and_then(|bag| bag.auth_key.as_deref())
     {
-        let key = parse_verification_key(auth_key, &sa.algorithm_identifier).ok_or(RekeyError::Content(
-            "the key server's new public key (AUTH_KEY) does not match the signature algorithm",
-        ))?;
+        let key = parse_verification_key(auth_key, &sa.algorithm_identifier).ok_or(
+            RekeyError::Content(
+                "the key server's new public key (AUTH_KEY) does not match the signature algorithm",
+            ),
+        )?;
         content.auth_key = Some(key);
     }
     content.next_auth_key =

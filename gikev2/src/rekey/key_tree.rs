@@ -66,7 +66,7 @@ pub struct RegistrationLkhKeys {
 
 /// The new keys to distribute when a member is removed from the group. They are encrypted so that
 /// only the remaining members can decrypt them.
-pub struct ExclusionKeys {
+pub struct MemberExclusionKeys {
     /// The new Rekey SA's keying material, encrypted separately for each top-level subtree of the
     /// key tree.
     pub sa_keys: Vec<WrappedKey>,
@@ -357,7 +357,7 @@ impl KeyTree {
         &self,
         change: &TreeChange,
         new_rekey_sa_key: &Secret,
-    ) -> Result<ExclusionKeys, KeyTreeError> {
+    ) -> Result<MemberExclusionKeys, KeyTreeError> {
         let mut wrap_keys = Vec::new();
         for created in &change.created {
             let node = self
@@ -379,7 +379,7 @@ impl KeyTree {
                 sa_keys.push(wrap_with_node_key(0, new_rekey_sa_key, node)?);
             }
         }
-        Ok(ExclusionKeys { sa_keys, wrap_keys })
+        Ok(MemberExclusionKeys { sa_keys, wrap_keys })
     }
 }
 

@@ -322,7 +322,8 @@ mod tests {
                 let _ = sa.authenticate(now, &message, &bytes);
                 let (sets, bytes) = sa.reassembly.buffer_usage();
                 assert!(
-                    sets <= MAX_CONCURRENT_REASSEMBLIES && bytes <= MAX_CONCURRENT_REASSEMBLIES * MAX_REASSEMBLED_LEN
+                    sets <= MAX_CONCURRENT_REASSEMBLIES
+                        && bytes <= MAX_CONCURRENT_REASSEMBLIES * MAX_REASSEMBLED_LEN
                 );
             }
         }

@@ -29,7 +29,7 @@ impl<Name> Default for HalfOpenTable<Name> {
 
 /// The result of checking whether another half-open IKE SA can be admitted.
 #[derive(Debug, PartialEq, Eq)]
-pub enum HalfOpenCapacity<Name = u64> {
+pub enum HalfOpenAdmission<Name = u64> {
     /// There is room for another half-open SA.
     Free,
     /// There is room for another half-open SA once the given SA is evicted.
@@ -129,22 +129,22 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         source: IpAddr,
         limit: usize,
         per_source_limit: usize,
-    ) -> HalfOpenCapacity<Name> {
+    ) -> HalfOpenAdmission<Name> {
         if self.count_for_source(source) >= per_source_limit {
             let sas = self.by_source.get(&source_prefix(source));
             return match sas.and_then(BTreeMap::first_key_value) {
                 Some((oldest, created_at)) if now >= *created_at + EVICTION_GRACE_PERIOD => {
-                    HalfOpenCapacity::Evict(*oldest)
+                    HalfOpenAdmission::Evict(*oldest)
                 }
-                _ => HalfOpenCapacity::Full,
+                _ => HalfOpenAdmission::Full,
             };
         }
         if self.total < limit {
-            return HalfOpenCapacity::Free;
+            return HalfOpenAdmission::Free;
         }
         match self.find_sa_to_evict(source) {
-            Some((oldest, _)) => HalfOpenCapacity::Evict(oldest),
-            None => HalfOpenCapacity::Full,
+            Some((oldest, _)) => HalfOpenAdmission::Evict(oldest),
+            None => HalfOpenAdmission::Full,
         }
     }
 
@@ -187,27 +187,27 @@ mod tests {
         half_open.insert(later, SOURCE, 9);
         assert_eq!(
             half_open.check_capacity(now, SOURCE, 3, 2),
-            HalfOpenCapacity::Full
+            HalfOpenAdmission::Full
         );
         assert_eq!(
             half_open.check_capacity(later, SOURCE, 3, 2),
-            HalfOpenCapacity::Evict(5)
+            HalfOpenAdmission::Evict(5)
         );
         assert_eq!(
             half_open.check_capacity(now, OTHER_SOURCE, 3, 2),
-            HalfOpenCapacity::Free
+            HalfOpenAdmission::Free
         );
         half_open.insert(now, OTHER_SOURCE, 10);
         assert_eq!(
             half_open.check_capacity(later, OTHER_SOURCE, 3, 2),
-            HalfOpenCapacity::Full
+            HalfOpenAdmission::Full
         );
         half_open.remove(SOURCE, 5);
         half_open.remove(SOURCE, 5);
         assert_eq!(half_open.sa_count(), 2);
         assert_eq!(
             half_open.check_capacity(now, OTHER_SOURCE, 3, 2),
-            HalfOpenCapacity::Free
+            HalfOpenAdmission::Free
         );
     }
 
@@ -220,19 +220,19 @@ mod tests {
         }
         assert_eq!(
             half_open.check_capacity(now, SOURCE, 6, 256),
-            HalfOpenCapacity::Full
+            HalfOpenAdmission::Full
         );
         for oldest in 1..=2 {
             assert_eq!(
                 half_open.check_capacity(now, OTHER_SOURCE, 6, 256),
-                HalfOpenCapacity::Evict(oldest)
+                HalfOpenAdmission::Evict(oldest)
             );
             half_open.remove(SOURCE, oldest);
             half_open.insert(now, OTHER_SOURCE, 10 + oldest);
         }
         assert_eq!(
             half_open.check_capacity(now, OTHER_SOURCE, 6, 256),
-            HalfOpenCapacity::Full
+            HalfOpenAdmission::Full
         );
         let third = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 3));
         assert_eq!(

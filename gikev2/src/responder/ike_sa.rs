@@ -322,7 +322,7 @@ impl IkeSa {
         let header = self.build_header(exchange, true, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
             self.schedule
-                .update_int_auth(Role::Responder, &header, 0, &chain)?;
+                .update_intermediate_mac(Role::Responder, &header, 0, &chain)?;
         }
         let fragment_size = self.peer.fragmentation.then_some(self.fragment_size);
         let datagrams = self.schedule.seal(&header, &chain, fragment_size)?;

@@ -117,9 +117,9 @@ impl Responder {
         };
         match header.exchange {
             ExchangeType::IKE_INTERMEDIATE => {
-                let updated = sa
-                    .schedule
-                    .update_int_auth(Role::Initiator, header, flags, chain);
+                let updated =
+                    sa.schedule
+                        .update_intermediate_mac(Role::Initiator, header, flags, chain);
                 if updated.is_err() {
                     return SaDisposition::Remove;
                 }

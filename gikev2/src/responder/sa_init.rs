@@ -21,7 +21,7 @@ use crate::wire::{
     ParseError, Payload, SecurityAssociation, VendorId,
 };
 
-use super::half_open::HalfOpenCapacity;
+use super::half_open::HalfOpenAdmission;
 use super::ike_sa::{IkeSa, PeerInfo};
 use super::{ExchangeContext, RejectReason, ReplyPath, Responder};
 
@@ -260,7 +260,7 @@ impl Responder {
             .half_open
             .check_capacity(now, remote.ip(), max_half_open, per_source)
         {
-            HalfOpenCapacity::Free if self.in_progress.len() >= limits.max_registrations => {
+            HalfOpenAdmission::Free if self.in_progress.len() >= limits.max_registrations => {
                 let half = (limits.max_registrations / 2).max(1);
                 let oldest = self.half_open.find_sa_over_source_limit(half, remote.ip());
                 let idle = || {
@@ -270,9 +270,9 @@ impl Responder {
                 let full = || SaInitRejection::new_silent_drop(RejectReason::RegistrationLimit);
                 oldest.or_else(idle).map(Some).ok_or_else(full)
             }
-            HalfOpenCapacity::Free => Ok(None),
-            HalfOpenCapacity::Evict(oldest) => Ok(Some(oldest)),
-            HalfOpenCapacity::Full => Err(SaInitRejection::new_silent_drop(
+            HalfOpenAdmission::Free => Ok(None),
+            HalfOpenAdmission::Evict(oldest) => Ok(Some(oldest)),
+            HalfOpenAdmission::Full => Err(SaInitRejection::new_silent_drop(
                 RejectReason::HalfOpenLimit,
             )),
         }

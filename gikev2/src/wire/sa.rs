@@ -133,7 +133,7 @@ impl Transform {
 
     /// Creates the transform that selects unsigned rekeys. RFC 9838 §4.4.2.1.1 calls this the
     /// Implicit method of group controller authentication (GCAUTH).
-    pub fn new_implicit_authentication() -> Self {
+    pub fn new_implicit_rekey_authentication() -> Self {
         Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,
             GroupControllerAuthenticationId::IMPLICIT.0,
@@ -142,7 +142,7 @@ impl Transform {
 
     /// Creates the transform that selects signed rekeys (GCAUTH, RFC 9838 §4.4.2.1.1).
     /// `algorithm_identifier` is the DER-encoded signature algorithm.
-    pub fn new_signature_authentication(algorithm_identifier: &[u8]) -> Self {
+    pub fn new_rekey_signature_authentication(algorithm_identifier: &[u8]) -> Self {
         let mut transform = Self::new(
             TransformType::GROUP_CONTROLLER_AUTHENTICATION,
             GroupControllerAuthenticationId::DIGITAL_SIGNATURE.0,

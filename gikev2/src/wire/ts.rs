@@ -294,7 +294,9 @@ impl TrafficSelector {
 const MAX_TRAFFIC_SELECTORS: usize = 64;
 
 /// Parses the body of a TSi or TSr payload (RFC 7296 §3.13).
-pub(crate) fn parse_ts_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelector>, ParseError> {
+pub(crate) fn parse_ts_payload(
+    reader: &mut Reader<'_>,
+) -> Result<Vec<TrafficSelector>, ParseError> {
     let count = usize::from(reader.read_u8("number of traffic selectors")?);
     reader.take("traffic selectors reserved", 3)?;
     if count > MAX_TRAFFIC_SELECTORS {

@@ -134,7 +134,7 @@ impl AntiReplaySettings {
     };
 
     /// Returns settings that enable both time-based and counter-based anti-replay.
-    pub const fn with_time_window(window: Duration) -> Self {
+    pub const fn time_and_counter_based(window: Duration) -> Self {
         Self {
             time_window: Some(window),
             sender_window: true,

@@ -25,7 +25,10 @@ pub(crate) fn build_replay_window_report(usage: ReplayWindowUsage) -> ReplayWind
 }
 
 /// Copies the data path's per-SA counters into the matching `keys`.
-pub(crate) fn fill_packet_counts(keys: &mut [TrafficKeyReport], statistics: &[SaStatistics]) {
+pub(crate) fn copy_sa_counters_to_reports(
+    keys: &mut [TrafficKeyReport],
+    statistics: &[SaStatistics],
+) {
     // Iterate in reverse so that the first SA wins if several share an SPI.
     for sa in statistics.iter().rev() {
         let spi = sa.spi.to_string();

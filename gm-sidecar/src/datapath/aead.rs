@@ -101,7 +101,7 @@ impl CipherProvider {
 }
 
 impl AeadProvider for CipherProvider {
-    fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
+    fn new_cipher(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
         self.backend.expand_key(key)
     }
 

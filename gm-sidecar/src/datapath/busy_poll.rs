@@ -96,8 +96,8 @@ impl ArrivalRate {
         self.arrivals = self.arrivals.saturating_add(arrivals);
         let elapsed = now.saturating_duration_since(self.window_start);
         if elapsed >= PACKET_RATE_INTERVAL {
-            let windows =
-                u32::try_from(elapsed.as_micros() / PACKET_RATE_INTERVAL.as_micros()).unwrap_or(u32::MAX);
+            let windows = u32::try_from(elapsed.as_micros() / PACKET_RATE_INTERVAL.as_micros())
+                .unwrap_or(u32::MAX);
             *self = Self {
                 is_high: self.arrivals / windows.max(1) >= COALESCING_RATE_THRESHOLD,
                 ..Self::new(now)

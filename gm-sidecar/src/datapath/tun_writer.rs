@@ -28,7 +28,7 @@ pub(super) fn write_packets_to_tun(
     let mut delivered = DeliveryStats::default();
     let mut rest = ranges;
     while !rest.is_empty() {
-        let run = coalesce::coalesce_next_run(buffer, rest, offloads);
+        let run = coalesce::coalesce_into_gso_packet(buffer, rest, offloads);
         let (current, later) = rest.split_at(run.packets.clamp(1, rest.len()));
         rest = later;
         let mut parts = [IoSlice::new(&[]); MAX_SEGMENTS + 1];

@@ -19,10 +19,11 @@ use crate::netfilter::conntrack;
 const ESP_IN_UDP_PORT: u16 = 4500;
 
 /// Files that list the iptables-legacy tables for IPv4 and IPv6.
-const IPTABLES_LEGACY_PROC_FILES: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
+const IPTABLES_LEGACY_PROC_FILES: [&str; 2] =
+    ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
 
 /// Returns whether iptables-legacy has a NAT table. The kernel sends no event when one appears.
-pub fn has_legacy_nat() -> bool {
+pub fn has_iptables_legacy_nat() -> bool {
     let has_nat = |path| fs::read_to_string(path).is_ok_and(|names| names.contains("nat"));
     IPTABLES_LEGACY_PROC_FILES.iter().any(has_nat)
 }
@@ -39,7 +40,7 @@ pub fn sync_snat_exemption(member: &str, mark: u32) -> Result<bool, FirewallErro
     let own = exemption_table_name(member);
     let chains = run_nft_list(&["chains"])?;
     let is_installed = chains.contains(&format!("table inet {own} {{"));
-    let is_needed = has_nat_chain(&chains, "postrouting") || has_legacy_nat();
+    let is_needed = has_nat_chain(&chains, "postrouting") || has_iptables_legacy_nat();
     if is_needed && !is_installed {
         apply_nft_script(&build_exemption_ruleset(&own, mark))?;
         match delete_snat_entries() {

@@ -52,9 +52,9 @@ struct ElementChange {
 
 /// A batch of changes to nftables sets and maps, applied atomically.
 #[derive(Default)]
-pub(crate) struct ElementBatch(Vec<ElementChange>);
+pub(crate) struct SetElementBatch(Vec<ElementChange>);
 
-impl ElementBatch {
+impl SetElementBatch {
     /// Adds an element. Adding an existing element with the same value is not an error.
     pub(crate) fn add(&mut self, set: String, key: Vec<ElementField>, value: ElementValue) {
         let value = Some(value);
@@ -170,7 +170,7 @@ pub(crate) struct SetElementClient(Option<Socket>);
 
 impl SetElementClient {
     /// Applies `batch` to `table` atomically. Fails if the batch exceeds the socket buffer.
-    pub(crate) fn commit(&mut self, table: &str, batch: ElementBatch) -> io::Result<()> {
+    pub(crate) fn commit(&mut self, table: &str, batch: SetElementBatch) -> io::Result<()> {
         let Some(last) = batch.0.len().checked_sub(1) else {
             return Ok(());
         };

@@ -27,7 +27,9 @@ pub(super) fn select_source_address(
         .iter()
         .filter_map(|found| Some((local_address(found)?, found.header.flags)))
         .filter(|(address, _)| address.is_ipv4() == remote.is_ipv4() && !is_link_local(*address))
-        .min_by_key(|(_, flags)| LOW_PRIORITY_ADDRESS_FLAGS.map(|avoided| flags.intersects(avoided)))
+        .min_by_key(|(_, flags)| {
+            LOW_PRIORITY_ADDRESS_FLAGS.map(|avoided| flags.intersects(avoided))
+        })
         .map(|(address, _)| address)
 }
 

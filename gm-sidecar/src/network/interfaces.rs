@@ -124,7 +124,7 @@ impl RoutingManager {
             Some(rule) => Err(NetworkError::OverridingRule {
                 preference: rule.preference,
                 destination: rule.destination,
-                end: self.end_preference(),
+                end: self.last_rule_preference(),
             }),
             None => Ok(()),
         }

@@ -63,7 +63,7 @@ pub(super) fn combine_rule_lists(
 
 /// Returns the indices of `rules` in installation order, with `goto` targets first. Rules are
 /// deleted in the reverse order.
-pub(super) fn indices_in_install_order(rules: &[RoutingRule]) -> Vec<usize> {
+pub(super) fn order_rules_for_installation(rules: &[RoutingRule]) -> Vec<usize> {
     let ends = rules
         .iter()
         .enumerate()
@@ -107,7 +107,7 @@ mod tests {
                 [first, 6, 8, 8]
             );
             assert_eq!(
-                indices_in_install_order(&rules),
+                order_rules_for_installation(&rules),
                 [6, 7, 8, 0, 1, 2, 3, 4, 5]
             );
             assert_eq!(

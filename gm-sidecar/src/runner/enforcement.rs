@@ -13,9 +13,9 @@ use runtime::{clock, log_event};
 
 use crate::control::report::FirewallReport;
 use crate::firewall::{
-    Firewall, PlaintextSourceTracker, RulesetChange, has_legacy_nat, has_source_address_tracking,
-    is_bypass_counter, is_drop_counter, is_fail_open_counter, is_unmatched_source_counter,
-    sync_snat_exemption,
+    Firewall, PlaintextSourceTracker, RulesetChange, has_iptables_legacy_nat,
+    has_source_address_tracking, is_bypass_counter, is_drop_counter, is_fail_open_counter,
+    is_unmatched_source_counter, sync_snat_exemption,
 };
 use crate::messages;
 use crate::network::{MulticastMirror, NetworkError, RoutingManager};
@@ -200,7 +200,7 @@ impl PolicyEnforcer {
 
     /// Returns whether the new policy switches any encrypted flow to plaintext.
     pub(super) fn switches_flows_to_plaintext(&self, plan: &TrafficPlan) -> bool {
-        self.desired_plan.could_lose_encryption_in(plan)
+        self.desired_plan.may_downgrade_to_plaintext(plan)
     }
 
     /// Reads the firewall counters. Returns `false` if the rules are missing or modified.
@@ -397,7 +397,7 @@ impl PolicyEnforcer {
     pub(super) fn verify_firewall(&mut self, full_check: bool) {
         self.restore_count = 0;
         let unverified = std::mem::take(&mut self.unverified);
-        let new_nat = !self.firewall.host_has_nat && has_legacy_nat();
+        let new_nat = !self.firewall.host_has_nat && has_iptables_legacy_nat();
         if full_check || unverified || new_nat || !self.refresh_counters() {
             self.restore_firewall(None);
         }

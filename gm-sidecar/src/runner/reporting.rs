@@ -6,7 +6,8 @@ use super::Runner;
 use crate::control::access_list::build_access_list_report;
 use crate::control::drop_sources;
 use crate::control::report::{
-    DeviceReport, Report, build_packet_report, build_replay_window_report, fill_packet_counts,
+    DeviceReport, Report, build_packet_report, build_replay_window_report,
+    copy_sa_counters_to_reports,
 };
 
 impl Runner {
@@ -19,7 +20,7 @@ impl Runner {
         let now = clock::now();
         let mut groups = self.member.status(now);
         for group in &mut groups {
-            fill_packet_counts(&mut group.traffic_keys, &statistics);
+            copy_sa_counters_to_reports(&mut group.traffic_keys, &statistics);
             group.last_offenders =
                 drop_sources::build_group_report(group.group_id, &offenders, now);
         }

@@ -18,7 +18,7 @@ use crate::firewall::{
     FirewallError, MEMBER_TRAFFIC_MARK, ND_AND_MLD_TYPES, TableFamily, apply_nft_script,
     family_keywords, format_selector_match, has_table, remove_table,
 };
-use crate::netfilter::set_elements::{ElementBatch, SetElementClient};
+use crate::netfilter::set_elements::{SetElementBatch, SetElementClient};
 
 /// Maximum number of member addresses learned from decrypted packets, per IP version.
 const MAX_LEARNED_ADDRESSES: usize = 16_384;
@@ -78,7 +78,7 @@ impl MemberAddressTable {
                 remove_table(TableFamily::Inet, &self.name)?;
             }
         } else {
-            let mut batch = ElementBatch::default();
+            let mut batch = SetElementBatch::default();
             for &address in &changes.members {
                 let is_member = active.iter().any(|it| it.contains_member(address));
                 batch.add_or_remove_address("members", address, is_member);
@@ -117,7 +117,7 @@ impl MemberAddressTable {
                 "flush table inet {table}\ntable inet {table} {{\n{chains}}}"
             );
         }
-        let mut batch = ElementBatch::default();
+        let mut batch = SetElementBatch::default();
         for address in active.iter().flat_map(|it| it.members()) {
             batch.add_or_remove_address("members", address, true);
         }
@@ -130,7 +130,7 @@ impl MemberAddressTable {
 }
 
 fn update_migration_step_sets(
-    batch: &mut ElementBatch,
+    batch: &mut SetElementBatch,
     old: &BTreeMap<IpAddr, MigrationStep>,
     new: &BTreeMap<IpAddr, MigrationStep>,
 ) {

@@ -24,7 +24,9 @@ use crate::firewall::{
     FirewallError, TableFamily, apply_nft_script, family_keywords, format_delete_table_script,
     has_table, remove_table,
 };
-use crate::netfilter::set_elements::{ElementBatch, ElementField, ElementValue, SetElementClient};
+use crate::netfilter::set_elements::{
+    ElementField, ElementValue, SetElementBatch, SetElementClient,
+};
 
 /// Maximum number of attempts to pick a random Service endpoint by rejection sampling. Each attempt
 /// succeeds more than half the time. Stopping at this limit therefore skews load balancing by less
@@ -93,7 +95,7 @@ impl ServiceTable {
         settings: &SubscriptionSettings,
         changes: &ReplicaChanges,
     ) -> Result<bool, FirewallError> {
-        let mut batch = ElementBatch::default();
+        let mut batch = SetElementBatch::default();
         let before = self.rules.clone();
         if changes.everything || changes.addresses {
             self.update_address_sets(sources, &mut batch);
@@ -138,7 +140,7 @@ impl ServiceTable {
         self.translations.tcp_endpoints(address, &self.nodes)
     }
 
-    fn update_address_sets(&mut self, sources: &[&FeedState], batch: &mut ElementBatch) {
+    fn update_address_sets(&mut self, sources: &[&FeedState], batch: &mut SetElementBatch) {
         let nodes = sources.iter().flat_map(|it| &it.nodes).copied().collect();
         let complete = || sources.iter().filter(|it| !it.service_networks.is_empty());
         // Collect the IPs of Services that have no group member among their endpoints. The pod
@@ -167,7 +169,7 @@ impl ServiceTable {
         if self.rules == ServiceRuleParams::default() {
             return remove_table(TableFamily::Inet, &self.name);
         }
-        let mut batch = ElementBatch::default();
+        let mut batch = SetElementBatch::default();
         for (set, addresses) in [("nodes", &self.nodes), ("passed", &self.passthrough)] {
             for address in addresses {
                 batch.add_or_remove_address(set, *address, true);
@@ -274,7 +276,7 @@ fn endpoint_capacity_log2(endpoints: &[SocketAddr]) -> u32 {
 
 /// Replaces the endpoints of a Service port. The nftables map changes are queued in `batch`.
 fn replace_endpoints(
-    batch: &mut ElementBatch,
+    batch: &mut SetElementBatch,
     target: ServiceFrontend,
     before: Option<&[SocketAddr]>,
     after: Option<&[SocketAddr]>,

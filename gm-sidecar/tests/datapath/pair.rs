@@ -41,7 +41,7 @@ impl Default for PairOptions {
         Self {
             encapsulation: Encapsulation::Udp,
             // Use a generous time window, because a busy machine may delay packets.
-            anti_replay: AntiReplaySettings::with_time_window(TIMEOUT),
+            anti_replay: AntiReplaySettings::time_and_counter_based(TIMEOUT),
             link_mtu: 1500,
             queues: QueueCount::ONE,
         }

@@ -123,7 +123,7 @@ pub fn build_rekey_sa_policy(
     signature: Option<&[u8]>,
 ) -> SaPolicy {
     let mut transforms = rekey_transforms().to_vec();
-    transforms.extend(signature.map(Transform::new_signature_authentication));
+    transforms.extend(signature.map(Transform::new_rekey_signature_authentication));
     let (address, port) = rekey_destination(group);
     let source = if address.is_ipv4() {
         AddressRange::ANY_V4

@@ -142,7 +142,7 @@ impl MemberIdentity {
 
     /// Creates the marker that is added to a member's alternative names if its credentials also
     /// work for GDOI. Such a member may have obtained the GDOI KEK in an earlier registration.
-    pub(crate) fn new_gdoi_capable_flag() -> Self {
+    pub(crate) fn new_gdoi_capable_marker() -> Self {
         Self {
             id_type: HAS_GDOI_CREDENTIALS_MARKER,
             ..Self::new_gdoi_member_marker()
@@ -164,7 +164,7 @@ impl MemberIdentity {
 
     /// Returns whether this is the "registered over GDOI" marker ([`Self::new_gdoi_member_marker`])
     /// rather than a real identity.
-    pub(crate) fn is_gdoi_flag(&self) -> bool {
+    pub(crate) fn is_gdoi_member_marker(&self) -> bool {
         self.id_type == REGISTERED_VIA_GDOI_MARKER
     }
 

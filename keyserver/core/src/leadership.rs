@@ -74,7 +74,7 @@ pub fn choose_successor(candidates: &[LeaderCandidate], own_node: u64) -> Option
 }
 
 /// Returns whether a set of nodes is large enough to overlap every Raft majority.
-pub const fn intersects_every_majority(set_size: usize, voters: usize) -> bool {
+pub const fn overlaps_every_quorum(set_size: usize, voters: usize) -> bool {
     set_size * 2 >= voters
 }
 

@@ -322,7 +322,7 @@ fn supports_rekey_algorithms(proposal: &Proposal, signature: SignatureAlgorithm)
         && allows_transform(proposal, &cipher)
         && allows_transform(
             proposal,
-            &Transform::new_signature_authentication(&signature),
+            &Transform::new_rekey_signature_authentication(&signature),
         )
 }
 

@@ -22,7 +22,7 @@ use crds::policy::{GdoiPolicy, GroupPolicy};
 use serde::{Deserialize, Serialize};
 
 use self::group::{CommandContext, Group};
-use self::idempotency::RecentOutcomes;
+use self::idempotency::CommandOutcomeCache;
 use self::spi::SpiAllocator;
 use crate::error::CodecError;
 use crate::log_time::LogTime;
@@ -42,7 +42,7 @@ pub struct State {
     groups: BTreeMap<u32, Group>,
     spis: SpiAllocator,
     registrations: u64,
-    recent: RecentOutcomes,
+    recent: CommandOutcomeCache,
     time: LogTime,
     unix_ms: u64,
     #[serde(skip)]

@@ -171,9 +171,9 @@ fn certificate_renewal_time_is_reloadable() {
     let with = |more: &str| VALID_CONFIG.replace(listen, &format!("{listen}, {more}"));
     let changed = parse_config(&with("certificateRenewBeforeSeconds: 60")).expect("valid");
     assert_eq!(changed.certificate_renew_before_seconds(), 60);
-    assert!(changed.eq_ignoring_reloadable(&running));
+    assert!(changed.eq_ignoring_reloadable_settings(&running));
     let moved = parse_config(&VALID_CONFIG.replace(":9445", ":9446")).expect("valid");
-    assert!(!moved.eq_ignoring_reloadable(&running));
+    assert!(!moved.eq_ignoring_reloadable_settings(&running));
 }
 
 #[test]

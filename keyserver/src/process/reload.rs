@@ -60,7 +60,7 @@ fn apply_config(
             "the configuration has a new list of key servers"
         );
     }
-    if !config.eq_ignoring_reloadable(running) {
+    if !config.eq_ignoring_reloadable_settings(running) {
         tracing::warn!(
             "some configuration changes require a restart; only cooperative.initialMembers, cooperative.domain, admin.address, priority and metrics.certificateRenewBeforeSeconds are reloaded at runtime"
         );

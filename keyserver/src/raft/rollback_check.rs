@@ -113,7 +113,7 @@ impl<A: Application> RaftHandle<A> {
                     is_up_to_date(id)
                 }
             });
-            keyserver_core::leadership::intersects_every_majority(up_to_date.count(), voters.len())
+            keyserver_core::leadership::overlaps_every_quorum(up_to_date.count(), voters.len())
         })
     }
 }

@@ -115,10 +115,15 @@ impl AuditLog {
                 remote,
                 sender_ids,
             } => {
-                self.record_registration_end(now, &remote, RegistrationResult::WithoutQuorum, |span| {
-                    span.set_attribute("getvpn.group", group.clone());
-                    span.set_attribute("getvpn.identity", identity.clone());
-                });
+                self.record_registration_end(
+                    now,
+                    &remote,
+                    RegistrationResult::WithoutQuorum,
+                    |span| {
+                        span.set_attribute("getvpn.group", group.clone());
+                        span.set_attribute("getvpn.identity", identity.clone());
+                    },
+                );
                 log_event!(message, group, identity, %remote, ?sender_ids);
             }
             AuditEvent::QuorumLost => log_event!(message),

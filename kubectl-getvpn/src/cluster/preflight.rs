@@ -32,19 +32,23 @@ pub fn check(state: &ClusterState) -> Report {
         report.cluster.default_storage_class = Some(problem.is_none());
         if let Some(problem) = problem {
             let (message, remedy) = split_problem_and_remedy(&problem);
-            report
-                .finding_recorder("Cluster", "storage")
-                .add_error("NoStorageClass", message, remedy);
+            report.finding_recorder("Cluster", "storage").add_error(
+                "NoStorageClass",
+                message,
+                remedy,
+            );
         }
     }
     if !state.forbidden.is_empty() {
         let resources = sorted_unique(state.forbidden.clone()).join(", ");
         let message = format!("checks were skipped, because you may not list {resources}");
-        report.finding_recorder("Cluster", "permissions").add_warning(
-            "Forbidden",
-            &message,
-            "run this command as a cluster administrator",
-        );
+        report
+            .finding_recorder("Cluster", "permissions")
+            .add_warning(
+                "Forbidden",
+                &message,
+                "run this command as a cluster administrator",
+            );
     }
     report.findings.sort();
     report.passed = report
@@ -225,9 +229,12 @@ fn check_namespaces(state: &ClusterState, report: &mut Report) {
             && let Some(problem) = find_quota_conflict(&Resources::default(), &quotas, &ranges)
         {
             let (message, remedy) = split_problem_and_remedy(&problem);
-            report
-                .finding_recorder("Namespace", &name)
-                .add(severity, "QuotaForbids", message, remedy);
+            report.finding_recorder("Namespace", &name).add(
+                severity,
+                "QuotaForbids",
+                message,
+                remedy,
+            );
         }
     }
     if report.findings.len() > findings_before && !report.agents_unsupported {

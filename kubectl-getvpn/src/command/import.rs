@@ -62,7 +62,7 @@ fn import_with_routers_as_members(
     directory: &Path,
 ) -> Result<ImportOutput, LabError> {
     addresses.validate().map_err(LabError::Usage)?;
-    let converted = cisco_ios::convert_for_routers(sources, addresses);
+    let converted = cisco_ios::convert_for_router_migration(sources, addresses);
     let (import, routers) = converted.map_err(|blockers| {
         let lines: String = blockers.iter().map(|it| format!("\n  {it}")).collect();
         LabError::Usage(format!(

@@ -217,7 +217,10 @@ fn describe_missing_lab() -> &'static str {
 
 /// Returns the only lab in `labs`, or `None` if there is none. Fails if there are several.
 /// `options` names the command-line flags that the error message suggests.
-fn require_at_most_one_lab(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
+fn require_at_most_one_lab(
+    mut labs: Vec<LabName>,
+    options: &str,
+) -> Result<Option<LabName>, LabError> {
     if labs.len() < 2 {
         return Ok(labs.pop());
     }
@@ -261,7 +264,10 @@ fn tear_down_labs(selector: &LabSelector, all: bool) -> Result<ExitCode, LabErro
 
 fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, LabError> {
     let pairs: Vec<(&Node, &Node)> = match nodes {
-        [from, to] => vec![(lab.node_or_host(from)?, lab.node_or_host(to)?)],
+        [from, to] => vec![(
+            lab.find_node_or_lan_host(from)?,
+            lab.find_node_or_lan_host(to)?,
+        )],
         // Ping all pairs if no nodes are given. clap ensures that `--all` is set in this case.
         _ => ping::list_full_mesh_pairs(lab),
     };
@@ -281,7 +287,7 @@ fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError>
     let namespace = if node == "core" {
         lab.lab_name().core_router_netns_name()
     } else {
-        lab.node_or_host(node)?.namespace.clone()
+        lab.find_node_or_lan_host(node)?.namespace.clone()
     };
     let Some((name, arguments)) = program.split_first() else {
         return Err(LabError::Usage(
@@ -302,7 +308,7 @@ fn create_network_partition(
     from: Option<&str>,
 ) -> Result<ExitCode, LabError> {
     let on_core = |name: &str| {
-        let node = lab.node_or_host(name)?;
+        let node = lab.find_node_or_lan_host(name)?;
         match node.behind.first() {
             None => Ok(node.name.as_str()),
             Some(member) => Err(LabError::Usage(format!(
@@ -336,10 +342,11 @@ fn rekey_group(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCo
         replace,
         ..RekeyRequest::default()
     };
-    let accepted =
-        LabAdminClient::new(lab.lab_name())?.call_group_primary(lab, &group, async |client| {
-            client.rekey(&group, &request).await
-        })?;
+    let accepted = LabAdminClient::new(lab.lab_name())?.call_primary_key_server(
+        lab,
+        &group,
+        async |client| client.rekey(&group, &request).await,
+    )?;
     try_println!(
         "rekey of {group} is committed (generation {}); it goes to {} members",
         accepted.generation,
@@ -354,10 +361,11 @@ fn wait_for_rekey_acks(
     group: &str,
     accepted: RekeyAccepted,
 ) -> Result<ExitCode, LabError> {
-    let mut delivery =
-        LabAdminClient::new(lab.lab_name())?.call_group_primary(lab, group, async |client| {
-            RekeyProgress::start_tracking(client, group, &accepted).await
-        })?;
+    let mut delivery = LabAdminClient::new(lab.lab_name())?.call_primary_key_server(
+        lab,
+        group,
+        async |client| RekeyProgress::start_tracking(client, group, &accepted).await,
+    )?;
     while delivery.is_waiting_for_acks() {
         std::thread::sleep(POLL_INTERVAL);
         if let Some(primary) = node_control::fetch_primary_status(lab, group)? {

@@ -76,7 +76,7 @@ impl PacketQuery {
 
     /// Returns whether the packet could be registration or rekey traffic. Its protocol must be UDP
     /// or unspecified, and one of its ports must be in `ports`.
-    pub(super) fn may_be_registration(&self, ports: [u16; 2]) -> bool {
+    pub(super) fn may_be_registration_or_rekey(&self, ports: [u16; 2]) -> bool {
         self.protocol.is_none_or(|protocol| protocol == UDP)
             && self
                 .ports

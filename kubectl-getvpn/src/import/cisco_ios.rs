@@ -11,7 +11,7 @@
 //! plaintext. getvpn lists the allowed plaintext flows in `bypass` and `failClosed.allowClear`
 //! instead.
 //!
-//! [`convert_for_routers`] produces groups that the existing routers can join. It also generates
+//! [`convert_for_router_migration`] produces groups that the existing routers can join. It also generates
 //! the IOS commands to migrate the routers.
 
 mod acl_entry;
@@ -117,7 +117,7 @@ pub fn convert(sources: &[IosConfigFile<'_>]) -> ImportOutput {
 /// # Errors
 /// Fails if the generated resources would be rejected, or if currently encrypted traffic would
 /// become plaintext. The error lists all reasons.
-pub fn convert_for_routers(
+pub fn convert_for_router_migration(
     sources: &[IosConfigFile<'_>],
     addresses: &MigrationAddresses,
 ) -> Result<(ImportOutput, Vec<Router>), Vec<ImportNote>> {

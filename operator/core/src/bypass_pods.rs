@@ -72,7 +72,7 @@ pub fn to_wildcard_flow(flow: &PodFlow) -> Flow {
 /// selector is replaced by CIDRs that cover the selected pods.
 ///
 /// `peers[i]` holds the addresses for `bypassPods[i]`. Entries without addresses are skipped.
-pub fn resolve_to_addresses(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
+pub fn convert_bypass_pods_to_cidrs(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
     let mut member = member.clone();
     let flows = std::mem::take(&mut member.spec.bypass_pods);
     let resolved = flows.iter().zip(peers).flat_map(|(flow, peers)| {

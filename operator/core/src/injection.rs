@@ -365,7 +365,10 @@ pub fn decide_injection(
 
 /// Returns `InjectionDecision::Inject` with `patch`, or `InjectionDecision::AlreadyInjected` if the
 /// patch is empty.
-fn injection_decision_from_patch(patch: Vec<PatchOperation>, members: &[&GroupMember]) -> InjectionDecision {
+fn injection_decision_from_patch(
+    patch: Vec<PatchOperation>,
+    members: &[&GroupMember],
+) -> InjectionDecision {
     if patch.is_empty() {
         return InjectionDecision::AlreadyInjected;
     }

@@ -120,8 +120,9 @@ impl MigrationPlanner<'_> {
             let hold = self.spec.hold_seconds;
             let paused =
                 (self.spec.mode == MigrationMode::Paused).then(|| PAUSED_MESSAGE.to_owned());
-            let holding = (is_monitoring && self.seconds_since_step_started(current) <= hold.into())
-                .then(|| format!("watching the encrypted traffic for {hold} s"));
+            let holding = (is_monitoring
+                && self.seconds_since_step_started(current) <= hold.into())
+            .then(|| format!("watching the encrypted traffic for {hold} s"));
             if let Some(reason) = paused.or(blockers.not_ready).or(holding) {
                 return wait(reason);
             }

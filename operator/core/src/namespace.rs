@@ -126,7 +126,9 @@ pub fn validate_with_shared_groups<'a>(
             let member_namespace = group_sharing::namespace_or_default(&member.metadata);
             let mut shared = shared.iter().map(Borrow::borrow);
             let group = given
-                .filter(|group| group_sharing::allows_namespace_ignoring_labels(group, member_namespace))
+                .filter(|group| {
+                    group_sharing::allows_namespace_ignoring_labels(group, member_namespace)
+                })
                 .or_else(|| shared.find(|group| GroupKey::from_group(group) == group_ref));
             group_sharing::check_cross_namespace_ref(member, group)
         } else {

@@ -45,7 +45,8 @@ impl FromStr for GroupName {
         let parts = text.split_once('/').filter(|(namespace, name)| {
             has_dns_label_chars(namespace) && has_dns_label_chars(name)
         });
-        let (namespace, name) = parts.ok_or("the group must be NAMESPACE/NAME, for example platform/shop")?;
+        let (namespace, name) =
+            parts.ok_or("the group must be NAMESPACE/NAME, for example platform/shop")?;
         Ok(Self {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
@@ -257,7 +258,7 @@ fn build_allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value
 
 /// Builds an additional NetworkPolicy that allows getvpn's encrypted packets for the pods that
 /// `policy` isolates. An owner reference makes Kubernetes delete it together with `policy`.
-pub fn build_owned_vpn_traffic_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
+pub fn build_vpn_traffic_policy_with_owner_ref(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let mut transport = build_vpn_traffic_policy(policy, &VpnTrafficPolicyOptions::default())?;
     let transport_labels = transport.metadata.labels.insert(labels::for_operator());
     transport_labels.extend(labels::from_pairs(&[CREATED_BY_LABEL]));

@@ -83,7 +83,7 @@ pub fn kubelet_probe_source_addresses(
     is_pod: &dyn Fn(IpAddr) -> bool,
 ) -> Vec<IpAddr> {
     let mut found = node_status_ips(node);
-    found.extend(first_pod_cidr_addresses(node));
+    found.extend(first_host_of_each_pod_cidr(node));
     found.extend(ovn_management_addresses(node));
     found.extend(next_hops);
     let annotations = node.metadata.annotations.iter().flatten();
@@ -109,7 +109,7 @@ pub fn node_source_addresses(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Ve
 
 /// Returns the first host address of each of the node's pod CIDRs. Depending on the CNI plugin,
 /// that address belongs to the node or to a pod.
-pub fn first_pod_cidr_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+pub fn first_host_of_each_pod_cidr(node: &Node) -> impl Iterator<Item = IpAddr> {
     pod_networks(node).filter_map(|network| nth_host(&network, 1))
 }
 

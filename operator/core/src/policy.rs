@@ -48,6 +48,8 @@ pub enum BuildError {
     /// The multicast rekey address is not a valid IP address.
     #[error("`rekey.multicast.address` is `{0}`, which is not an IP address")]
     Address(String),
+    #[error("`authorization.addresses` contains `{0}`, which is not a CIDR")]
+    AuthorizedCidr(String),
     #[error("cannot build the group policy: `{0}` is required")]
     Missing(&'static str),
     #[error("the key servers would reject the policy: {}", join(.0, "; "))]

@@ -70,7 +70,7 @@ impl DnatCandidateService {
     ///
     /// A user can put any address in `externalIPs`. Keeping the field would let that user hijack
     /// other namespaces' traffic.
-    pub fn for_other_namespaces(&self) -> Self {
+    pub fn without_external_ips(&self) -> Self {
         let mut service = self.clone();
         let external = std::mem::take(&mut service.external_addresses);
         service.addresses.retain(|it| !external.contains(it));
@@ -162,7 +162,11 @@ fn is_key_server_service(service: &Service) -> bool {
     labels::contains_all(labels::get_all(&service.metadata), &labels::for_operator())
 }
 
-fn may_have_member_endpoints(service: &Service, pods: &[MemberPod<'_>], members: &[&GroupMember]) -> bool {
+fn may_have_member_endpoints(
+    service: &Service,
+    pods: &[MemberPod<'_>],
+    members: &[&GroupMember],
+) -> bool {
     let selector = service.spec.as_ref().and_then(|it| it.selector.as_ref());
     let Some(selector) = selector.filter(|selector| !selector.is_empty()) else {
         return false;

@@ -15,7 +15,7 @@ use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::inputs::MAX_REPLICAS;
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::ownership::{self, ConflictingObject};
-use operator_core::key_server::storage::ClaimView;
+use operator_core::key_server::storage::ObservedVolumeClaim;
 use operator_core::{labels, names};
 
 use crate::cache::cluster_cache::ClusterCache;
@@ -163,13 +163,13 @@ pub async fn fetch_volume_claims(
     client: &Client,
     namespace: &str,
     group: &str,
-) -> Result<Vec<ClaimView>, Error> {
+) -> Result<Vec<ObservedVolumeClaim>, Error> {
     let mut views = Vec::new();
     for ordinal in 0..MAX_REPLICAS {
         let name = names::volume_claim_name(group, ordinal);
         let claim: Option<PersistentVolumeClaim> =
             kube_requests::read(client, PVC_DISPLAY_NAME, namespace, &name).await?;
-        let claim = claim.filter(|claim| ownership::is_key_server_claim(group, &claim.metadata));
+        let claim = claim.filter(|claim| ownership::is_key_server_pvc(group, &claim.metadata));
         views.extend(claim.and_then(|claim| summarize_volume_claim(name, &claim)));
     }
     Ok(views)
@@ -196,7 +196,7 @@ pub async fn check_pvc_ownership(
             &name,
         )
         .await?;
-        if claim.is_some_and(|claim| !ownership::is_key_server_claim(group, &claim)) {
+        if claim.is_some_and(|claim| !ownership::is_key_server_pvc(group, &claim)) {
             conflicts.push(ConflictingObject {
                 kind: "PersistentVolumeClaim".to_owned(),
                 name,
@@ -234,7 +234,7 @@ pub async fn infer_replicas_from_volumes(
         let is_retained = claim.is_some_and(|claim| {
             let created = claim.creation_timestamp.as_ref();
             claim.deletion_timestamp.is_none()
-                && ownership::is_key_server_claim(group, &claim)
+                && ownership::is_key_server_pvc(group, &claim)
                 && created_before.is_none_or(|time| created.is_some_and(|created| created < time))
         });
         if is_retained {
@@ -244,11 +244,14 @@ pub async fn infer_replicas_from_volumes(
     Ok(0)
 }
 
-fn summarize_volume_claim(name: String, claim: &PersistentVolumeClaim) -> Option<ClaimView> {
+fn summarize_volume_claim(
+    name: String,
+    claim: &PersistentVolumeClaim,
+) -> Option<ObservedVolumeClaim> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     let status = claim.status.as_ref();
     let capacity = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
-    Some(ClaimView {
+    Some(ObservedVolumeClaim {
         name,
         requested: requests.get("storage")?.0.clone(),
         capacity: capacity.map(|capacity| capacity.0.clone()),

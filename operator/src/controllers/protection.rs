@@ -230,7 +230,7 @@ pub(super) async fn reconcile_companion_network_policies(context: Context, appli
             let namespace_policies = cache.network_policies.in_namespace(&namespace);
             for desired in namespace_policies
                 .iter()
-                .filter_map(|it| namespace_protection::build_owned_vpn_traffic_policy(it))
+                .filter_map(|it| namespace_protection::build_vpn_traffic_policy_with_owner_ref(it))
             {
                 let existing = cache.network_policies.get(&namespace, &desired.name_any());
                 match applier

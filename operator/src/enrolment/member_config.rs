@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
-use operator_core::bypass_pods::{MAX_NETWORKS_PER_FLOW, resolve_to_addresses};
+use operator_core::bypass_pods::{MAX_NETWORKS_PER_FLOW, convert_bypass_pods_to_cidrs};
 use operator_core::group_member::pods::{
     MemberPod as MemberState, pod_ip_addresses, uses_node_agent,
 };
@@ -91,7 +91,8 @@ pub(super) fn build_config_and_subscribe(
     let catalog = &validated.borrow_dependent().catalog;
     let joined = resolve_memberships(pod, &find_members_selecting_pod(catalog, pod)?, catalog);
     if let Some(member) = joined.skipped.first()
-        && (joined.members.is_empty() || would_remove_pod_from_group(current_group_ids, &joined, catalog))
+        && (joined.members.is_empty()
+            || would_remove_pod_from_group(current_group_ids, &joined, catalog))
     {
         return Err(EnrolmentError::service_unavailable(
             match catalog.resolve_group(member) {
@@ -181,7 +182,7 @@ pub(super) fn build_config_and_subscribe(
             if other == namespace {
                 services.extend_from_slice(&found);
             } else {
-                services.extend(found.iter().map(DnatCandidateService::for_other_namespaces));
+                services.extend(found.iter().map(DnatCandidateService::without_external_ips));
             }
         }
     }
@@ -432,7 +433,10 @@ fn resolve_bypass_pods<'a>(
     for peer_addresses in &mut peer_addresses {
         peer_addresses.retain(|address| !member_ips.contains(address));
     }
-    Ok(Cow::Owned(resolve_to_addresses(member, &peer_addresses)))
+    Ok(Cow::Owned(convert_bypass_pods_to_cidrs(
+        member,
+        &peer_addresses,
+    )))
 }
 
 /// Returns the addresses of the group's member pods that have not terminated.

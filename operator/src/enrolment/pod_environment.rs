@@ -6,7 +6,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::list_utils::sorted_unique;
 use operator_core::member::MemberEnvironment;
 use operator_core::node_context::{
-    dns_endpoints, first_pod_cidr_addresses, kubelet_probe_source_addresses, name_servers,
+    dns_endpoints, first_host_of_each_pod_cidr, kubelet_probe_source_addresses, name_servers,
     node_source_addresses, pod_location_for_node, probe_ports, service_destinations,
 };
 use operator_core::services::{PodLocation, cluster_ips_of_service};
@@ -121,8 +121,8 @@ pub(super) fn source_addresses_of_node(
     let mut sources = node_source_addresses(&node, is_pod_ip);
     // With some CNI plugins, a node sends from one of the first addresses of its pod CIDR. Such an
     // address is then also the pod's next hop. If it is not, discard these addresses.
-    if !first_pod_cidr_addresses(&own_node).any(|it| next_hops.contains(&it)) {
-        sources.retain(|it| first_pod_cidr_addresses(&node).all(|first| first != *it));
+    if !first_host_of_each_pod_cidr(&own_node).any(|it| next_hops.contains(&it)) {
+        sources.retain(|it| first_host_of_each_pod_cidr(&node).all(|first| first != *it));
     }
     if name == location.node {
         sources.extend(next_hops.iter().filter(|it| !is_pod_ip(**it)));

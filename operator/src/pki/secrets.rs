@@ -67,7 +67,10 @@ impl SecretReconciler {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
         let cas = self.ca_store.get_or_create(namespace, group).await?;
         let mut conflicts = Vec::new();
-        collect_name_conflicts(&mut conflicts, self.ensure_sealing_key(inputs).await)?;
+        collect_name_conflicts(
+            &mut conflicts,
+            self.ensure_volume_encryption_key(inputs).await,
+        )?;
         let (tls, admin) = (
             certificates::desired_tls_certificate(inputs),
             certificates::desired_admin_certificate(inputs),
@@ -243,7 +246,7 @@ impl SecretReconciler {
 
     /// Creates the key that encrypts the key servers' volumes, if it does not exist. Fails if
     /// volumes exist without the key, because a new key could not decrypt them.
-    async fn ensure_sealing_key(&self, inputs: &KeyServerInputs) -> Result<(), Error> {
+    async fn ensure_volume_encryption_key(&self, inputs: &KeyServerInputs) -> Result<(), Error> {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
         let name = names::sealing_key_secret_name(group);
         if let Some(existing) = self.read_secret(namespace, &name).await? {
@@ -274,7 +277,7 @@ impl SecretReconciler {
                 kube_requests::read(&self.client, PVC_DISPLAY_NAME, namespace, &claim).await?;
             let holds_state = |claim: PersistentVolumeClaim| {
                 claim.metadata.deletion_timestamp.is_none()
-                    && ownership::is_key_server_claim(group, &claim.metadata)
+                    && ownership::is_key_server_pvc(group, &claim.metadata)
             };
             if found.is_some_and(holds_state) {
                 return Err(Error::Irreplaceable(format!(

@@ -115,7 +115,7 @@ impl LabAdminClient {
     /// Sends one request to the primary key server of a group, retrying while there is no primary.
     ///
     /// Fails with [`LabError::Admin`], or with [`LabError::Usage`] if the lab has no such group.
-    pub fn call_group_primary<T, W>(
+    pub fn call_primary_key_server<T, W>(
         &self,
         lab: &Lab,
         group: &str,

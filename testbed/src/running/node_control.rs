@@ -93,7 +93,7 @@ fn is_evicted(lab: &Lab, member: &Node) -> Result<bool, LabError> {
     let admin = LabAdminClient::new(lab.lab_name())?;
     Ok(member.groups.iter().any(|group| {
         admin
-            .call_group_primary(lab, group, async |client| client.evicted(group).await)
+            .call_primary_key_server(lab, group, async |client| client.evicted(group).await)
             .is_ok_and(|evicted| evicted.iter().any(|it| it.identity == member.identity))
     }))
 }

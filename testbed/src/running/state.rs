@@ -265,7 +265,7 @@ impl Lab {
 
     /// Looks up a key server, a member or a host without getvpn by name. Fails with
     /// [`LabError::UnknownNode`], which lists the valid names.
-    pub fn node_or_host(&self, name: &str) -> Result<&Node, LabError> {
+    pub fn find_node_or_lan_host(&self, name: &str) -> Result<&Node, LabError> {
         let host = self.hosts.iter().find(|host| host.name == name);
         host.map_or_else(|| self.node(name), Ok)
     }

@@ -118,7 +118,7 @@ fn member_rejects_inband_rekey_with_forbidden_content() {
         (
             "invalid Rekey SA policy: the GCAUTH transform is required in registrations and forbidden in rekeys",
             |gsa, _, _| {
-                let implicit = Transform::new_implicit_authentication();
+                let implicit = Transform::new_implicit_rekey_authentication();
                 rekey_policy(gsa).transforms.push(implicit);
             },
         ),

@@ -122,7 +122,8 @@ impl DataSaPolicy {
                     policy.next_spis.push(Spi(spi));
                 }
                 GsaAttributeType::ACTIVATION_DELAY_MS => {
-                    attribute.store_tlv_u32(&mut policy.activation_delay_ms, "ACTIVATION_DELAY_MS")?;
+                    attribute
+                        .store_tlv_u32(&mut policy.activation_delay_ms, "ACTIVATION_DELAY_MS")?;
                 }
                 GsaAttributeType::ASSOCIATION => {
                     let field = attribute.field_location("ASSOCIATION");
@@ -144,7 +145,8 @@ impl DataSaPolicy {
                     field.set_once(&mut policy.encapsulation, value)?;
                 }
                 GsaAttributeType::LIFETIME_KILOBYTES => {
-                    attribute.store_tlv_u64(&mut policy.lifetime_kilobytes, "LIFETIME_KILOBYTES")?;
+                    attribute
+                        .store_tlv_u64(&mut policy.lifetime_kilobytes, "LIFETIME_KILOBYTES")?;
                 }
                 _ => policy.unknown.push(attribute.to_attribute()),
             }

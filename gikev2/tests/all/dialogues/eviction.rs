@@ -9,7 +9,7 @@ use gikev2::keys::tree::WorkingKeyPath;
 use gikev2::keys::wrap;
 use gikev2::rekey::RekeyError;
 use gikev2::rekey::key_tree::{
-    ExclusionKeys, KeyTree, KeyTreeError, MAX_LEAVES, TREE_DEPTH, TreeNode, TreePosition,
+    KeyTree, KeyTreeError, MAX_LEAVES, MemberExclusionKeys, TREE_DEPTH, TreeNode, TreePosition,
 };
 use gikev2::rekey::receiver::{Receiver, RekeyOutcome};
 use gikev2::rekey::sender::{self, KeyUpdate, NewRekeySaKey, RekeyMessage};
@@ -70,7 +70,7 @@ fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receive
 
 /// Builds the first eviction message, which uses the old Rekey SA to send a new Rekey SA to the
 /// remaining members.
-fn build_eviction(keys: ExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>> {
+fn build_eviction(keys: MemberExclusionKeys, signer: &dyn Signer) -> Vec<Vec<u8>> {
     let gsa = GroupSecurityAssociation {
         policies: vec![SaPolicy::Rekey(grants::rekey_policy(
             SECOND_REKEY_SPI,

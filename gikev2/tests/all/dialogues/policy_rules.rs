@@ -78,7 +78,7 @@ fn registration_rekey_sa_requires_exactly_one_gcauth() {
         "invalid Rekey SA policy: the GCAUTH transform is required in registrations and forbidden in rekeys"
     );
     let two = violated_rule(|grant| {
-        let implicit = Transform::new_implicit_authentication();
+        let implicit = Transform::new_implicit_rekey_authentication();
         rekey_policy_mut(grant).transforms.push(implicit);
     });
     assert_eq!(two, DUPLICATE_TRANSFORM_ERROR);
@@ -86,7 +86,7 @@ fn registration_rekey_sa_requires_exactly_one_gcauth() {
 
 #[test]
 fn gcauth_has_algorithm_attribute_only_for_signatures() {
-    let signature = Transform::new_signature_authentication(grants::ED25519);
+    let signature = Transform::new_rekey_signature_authentication(grants::ED25519);
     assert_eq!(
         signature.id,
         GroupControllerAuthenticationId::DIGITAL_SIGNATURE.0
@@ -95,7 +95,7 @@ fn gcauth_has_algorithm_attribute_only_for_signatures() {
     assert_eq!(signature.signature_algorithm(), Some(grants::ED25519));
     assert_eq!(signature.attributes.len(), 1);
     assert!(
-        Transform::new_implicit_authentication()
+        Transform::new_implicit_rekey_authentication()
             .attributes
             .is_empty()
     );
@@ -111,7 +111,7 @@ fn rejects_group_with_unsigned_rekeys() {
     let implicit = rekey_setup_error(|grant| {
         let transforms = &mut rekey_policy_mut(grant).transforms;
         transforms.pop();
-        transforms.push(Transform::new_implicit_authentication());
+        transforms.push(Transform::new_implicit_rekey_authentication());
     });
     assert_eq!(
         implicit,

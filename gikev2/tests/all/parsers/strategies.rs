@@ -74,7 +74,7 @@ fn transform() -> impl Strategy<Value = Transform> {
             EncryptionId::AES_GCM_16,
             Some(256)
         )),
-        bytes(0..80).prop_map(|der| Transform::new_signature_authentication(&der)),
+        bytes(0..80).prop_map(|der| Transform::new_rekey_signature_authentication(&der)),
         transform,
     ]
 }

@@ -50,7 +50,7 @@ pub(crate) fn rekey_policy(spi: RekeySpi, algorithm: Option<&[u8]>) -> RekeySaPo
         Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
         Transform::new_key_wrap(KeyWrapId::KW_5649_256),
     ];
-    transforms.extend(algorithm.map(Transform::new_signature_authentication));
+    transforms.extend(algorithm.map(Transform::new_rekey_signature_authentication));
     RekeySaPolicy {
         spi,
         source: udp_848([192, 0, 2, 10]),

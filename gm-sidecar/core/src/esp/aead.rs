@@ -33,7 +33,7 @@ pub struct KeyFingerprint(pub [u8; 16]);
 
 pub trait AeadProvider {
     /// Creates a cipher for `key`.
-    fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead>;
+    fn new_cipher(&self, key: &KeyMaterial) -> Box<dyn PacketAead>;
 
     /// Returns the key's fingerprint. Fingerprints are stable for the lifetime of the process and
     /// collide only with negligible probability.

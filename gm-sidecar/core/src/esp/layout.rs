@@ -29,7 +29,7 @@ pub const fn next_header(inner: Family) -> u8 {
 impl EspLayout {
     /// Returns the offset of the inner packet within the ESP packet.
     #[inline]
-    pub const fn inner_offset(self) -> usize {
+    pub const fn inner_packet_offset(self) -> usize {
         if self.delay_header {
             ESP_HEADER_LEN + timestamp_header::HEADER_LEN
         } else {
@@ -48,8 +48,12 @@ impl EspLayout {
 
     /// Returns the length of the ESP packet that encapsulates `inner_len` bytes.
     #[inline]
-    pub const fn sealed_length(self, inner_len: usize) -> usize {
-        self.inner_offset() + inner_len + self.padding_length(inner_len) + ESP_TRAILER_LEN + ICV_LEN
+    pub const fn esp_packet_length(self, inner_len: usize) -> usize {
+        self.inner_packet_offset()
+            + inner_len
+            + self.padding_length(inner_len)
+            + ESP_TRAILER_LEN
+            + ICV_LEN
     }
 
     /// Returns the length of the largest inner packet that fits in `mtu` bytes after encapsulation.
@@ -66,7 +70,8 @@ impl EspLayout {
             Encapsulation::Udp => UDP_HEADER_LEN,
             Encapsulation::Raw => 0,
         };
-        let ciphertext_len = mtu.saturating_sub(outer_headers + self.inner_offset() + ICV_LEN);
+        let ciphertext_len =
+            mtu.saturating_sub(outer_headers + self.inner_packet_offset() + ICV_LEN);
         // Round the ciphertext length down to a multiple of 4, then subtract the 2-byte trailer.
         (ciphertext_len / 4 * 4).saturating_sub(ESP_TRAILER_LEN)
     }
@@ -87,8 +92,8 @@ mod tests {
             let encapsulation = if raw { Encapsulation::Raw } else { Encapsulation::Udp };
             let outer_headers = if v6 { 40 } else { 20 } + if raw { 0 } else { 8 };
             let inner = layout.max_inner_len(outer, family, encapsulation);
-            prop_assert!(outer_headers + layout.sealed_length(inner) <= outer);
-            prop_assert!(outer_headers + layout.sealed_length(inner + 1) > outer);
+            prop_assert!(outer_headers + layout.esp_packet_length(inner) <= outer);
+            prop_assert!(outer_headers + layout.esp_packet_length(inner + 1) > outer);
         }
     }
 }

@@ -33,19 +33,19 @@ impl Sealer {
     }
 
     /// Encrypts an IP packet in place and adds the ESP header and trailer. The plaintext starts at
-    /// [`EspLayout::inner_offset`] and is `inner_len` bytes long.
+    /// [`EspLayout::inner_packet_offset`] and is `inner_len` bytes long.
     ///
     /// `counter` must never be reused with this key and Sender-ID. The counter's low 32 bits become
     /// the sequence number.
     ///
     /// # Panics
-    /// Panics unless `packet` is exactly [`EspLayout::sealed_length`] bytes long.
+    /// Panics unless `packet` is exactly [`EspLayout::esp_packet_length`] bytes long.
     #[inline]
     pub fn seal(&self, aead: &dyn PacketAead, counter: u64, inner_len: usize, packet: &mut [u8]) {
         let layout = self.esp_layout();
         assert_eq!(
             packet.len(),
-            layout.sealed_length(inner_len),
+            layout.esp_packet_length(inner_len),
             "buffer length must equal the sealed packet length"
         );
         let (header, rest) = packet.split_at_mut(ESP_HEADER_LEN);

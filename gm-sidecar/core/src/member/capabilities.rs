@@ -34,7 +34,7 @@ pub(super) fn supported_proposals() -> Vec<Proposal> {
         Transform::new_key_wrap(KeyWrapId::KW_5649_256),
     ];
     rekey.extend(SignatureAlgorithm::ALL.iter().map(|algorithm| {
-        Transform::new_signature_authentication(algorithm.algorithm_identifier())
+        Transform::new_rekey_signature_authentication(algorithm.algorithm_identifier())
     }));
     vec![
         Proposal::new(1, ProtocolId::ESP, esp),

@@ -219,7 +219,11 @@ impl TrafficKeys {
     ///
     /// This can happen when a GDOI rekey arrives late. The rekey has no timestamp, so the member
     /// cannot subtract its age from the activation delay.
-    pub(super) fn activate_new_keys_before_old_expire(&mut self, now: Instant, deactivation_delay: Duration) {
+    pub(super) fn activate_new_keys_before_old_expire(
+        &mut self,
+        now: Instant,
+        deactivation_delay: Duration,
+    ) {
         for index in 0..self.keys.len() {
             let new = &self.keys[index];
             let older = self.keys.iter().filter(|old| {

@@ -95,7 +95,7 @@ impl TrafficPlan {
     }
 
     /// Returns whether switching to `next` could turn a currently encrypted flow into plaintext.
-    pub fn could_lose_encryption_in(&self, next: &Self) -> bool {
+    pub fn may_downgrade_to_plaintext(&self, next: &Self) -> bool {
         let no_longer_protected = |flow: &Selector| {
             !next
                 .outbound_selectors(true)

@@ -117,7 +117,7 @@ impl InstalledSa {
             family: sa.family,
             salt: sa.key.salt(),
             iv,
-            aead: provider.expand(&sa.key),
+            aead: provider.new_cipher(&sa.key),
             senders,
             counters: registry.traffic_counters(key),
             anti_replay: sa.anti_replay,
@@ -307,7 +307,10 @@ impl InstalledDataPlane {
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         match self.access_list.lookup(flow) {
             ours @ Verdict::Protect { .. } => ours,
-            ours => self.lookup_in_previous_or_next_policy(flow).next().unwrap_or(ours),
+            ours => self
+                .lookup_in_previous_or_next_policy(flow)
+                .next()
+                .unwrap_or(ours),
         }
     }
 

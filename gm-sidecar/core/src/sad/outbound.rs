@@ -416,12 +416,12 @@ impl Outbound {
         let mut bytes = 0;
         for (index, counter) in counters.enumerate() {
             let inner = length(index);
-            let sealed = layout.sealed_length(inner);
+            let sealed = layout.esp_packet_length(inner);
             let batch = self.batches.acquire_batch(&context.route, sealed, |batch| {
                 self.stats.send(batch, now, sink)
             });
             let slot = batch.reserve_packet_space(sealed, inner);
-            write(index, &mut slot[layout.inner_offset()..][..inner]);
+            write(index, &mut slot[layout.inner_packet_offset()..][..inner]);
             context.sealer.seal(&*context.sa.aead, counter, inner, slot);
             bytes += inner as u64;
         }

@@ -286,7 +286,8 @@ impl Group {
             Transform::new_key_wrap(KeyWrapId::KW_5649_256),
         ];
         let algorithm = self.signer.algorithm().algorithm_identifier();
-        transforms.extend(registration.then(|| Transform::new_signature_authentication(algorithm)));
+        transforms
+            .extend(registration.then(|| Transform::new_rekey_signature_authentication(algorithm)));
         RekeySaPolicy {
             spi: self.rekey_spi(),
             source: udp_848([172, 20, 0, 2]),

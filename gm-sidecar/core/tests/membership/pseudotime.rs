@@ -205,7 +205,7 @@ fn anti_replay_settings_are_per_sa() {
     assert_eq!(
         listed,
         [
-            (1, AntiReplaySettings::with_time_window(seconds(5))),
+            (1, AntiReplaySettings::time_and_counter_based(seconds(5))),
             (2, AntiReplaySettings::COUNTER_BASED)
         ]
     );

@@ -39,7 +39,7 @@ where
 pub(crate) struct RustCrypto;
 
 impl AeadProvider for RustCrypto {
-    fn expand(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
+    fn new_cipher(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
         match key.algorithm() {
             Algorithm::Aes128Gcm => Box::new(Cipher(
                 aes_gcm::Aes128Gcm::new_from_slice(key.key()).expect("16 bytes"),

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use gm_core::esp::Encapsulation;
-use gm_core::ip::coalesce::coalesce_next_run;
+use gm_core::ip::coalesce::coalesce_into_gso_packet;
 use gm_core::ip::virtio;
 use gm_core::sad::{OutboundOutcome, OuterHeader};
 use proptest::prelude::*;
@@ -74,7 +74,7 @@ proptest! {
             ranges.push(buffer.len()..buffer.len() + packet.len());
             buffer.extend(packet);
         }
-        let run = coalesce_next_run(&buffer, &ranges, TCP_AND_UDP);
+        let run = coalesce_into_gso_packet(&buffer, &ranges, TCP_AND_UDP);
         prop_assert!(run.packets >= 1 && run.packets <= ranges.len());
         prop_assert!(run.headers().len() >= virtio::HEADER_LEN);
         prop_assert!(ranges[..run.packets].iter().all(|range| range.len() >= run.skip));

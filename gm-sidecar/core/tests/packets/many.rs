@@ -98,7 +98,7 @@ fn each_association_uses_its_own_cipher() {
         let mut packet = member.wire.packets().remove(0);
         assert_eq!(take_sent_spi(&mut member), spi);
         let esp_header = EspHeader::parse(&packet).expect("an ESP packet");
-        let cipher = RustCrypto.expand(key);
+        let cipher = RustCrypto.new_cipher(key);
         let opened = open(
             cipher.as_ref(),
             key.salt(),
@@ -195,7 +195,7 @@ fn a_multicast_packet_is_encrypted_once_however_many_receive_it() {
 fn packet_timestamp_follows_pseudotime() {
     let mut member = Member::new(1, Instant::now());
     member.reinstall_sas(|sa| {
-        sa.anti_replay = AntiReplaySettings::with_time_window(Duration::from_secs(5))
+        sa.anti_replay = AntiReplaySettings::time_and_counter_based(Duration::from_secs(5))
     });
     let sa = Arc::clone(&member.plane.associations[0]);
     let mut stamps = Vec::new();
@@ -204,7 +204,7 @@ fn packet_timestamp_follows_pseudotime() {
         member.seal(&PacketSpec::default().build());
         let (_, mut packet, _) = member.wire.bursts.pop().expect("sealed");
         let esp_header = EspHeader::parse(&packet).expect("an ESP packet");
-        let cipher = RustCrypto.expand(&sa.key);
+        let cipher = RustCrypto.new_cipher(&sa.key);
         let opened = open(
             cipher.as_ref(),
             sa.key.salt(),

@@ -80,8 +80,9 @@ fn time_window_violation_reports_sender_and_direction() {
             milliseconds,
         });
         for member in [&mut sender, &mut receiver] {
-            member
-                .reinstall_sas(|sa| sa.anti_replay = AntiReplaySettings::with_time_window(window));
+            member.reinstall_sas(|sa| {
+                sa.anti_replay = AntiReplaySettings::time_and_counter_based(window)
+            });
         }
         let (outer, packet) = sealed_by(&mut sender);
         assert_eq!(

@@ -100,7 +100,7 @@ fn a_forged_packet_does_not_move_the_window() {
 fn three_senders_on_one_key_do_not_disturb_each_other() {
     let now = Instant::now();
     for protection in [
-        AntiReplaySettings::with_time_window(Duration::from_secs(5)),
+        AntiReplaySettings::time_and_counter_based(Duration::from_secs(5)),
         AntiReplaySettings::COUNTER_BASED,
     ] {
         let member = |sender| {
@@ -190,7 +190,7 @@ fn pseudotime_header_presence_must_match_sa() {
         let mut pair = MemberPair::new();
         let protection = |on| {
             if on {
-                AntiReplaySettings::with_time_window(Duration::from_secs(5))
+                AntiReplaySettings::time_and_counter_based(Duration::from_secs(5))
             } else {
                 AntiReplaySettings::COUNTER_BASED
             }
@@ -499,7 +499,7 @@ fn forge(receiver: &Member, text: &[u8]) -> (OuterHeader, Vec<u8>) {
     let associated: [u8; 8] = *packet.first_chunk().expect("eight bytes");
     let mut text = text.to_vec();
     let icv: [u8; ICV_LEN] = RustCrypto
-        .expand(&sa.key)
+        .new_cipher(&sa.key)
         .seal(&nonce, &associated, &mut text);
     packet.extend(text);
     packet.extend(icv);

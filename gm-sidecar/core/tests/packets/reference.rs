@@ -39,15 +39,15 @@ fn sealer() -> Sealer {
 fn sealing_matches_reference_packet() {
     let inner = hex::decode(INNER).expect("hex");
     let layout = sealer().esp_layout();
-    let mut packet = vec![0xee; layout.sealed_length(inner.len())];
-    packet[layout.inner_offset()..][..inner.len()].copy_from_slice(&inner);
-    sealer().seal(&*RustCrypto.expand(&key()), 1, inner.len(), &mut packet);
+    let mut packet = vec![0xee; layout.esp_packet_length(inner.len())];
+    packet[layout.inner_packet_offset()..][..inner.len()].copy_from_slice(&inner);
+    sealer().seal(&*RustCrypto.new_cipher(&key()), 1, inner.len(), &mut packet);
     assert_eq!(hex::encode(packet), PACKET);
 }
 
 #[test]
 fn opens_reference_packet_and_detects_any_bit_flip() {
-    let aead = RustCrypto.expand(&key());
+    let aead = RustCrypto.new_cipher(&key());
     let sealed = hex::decode(PACKET).expect("hex");
     let try_open = |mut packet: Vec<u8>| {
         let esp_header = EspHeader::parse(&packet).expect("long enough");

@@ -290,7 +290,7 @@ fn drops_have_specific_reasons() {
         &|member| {
             member.plane.groups[0].pseudotime = None;
             member.reinstall_sas(|sa| {
-                sa.anti_replay = AntiReplaySettings::with_time_window(Duration::from_secs(1))
+                sa.anti_replay = AntiReplaySettings::time_and_counter_based(Duration::from_secs(1))
             });
         },
         DropReason::NoPseudotime,

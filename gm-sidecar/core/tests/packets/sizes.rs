@@ -18,7 +18,7 @@ fn fragments_before_sealing_unless_df_is_set() {
         (Encapsulation::Udp, AntiReplaySettings::COUNTER_BASED),
         (
             Encapsulation::Raw,
-            AntiReplaySettings::with_time_window(Duration::from_secs(5)),
+            AntiReplaySettings::time_and_counter_based(Duration::from_secs(5)),
         ),
     ] {
         let mut member = member();

@@ -12,9 +12,10 @@ use rtnetlink::packet_route::address::{AddressMessage, AddressScope};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
-use super::routing::{route_destination, has_preference_in_range, is_getvpn_rule, route_table_id};
+use super::routing::{has_preference_in_range, is_getvpn_rule, route_destination, route_table_id};
 use super::{
-    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_netlink_dump, to_ip_address, to_network_error,
+    LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_netlink_dump, to_ip_address,
+    to_network_error,
 };
 use crate::firewall::UplinkAddresses;
 use crate::network::NetworkError;
@@ -135,7 +136,9 @@ impl RtnetlinkClient {
         let mut routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let all = self.list_routes(family).await?;
-            let main = all.iter().filter(|route| route_table_id(route) == MAIN_TABLE_ID);
+            let main = all
+                .iter()
+                .filter(|route| route_table_id(route) == MAIN_TABLE_ID);
             routes.extend(main.filter_map(parse_route_message));
         }
         routes.sort_by_key(|(metric, _)| *metric);

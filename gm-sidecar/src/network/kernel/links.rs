@@ -11,7 +11,9 @@ use rtnetlink::packet_route::link::{
     AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkMessage,
 };
 
-use super::{RtnetlinkClient, check_netlink_result, collect_netlink_dump, extract_errno, to_network_error};
+use super::{
+    RtnetlinkClient, check_netlink_result, collect_netlink_dump, extract_errno, to_network_error,
+};
 use crate::network::NetworkError;
 use crate::network::link_attributes::{link_kind, link_name};
 

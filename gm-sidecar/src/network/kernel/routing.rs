@@ -83,7 +83,8 @@ impl RtnetlinkClient {
     ) -> Result<(), NetworkError> {
         self.remove_rules(|_| true).await?;
         self.remove_routes(|route| {
-            let in_our_tables = route_table_id(route) == table || route_table_id(route) == table + 1;
+            let in_our_tables =
+                route_table_id(route) == table || route_table_id(route) == table + 1;
             route.header.protocol == ROUTE_PROTOCOL || in_our_tables
         })
         .await
@@ -153,7 +154,8 @@ impl RtnetlinkClient {
         let mut rules = Vec::new();
         for version in [IpVersion::V4, IpVersion::V6] {
             rules.extend(
-                collect_netlink_dump(self.handle.rule().get(version).execute(), "show rules").await?,
+                collect_netlink_dump(self.handle.rule().get(version).execute(), "show rules")
+                    .await?,
             );
         }
         Ok(rules)
@@ -165,7 +167,8 @@ impl RtnetlinkClient {
     ) -> Result<Vec<RouteMessage>, NetworkError> {
         let mut request = RouteMessage::default();
         request.header.address_family = family;
-        let found = collect_netlink_dump(self.handle.route().get(request).execute(), "show routes").await;
+        let found =
+            collect_netlink_dump(self.handle.route().get(request).execute(), "show routes").await;
         let mut routes = found?;
         // Ignore cloned routes, which are transient per-destination cache entries.
         routes.retain(|route| !route.header.flags.contains(RouteFlags::Cloned));

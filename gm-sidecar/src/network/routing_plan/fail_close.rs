@@ -24,7 +24,7 @@ const IPV4_MULTICAST_PREFIX: &str = "224.0.0.0/4";
 
 impl RoutingPlan {
     /// Adds a fallback `prohibit` route for each route into the TUN device.
-    pub(in crate::network) fn with_prohibit_fallbacks(mut self) -> Self {
+    pub(in crate::network) fn with_fallback_prohibit_routes(mut self) -> Self {
         let prohibit = |route: &Route| {
             (route.kind == RouteKind::Tunnel).then(|| Route {
                 kind: RouteKind::Prohibit,

@@ -68,8 +68,10 @@ pub fn next_task(group: &Group, time: LogTime) -> Option<(LogTime, RekeyTask)> {
             .map(|slot| slot.chain)
     };
     // Replace expired traffic keys first, because members reject a rekey that lists no key.
-    let keys_expired = || chains().next().is_some()
-        && crate::group_policy::current_and_staged_keys(&group.associations, time).is_empty();
+    let keys_expired = || {
+        chains().next().is_some()
+            && crate::group_policy::current_and_staged_keys(&group.associations, time).is_empty()
+    };
     let signing_key = next_signing_key_step(group).filter(|_| !keys_expired());
     if signing_key.is_some_and(|(due, _)| due <= time) {
         return signing_key;

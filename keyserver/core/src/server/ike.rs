@@ -188,7 +188,7 @@ impl KeyServer {
         let certificate = request.certificate.as_ref();
         let mut other_names = identity.alternative_names_with_expiry(certificate);
         if registration::is_gdoi_capable(group, identity, certificate) {
-            other_names.push(MemberIdentity::new_gdoi_capable_flag());
+            other_names.push(MemberIdentity::new_gdoi_capable_marker());
         }
         let used = request.used_traffic_keys.iter();
         let register = RegisterParams {

@@ -111,10 +111,8 @@ impl KeyServer {
     ) {
         for group_id in groups {
             self.start_next_rekey(now, *group_id, entropy);
-            self.timers.set_deadline(
-                *group_id,
-                self.next_rekey_deadline(now, *group_id),
-            );
+            self.timers
+                .set_deadline(*group_id, self.next_rekey_deadline(now, *group_id));
         }
     }
 

@@ -14,12 +14,12 @@ pub const OUTCOME_RETENTION_MS: u64 = 600_000;
 
 /// Outcomes of recent commands.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct RecentOutcomes {
+pub struct CommandOutcomeCache {
     outcomes: BTreeMap<CommandKey, Outcome>,
     order: VecDeque<(LogTime, CommandKey)>,
 }
 
-impl RecentOutcomes {
+impl CommandOutcomeCache {
     /// Returns the cached outcome of a command that was already applied.
     pub fn get(&self, key: &CommandKey) -> Option<&Outcome> {
         self.outcomes.get(key)

@@ -56,13 +56,15 @@ impl Member {
     /// Returns whether the member registered over GDOI (RFC 6407) and therefore receives
     /// GROUPKEY-PUSH rekeys.
     pub fn uses_gdoi(&self) -> bool {
-        self.other_names.iter().any(MemberIdentity::is_gdoi_flag)
+        self.other_names
+            .iter()
+            .any(MemberIdentity::is_gdoi_member_marker)
     }
 
     /// Returns whether the member might know the key that encrypts GDOI rekeys (the GDOI KEK).
     /// Removing the member from the LKH key tree does not revoke that key.
     pub fn may_know_gdoi_kek(&self) -> bool {
-        self.uses_gdoi() || (self.other_names).contains(&MemberIdentity::new_gdoi_capable_flag())
+        self.uses_gdoi() || (self.other_names).contains(&MemberIdentity::new_gdoi_capable_marker())
     }
 }
 

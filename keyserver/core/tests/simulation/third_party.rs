@@ -108,8 +108,9 @@ fn rejects_member_with_non_numeric_group_id() {
 #[test]
 fn capabilities_must_include_every_group_algorithm() {
     let gcm = |bits| Transform::new_encryption(EncryptionId::AES_GCM_16, Some(bits));
-    let signature =
-        |it: SignatureAlgorithm| Transform::new_signature_authentication(it.algorithm_identifier());
+    let signature = |it: SignatureAlgorithm| {
+        Transform::new_rekey_signature_authentication(it.algorithm_identifier())
+    };
     let supported = [
         Proposal::new(
             1,

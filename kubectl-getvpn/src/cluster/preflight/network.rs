@@ -29,7 +29,9 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         .filter_map(|(name, part)| Some((name, state.find_daemon_set(part)?)))
         .unzip();
     // Also detect Flannel from the node metadata, because k3s runs it without a DaemonSet.
-    if names.is_empty() && state.has_node_label_or_annotation("flannel.alpha.coreos.com/backend-type") {
+    if names.is_empty()
+        && state.has_node_label_or_annotation("flannel.alpha.coreos.com/backend-type")
+    {
         names.push("Flannel");
     }
     if let Some(name) = names
@@ -156,8 +158,10 @@ fn check_cni_directories(state: &ClusterState, plugins: &[&DaemonSet], report: &
             message.push_str("; they use other CNI directories than the network plugin");
         }
         let remedy = "apply the Helm values below, and label the operator's namespace `pod-security.kubernetes.io/enforce=privileged`; the agents' Events show the cause";
-        report
-            .finding_recorder("Cluster", "node-agents")
-            .add_error("AgentsNotReady", &message, remedy);
+        report.finding_recorder("Cluster", "node-agents").add_error(
+            "AgentsNotReady",
+            &message,
+            remedy,
+        );
     }
 }

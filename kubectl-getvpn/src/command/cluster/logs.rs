@@ -14,7 +14,9 @@ use operator_core::labels;
 use super::ClusterSession;
 use crate::cli::LogsArgs;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{key_server_owner_group_name, list_pods, require_managed_key_servers};
+use crate::cluster::key_servers::{
+    key_server_owner_group_name, list_pods, require_managed_key_servers,
+};
 use crate::cluster::{member, object_reference, resources};
 use crate::command::CommandError;
 

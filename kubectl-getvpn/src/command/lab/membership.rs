@@ -30,7 +30,7 @@ pub(super) fn readmit_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError
     };
     let admin = LabAdminClient::new(lab.lab_name())?;
     for group in &node.groups {
-        admin.call_group_primary(lab, group, async |client| {
+        admin.call_primary_key_server(lab, group, async |client| {
             client.admit(group, &request).await
         })?;
     }
@@ -51,7 +51,7 @@ pub(super) fn evict_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError> 
     let admin = LabAdminClient::new(lab.lab_name())?;
     let mut code = ExitCode::SUCCESS;
     for group in &node.groups {
-        let accepted = admin.call_group_primary(lab, group, async |client| {
+        let accepted = admin.call_primary_key_server(lab, group, async |client| {
             client.evict(group, &request).await
         })?;
         try_println!(

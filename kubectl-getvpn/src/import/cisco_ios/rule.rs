@@ -17,7 +17,8 @@ pub(super) const MAX_RULES_PER_ACL: usize = 10_000;
 /// Maximum number of port ranges in one getvpn rule.
 const MAX_PORT_RANGES: usize = 16;
 /// Message that the user sees if a `deny` entry cannot be converted.
-const DENY_ENTRY_OMITTED_MESSAGE: &str = "the entry is omitted so that no additional traffic is unencrypted";
+const DENY_ENTRY_OMITTED_MESSAGE: &str =
+    "the entry is omitted so that no additional traffic is unencrypted";
 /// Maximum nesting depth of object groups.
 const MAX_OBJECT_GROUP_DEPTH: usize = 16;
 

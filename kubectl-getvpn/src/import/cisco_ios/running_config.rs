@@ -191,7 +191,10 @@ impl RunningConfig {
         if grammar::is_non_getvpn_command(word, on_interface) && !(on_interface && deeper)
             || self.mode_path.is_empty()
         {
-            if self.mode_path.is_empty() && !self.in_unrelated_mode && is_subcommand_outside_its_block(bare) {
+            if self.mode_path.is_empty()
+                && !self.in_unrelated_mode
+                && is_subcommand_outside_its_block(bare)
+            {
                 self.push_statement(line, words, ConfigMode::Global);
             }
             if !(self.in_unrelated_mode && deeper) {

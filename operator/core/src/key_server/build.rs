@@ -23,7 +23,7 @@ use crate::names;
 
 pub use container::CONTAINER_NAME as CONTAINER;
 pub use meta::{build_common_metadata, build_group_owner_reference, build_object_meta};
-pub use stateful_set::{template_hash, with_existing_claims, with_replicas};
+pub use stateful_set::{template_hash, with_existing_volume_claim_templates, with_replicas};
 
 /// TCP port for Raft traffic between key servers.
 pub const RAFT_PORT: u16 = 9443;

@@ -16,15 +16,15 @@ use crate::{labels, names};
 /// The observed state of a group's key servers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObservedKeyServers {
-    pub set: Option<StatefulSetView>,
+    pub set: Option<ObservedStatefulSet>,
     /// The key server pods, by ordinal.
-    pub pods: BTreeMap<usize, PodView>,
+    pub pods: BTreeMap<usize, ObservedKeyServerPod>,
     /// The status of each key server that responded, by ordinal.
     pub servers: BTreeMap<usize, ServerStatus>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StatefulSetView {
+pub struct ObservedStatefulSet {
     pub uid: String,
     /// The StatefulSet's `spec.replicas`.
     pub replicas: usize,
@@ -39,7 +39,7 @@ pub struct StatefulSetView {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PodView {
+pub struct ObservedKeyServerPod {
     pub name: String,
     pub uid: String,
     pub address: Option<IpAddr>,
@@ -123,10 +123,13 @@ impl ObservedKeyServers {
     ) -> Self {
         let pods = pods.into_iter().filter_map(|pod| {
             let name = pod.metadata.name.as_deref()?;
-            Some((names::parse_pod_ordinal(group, name)?, PodView::new(pod)))
+            Some((
+                names::parse_pod_ordinal(group, name)?,
+                ObservedKeyServerPod::new(pod),
+            ))
         });
         Self {
-            set: set.map(StatefulSetView::new),
+            set: set.map(ObservedStatefulSet::new),
             pods: pods.collect(),
             servers,
         }
@@ -196,7 +199,7 @@ impl ObservedKeyServers {
 
     /// Returns the number of key servers that are ready and not being deleted.
     pub fn ready_count(&self) -> usize {
-        let ready = |pod: &&PodView| pod.state == PodState::Ready && !pod.deleting;
+        let ready = |pod: &&ObservedKeyServerPod| pod.state == PodState::Ready && !pod.deleting;
         self.pods.values().filter(ready).count()
     }
 
@@ -225,7 +228,7 @@ impl RaftCluster {
     }
 }
 
-impl StatefulSetView {
+impl ObservedStatefulSet {
     fn new(set: &StatefulSet) -> Self {
         let spec = set.spec.as_ref();
         let claim = spec
@@ -252,7 +255,7 @@ impl StatefulSetView {
     }
 }
 
-impl PodView {
+impl ObservedKeyServerPod {
     /// Extracts the state of a key server from its `pod`.
     pub fn new(pod: &Pod) -> Self {
         let status = pod.status.clone().unwrap_or_default();

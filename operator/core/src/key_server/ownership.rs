@@ -127,7 +127,7 @@ pub fn merge_owner_references(
 
 /// Returns whether a PersistentVolumeClaim belongs to one of the group's key servers. Checks for
 /// the pod selector labels, which a StatefulSet copies to each claim.
-pub fn is_key_server_claim(group: &str, claim: &ObjectMeta) -> bool {
+pub fn is_key_server_pvc(group: &str, claim: &ObjectMeta) -> bool {
     labels::contains_all(labels::get_all(claim), &labels::for_key_server_pods(group))
 }
 

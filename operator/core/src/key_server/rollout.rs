@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use super::observed_state::{ObservedKeyServers, PodState, PodView, RaftCluster, RaftMember};
+use super::observed_state::{
+    ObservedKeyServerPod, ObservedKeyServers, PodState, RaftCluster, RaftMember,
+};
 
 /// Number of Raft log entries by which a key server may trail the leader and still count as caught
 /// up.
@@ -164,7 +166,7 @@ fn plan_pod_replacement(
     cluster: Option<&RaftCluster>,
     bootstrapped: bool,
 ) -> RolloutStep {
-    let mut pods: BTreeMap<usize, &PodView> = BTreeMap::new();
+    let mut pods: BTreeMap<usize, &ObservedKeyServerPod> = BTreeMap::new();
     for ordinal in 0..goal.replicas {
         match observed.pods.get(&ordinal) {
             None => return RolloutStep::Wait(WaitReason::Pod(ordinal)),
@@ -174,9 +176,10 @@ fn plan_pod_replacement(
             Some(pod) => pods.insert(ordinal, pod),
         };
     }
-    let is_outdated =
-        |pod: &PodView| pod.template_hash.as_deref() != Some(goal.template_hash.as_str());
-    let step = |ordinal: usize, pod: &PodView| RolloutStep::Replace {
+    let is_outdated = |pod: &ObservedKeyServerPod| {
+        pod.template_hash.as_deref() != Some(goal.template_hash.as_str())
+    };
+    let step = |ordinal: usize, pod: &ObservedKeyServerPod| RolloutStep::Replace {
         ordinal,
         uid: pod.uid.clone(),
     };
@@ -252,7 +255,7 @@ fn plan_pod_replacement(
 /// followers, and finally the leader. Ties go to the highest pod ordinal.
 fn select_pod_to_replace(
     outdated: &[usize],
-    pods: &BTreeMap<usize, &PodView>,
+    pods: &BTreeMap<usize, &ObservedKeyServerPod>,
     cluster: &RaftCluster,
 ) -> Option<usize> {
     let rank = |ordinal: &usize| {

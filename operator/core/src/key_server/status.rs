@@ -310,7 +310,7 @@ pub fn is_signing_key_rotation_due(
 
 /// Shortens the value of [`labels::REKEY_REQUESTED_AT_ANNOTATION`] to fit in the group's status. A
 /// truncated value ends with a hash of the full value.
-pub fn truncate_rekey_request(value: &str) -> String {
+pub fn truncate_rekey_annotation(value: &str) -> String {
     if value.chars().count() <= MAX_REKEY_REQUEST_LEN {
         return value.to_owned();
     }

@@ -3,10 +3,10 @@
 //! The operator first resizes the PersistentVolumeClaims. It then recreates the StatefulSet,
 //! because `volumeClaimTemplates` is immutable. The pods keep running.
 
-use super::observed_state::StatefulSetView;
+use super::observed_state::ObservedStatefulSet;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClaimView {
+pub struct ObservedVolumeClaim {
     pub name: String,
     pub requested: String,
     /// The claim's actual capacity, or `None` while the claim is unbound.
@@ -29,15 +29,15 @@ pub enum VolumeExpansionStep {
 
 pub fn next_expansion_step(
     size: &str,
-    claims: &[ClaimView],
-    set: Option<&StatefulSetView>,
+    claims: &[ObservedVolumeClaim],
+    set: Option<&ObservedStatefulSet>,
 ) -> VolumeExpansionStep {
     let needs_expansion =
         |current: &str| match (parse_milli_quantity(size), parse_milli_quantity(current)) {
             (Some(size), Some(current)) => size > current,
             _ => false,
         };
-    let (undersized, unbound): (Vec<&ClaimView>, Vec<&ClaimView>) = claims
+    let (undersized, unbound): (Vec<&ObservedVolumeClaim>, Vec<&ObservedVolumeClaim>) = claims
         .iter()
         .filter(|claim| needs_expansion(&claim.requested))
         .partition(|claim| claim.capacity.is_some());
@@ -65,7 +65,7 @@ pub fn next_expansion_step(
 /// Returns the names of the claims whose capacity is still below `size`.
 pub fn find_undersized_claims<'a>(
     size: &'a str,
-    claims: &'a [ClaimView],
+    claims: &'a [ObservedVolumeClaim],
 ) -> impl Iterator<Item = &'a str> {
     claims
         .iter()
@@ -116,18 +116,18 @@ fn parse_milli_quantity(text: &str) -> Option<u128> {
 mod tests {
     use super::*;
 
-    fn claim(name: &str, requested: &str, capacity: &str) -> ClaimView {
-        ClaimView {
+    fn claim(name: &str, requested: &str, capacity: &str) -> ObservedVolumeClaim {
+        ObservedVolumeClaim {
             name: name.to_owned(),
             requested: requested.to_owned(),
             capacity: Some(capacity.to_owned()),
         }
     }
 
-    fn stateful_set(size: &str) -> StatefulSetView {
-        StatefulSetView {
+    fn stateful_set(size: &str) -> ObservedStatefulSet {
+        ObservedStatefulSet {
             storage_size: Some(size.to_owned()),
-            ..StatefulSetView::default()
+            ..ObservedStatefulSet::default()
         }
     }
 
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn waits_for_unbound_claim_while_expanding_others() {
-        let unbound = ClaimView {
+        let unbound = ObservedVolumeClaim {
             capacity: None,
             ..claim("b", "1Gi", "1Gi")
         };
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn waits_while_stateful_set_is_deleted() {
-        let terminating = StatefulSetView {
+        let terminating = ObservedStatefulSet {
             deleting: true,
             ..stateful_set("1Gi")
         };

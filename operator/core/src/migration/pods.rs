@@ -84,7 +84,8 @@ impl MemberMigrationInputs<'_> {
     pub fn find_blockers(&self) -> MigrationBlockers {
         // Ignore newly created pods once the migration step is overdue. Otherwise constant pod
         // churn could block the migration forever.
-        let is_overdue = self.controller.seconds_since_step_started(self.status) > 2 * NEW_POD_MAX_AGE_SECONDS;
+        let is_overdue =
+            self.controller.seconds_since_step_started(self.status) > 2 * NEW_POD_MAX_AGE_SECONDS;
         let is_new = |pod: &Pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
             created.is_some_and(|it| {
@@ -118,9 +119,11 @@ impl MemberMigrationInputs<'_> {
                 matches!(it, MigrationProblem::Unanswered(2..))
             })
             .or_else(|| {
-                self.describe_pods_without_matching_report("waiting for keys and probes", &own_pods, |it| {
-                    it.probe_rounds >= MIN_PROBE_ROUNDS
-                })
+                self.describe_pods_without_matching_report(
+                    "waiting for keys and probes",
+                    &own_pods,
+                    |it| it.probe_rounds >= MIN_PROBE_ROUNDS,
+                )
             })
             .or_else(|| {
                 describe_pairs("waiting for probes", |it| {
@@ -134,8 +137,8 @@ impl MemberMigrationInputs<'_> {
                 let not_adopted = "open connections would break; close them, or set `migration.openConnections: Reset`";
                 // Wait a few seconds before the pods start to encrypt. The operator may not yet
                 // have seen every pod that has just joined the group.
-                let is_early =
-                    self.controller.seconds_since_step_started(self.status) < MIN_PROBE_ROUNDS.into();
+                let is_early = self.controller.seconds_since_step_started(self.status)
+                    < MIN_PROBE_ROUNDS.into();
                 let waits = self.controller.spec.open_connections == OpenConnections::Wait;
                 format_problem_with_names(
                     "pods have no member yet (a sidecar needs a restart)",
@@ -211,7 +214,9 @@ impl MemberMigrationInputs<'_> {
             return Some("the migration step has not been published to the members yet".to_owned());
         }
         if step == Strict {
-            return self.describe_pods_without_matching_report(description, own_pods, |it| it.denies_outsiders);
+            return self.describe_pods_without_matching_report(description, own_pods, |it| {
+                it.denies_outsiders
+            });
         }
         // Find the members that have not acknowledged the update that announced this migration
         // step. Skip pods that joined later, because their initial state already included the step.
@@ -224,7 +229,9 @@ impl MemberMigrationInputs<'_> {
 
     /// Lists the GroupMembers that are still migrating towards encryption, as
     /// `(namespace, wave, status)`. A wave is a numbered batch of namespaces that migrate together.
-    fn members_migrating_to_encryption(&self) -> impl Iterator<Item = (&str, usize, &MigrationStatus)> {
+    fn members_migrating_to_encryption(
+        &self,
+    ) -> impl Iterator<Item = (&str, usize, &MigrationStatus)> {
         self.members.iter().filter_map(|member| {
             let status = member
                 .migration()
@@ -249,11 +256,16 @@ impl MemberMigrationInputs<'_> {
     /// Collects the connectivity problems between this GroupMember's pods (the UIDs in `own_pods`)
     /// and other members. Ignores peers that will still send plaintext after the next migration
     /// step.
-    fn collect_connectivity_problems(&self, own_pods: &BTreeSet<&str>) -> Vec<(String, MigrationProblem)> {
+    fn collect_connectivity_problems(
+        &self,
+        own_pods: &BTreeSet<&str>,
+    ) -> Vec<(String, MigrationProblem)> {
         let wave = self.controller.spec.wave(self.namespace());
-        let concurrent = self.members_migrating_to_encryption().filter(|(_, other, it)| {
-            self.status.step == InboundOnly && *other == wave && it.failure.is_none()
-        });
+        let concurrent = self
+            .members_migrating_to_encryption()
+            .filter(|(_, other, it)| {
+                self.status.step == InboundOnly && *other == wave && it.failure.is_none()
+            });
         let concurrent: BTreeSet<&str> = concurrent.map(|(namespace, ..)| namespace).collect();
         let relevant = self.roster.iter().filter(|it| {
             let encrypts = own_pods.contains(it.uid)
@@ -336,9 +348,11 @@ impl MemberMigrationInputs<'_> {
             peers,
         )
         .or_else(|| {
-            self.describe_pods_without_matching_report("waiting for a complete list of flows", own_pods, |it| {
-                it.seconds_since_overflow.is_none_or(|it| it >= hold)
-            })
+            self.describe_pods_without_matching_report(
+                "waiting for a complete list of flows",
+                own_pods,
+                |it| it.seconds_since_overflow.is_none_or(|it| it >= hold),
+            )
         })
         .or_else(|| is_early.then(|| format!("watching for outsiders for {hold} s")))
     }

@@ -40,7 +40,9 @@ pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, 
     let addresses = authorization
         .addresses
         .iter()
-        .map(|cidr| flow::parse_prefix(cidr).map_err(|_| BuildError::Address(cidr.0.clone())))
+        .map(|cidr| {
+            flow::parse_prefix(cidr).map_err(|_| BuildError::AuthorizedCidr(cidr.0.clone()))
+        })
         .collect::<Result<_, _>>()?;
     Ok(Authorization {
         identities,

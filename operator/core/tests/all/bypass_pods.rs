@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crds::v1alpha1::{GroupMember, PodFlow};
-use operator_core::bypass_pods::{Labels, build_pod_queries, resolve_to_addresses};
+use operator_core::bypass_pods::{Labels, build_pod_queries, convert_bypass_pods_to_cidrs};
 use serde_json::{Value, json};
 
 use crate::support::{load, member};
@@ -79,7 +79,7 @@ fn flows(peers: &[&[&str]]) -> Value {
         .iter()
         .map(|peers| peers.iter().map(address).collect())
         .collect();
-    json!(resolve_to_addresses(member, &peers).spec.bypass)
+    json!(convert_bypass_pods_to_cidrs(member, &peers).spec.bypass)
 }
 
 #[test]

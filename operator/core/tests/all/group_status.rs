@@ -13,7 +13,7 @@ use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_SIGNING_KEY_READY,
     GroupStatusInputs, KeyServerSetInfo, MemberCounts, REASON_KEY_SERVER_MISMATCH, compute_status,
-    is_signing_key_rotation_due, truncate_rekey_request,
+    is_signing_key_rotation_due, truncate_rekey_annotation,
 };
 use operator_core::policy::PolicySummary;
 use serde_json::{Value, json};
@@ -39,13 +39,19 @@ fn rotates_generated_signing_key_once_at_max_age() {
 #[test]
 fn truncates_long_rekey_request_to_status_limit() {
     let time = "2026-01-02T03:04:05Z";
-    assert_eq!(truncate_rekey_request(time), time);
+    assert_eq!(truncate_rekey_annotation(time), time);
     let at_limit = "é".repeat(256);
-    assert_eq!(truncate_rekey_request(&at_limit), at_limit);
+    assert_eq!(truncate_rekey_annotation(&at_limit), at_limit);
     let (one, other) = (format!("{at_limit}1"), format!("{at_limit}2"));
-    assert!(truncate_rekey_request(&one).chars().count() <= 256);
-    assert_eq!(truncate_rekey_request(&one), truncate_rekey_request(&one));
-    assert_ne!(truncate_rekey_request(&one), truncate_rekey_request(&other));
+    assert!(truncate_rekey_annotation(&one).chars().count() <= 256);
+    assert_eq!(
+        truncate_rekey_annotation(&one),
+        truncate_rekey_annotation(&one)
+    );
+    assert_ne!(
+        truncate_rekey_annotation(&one),
+        truncate_rekey_annotation(&other)
+    );
 }
 
 /// Returns minimal status inputs for a group with the `observed` key servers.

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{EnvVar, PodSpec};
 use operator_core::key_server::admission::{KeyServerRestrictions, find_violations};
 use operator_core::key_server::build::{build_object_meta, secrets};
 use operator_core::key_server::build::{
-    build_objects, config, template_hash, with_existing_claims,
+    build_objects, config, template_hash, with_existing_volume_claim_templates,
 };
 use operator_core::key_server::inputs::{
     KeyServerDefaults, KeyServerInputs, find_groups_sharing_key_servers,
@@ -224,7 +224,7 @@ fn existing_stateful_set_keeps_only_its_claim_templates() {
     inputs.key_servers.storage.size = "2Gi".to_owned();
     inputs.image = "another".to_owned();
     let desired = build_objects(&inputs).stateful_set;
-    let applied = with_existing_claims(desired.clone(), &existing).spec;
+    let applied = with_existing_volume_claim_templates(desired.clone(), &existing).spec;
     let applied = applied.expect("specified");
     let (existing, desired) = (existing.spec, desired.spec);
     let (existing, desired) = (existing.expect("specified"), desired.expect("specified"));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crds::admin::status::ServerStatus;
-use operator_core::key_server::observed_state::{ObservedKeyServers, StatefulSetView};
+use operator_core::key_server::observed_state::{ObservedKeyServers, ObservedStatefulSet};
 use operator_core::key_server::rollout::{
     RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan_rollout,
 };
@@ -20,12 +20,12 @@ fn goal() -> RolloutGoal {
     }
 }
 
-fn stateful_set(replicas: usize) -> Option<StatefulSetView> {
-    Some(StatefulSetView {
+fn stateful_set(replicas: usize) -> Option<ObservedStatefulSet> {
+    Some(ObservedStatefulSet {
         replicas,
         template_hash: Some("now".to_owned()),
         generation_observed: true,
-        ..StatefulSetView::default()
+        ..ObservedStatefulSet::default()
     })
 }
 
@@ -63,7 +63,7 @@ fn sole_voter_transfers_leadership_before_removal() {
 
 #[test]
 fn starts_all_key_servers_with_retained_volumes_before_scaling_down() {
-    let replicas = |goal: &RolloutGoal, set: Option<StatefulSetView>| {
+    let replicas = |goal: &RolloutGoal, set: Option<ObservedStatefulSet>| {
         let observed = ObservedKeyServers {
             set,
             ..ObservedKeyServers::default()

@@ -420,7 +420,7 @@ fn external_addresses_are_translated_only_in_their_own_namespace() {
             .addresses
     };
     let cluster_ip = address("10.96.0.8");
-    assert_eq!(addresses(own[0].for_other_namespaces()), [cluster_ip]);
+    assert_eq!(addresses(own[0].without_external_ips()), [cluster_ip]);
     assert_eq!(
         addresses(own[0].clone()),
         [cluster_ip, address("10.96.0.9")]

@@ -9,7 +9,9 @@ use crds::v1alpha1::{GetVpnGroupStatus, GroupMemberStatus};
 use operator_core::conditions::{find_condition, time_from_millis};
 use operator_core::group_member::pods::MemberPod;
 use operator_core::group_member::status::{self as member_status, CONDITION_SIDECAR_TOO_OLD};
-use operator_core::key_server::observed_state::{ObservedKeyServers, PodState, PodView};
+use operator_core::key_server::observed_state::{
+    ObservedKeyServerPod, ObservedKeyServers, PodState,
+};
 use operator_core::key_server::status::{
     self as group_status, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_ORPHANED_PODS,
     GroupStatusInputs, KeyServerSetInfo, MemberCounts,
@@ -222,7 +224,7 @@ fn reports_orphaned_member_pods() {
 
 #[test]
 fn reader_certificate_requires_support_from_all_key_servers() {
-    let pod = |ordinal: usize| PodView {
+    let pod = |ordinal: usize| ObservedKeyServerPod {
         name: format!("voice-ks-{ordinal}"),
         uid: String::new(),
         address: None,

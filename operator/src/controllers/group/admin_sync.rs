@@ -14,7 +14,7 @@ use crds::v1alpha1::{EvictedStatus, GetVpnGroup, SigningKeySource};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use operator_core::key_server::observed_state::ObservedKeyServers;
-use operator_core::key_server::status::{is_signing_key_rotation_due, truncate_rekey_request};
+use operator_core::key_server::status::{is_signing_key_rotation_due, truncate_rekey_annotation};
 use operator_core::{labels, names, policy};
 
 use crate::cache::member_lists::RegisteredMembersByName;
@@ -351,7 +351,7 @@ impl PrimaryKeyServerSession<'_> {
 /// Returns the value of the `getvpn.dev/rekey-requested-at` annotation, or `None` if it is absent
 /// or already handled.
 fn pending_rekey_request(group: &GetVpnGroup) -> Option<String> {
-    let request = truncate_rekey_request(
+    let request = truncate_rekey_annotation(
         group
             .annotations()
             .get(labels::REKEY_REQUESTED_AT_ANNOTATION)?,

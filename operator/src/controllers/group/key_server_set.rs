@@ -9,10 +9,12 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::DeleteParams;
 use kube::{Api, Client, ResourceExt};
 use operator_core::fingerprint;
-use operator_core::key_server::build::{self, build_objects, with_existing_claims, with_replicas};
+use operator_core::key_server::build::{
+    self, build_objects, with_existing_volume_claim_templates, with_replicas,
+};
 use operator_core::key_server::inputs::KeyServerInputs;
 use operator_core::key_server::observed_state::ObservedKeyServers;
-use operator_core::key_server::ownership::{ConflictingObject, is_key_server_claim};
+use operator_core::key_server::ownership::{ConflictingObject, is_key_server_pvc};
 use operator_core::key_server::rollout::{
     RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan_rollout,
 };
@@ -228,7 +230,10 @@ async fn apply_supporting_objects(
         ($object:expr, $store:expr) => {
             collect_name_conflicts(
                 conflicts,
-                state.applier.apply_with_cached_metadata(&$object, &$store).await,
+                state
+                    .applier
+                    .apply_with_cached_metadata(&$object, &$store)
+                    .await,
             )?
         };
     }
@@ -339,8 +344,7 @@ async fn expand_volumes(
         let found = api.get_metadata_opt(name).await.api_context(operation)?;
         // Skip the PVC if it does not belong to a key server. An unrelated PVC may have replaced it
         // since the last check.
-        let Some(claim) = found.filter(|it| is_key_server_claim(&inputs.group, &it.metadata))
-        else {
+        let Some(claim) = found.filter(|it| is_key_server_pvc(&inputs.group, &it.metadata)) else {
             continue;
         };
         let patch = json!({
@@ -381,7 +385,7 @@ async fn apply_stateful_set(
             // Wait for the deletion to finish before recreating the StatefulSet.
             return Ok(());
         }
-        desired = with_existing_claims(desired, existing);
+        desired = with_existing_volume_claim_templates(desired, existing);
     }
     let replicas = existing
         .as_ref()

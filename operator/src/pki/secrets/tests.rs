@@ -63,7 +63,7 @@ async fn sealing_key_owner_follows_volume_retention() {
         );
         let inputs = KeyServerInputs::new(&group, &[], &defaults()).expect("key servers");
         secrets
-            .ensure_sealing_key(&inputs)
+            .ensure_volume_encryption_key(&inputs)
             .await
             .expect("a sealing key");
         let key = secrets

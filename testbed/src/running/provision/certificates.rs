@@ -88,7 +88,7 @@ impl LabCa {
         chain: &Path,
         key: &Path,
     ) -> Result<(), LabError> {
-        self.issue_with_expiry(subject, None, chain, key)
+        self.issue_certificate_with_expiry(subject, None, chain, key)
     }
 
     /// Issues and writes a TLS client certificate. The certificate lacks the `serverAuth` usage, so
@@ -121,7 +121,7 @@ impl LabCa {
 
     /// Issues and writes a certificate that expires on `not_after` (year, month, day), which may be
     /// in the past.
-    pub fn issue_with_expiry(
+    pub fn issue_certificate_with_expiry(
         &self,
         subject: &CertificateSubject,
         not_after: Option<(i32, u8, u8)>,
@@ -136,7 +136,7 @@ impl LabCa {
     }
 
     /// Generates a key and issues a certificate for it, without writing any files.
-    pub fn issue_in_memory(
+    pub fn issue_certificate_in_memory(
         &self,
         subject: &CertificateSubject,
     ) -> Result<(Certificate, KeyPair), LabError> {

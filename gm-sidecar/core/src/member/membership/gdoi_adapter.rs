@@ -225,8 +225,10 @@ impl Membership {
             },
         };
         self.apply_rekey(now, update, entropy);
-        self.keys
-            .activate_new_keys_before_old_expire(now, self.policy.deactivation_delay.unwrap_or_default());
+        self.keys.activate_new_keys_before_old_expire(
+            now,
+            self.policy.deactivation_delay.unwrap_or_default(),
+        );
         self.refresh_keys_and_rules(now);
         self.block_gdoi_traffic(now, unprotected);
         if let Some(error) = errors.first() {

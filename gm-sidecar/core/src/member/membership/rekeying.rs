@@ -265,7 +265,9 @@ impl Membership {
         }
         // Keep the deleted SAs until the first new SA activates, when all senders switch to it. Do
         // not keep them longer, or a deleted SA that is not yet active could start being used.
-        if let Some(active) = first_activation.filter(|active| *active <= MAX_WAIT_FOR_REPLACEMENT_SA) {
+        if let Some(active) =
+            first_activation.filter(|active| *active <= MAX_WAIT_FOR_REPLACEMENT_SA)
+        {
             replaced_after = replaced_after.max(active);
         }
         let delete_at = now.checked_sub(age).unwrap_or(now) + replaced_after;

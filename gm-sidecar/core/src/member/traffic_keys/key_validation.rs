@@ -105,7 +105,7 @@ impl CandidateKey {
             secret: secret.clone_secret(),
             anti_replay: match window {
                 Some(window) => {
-                    AntiReplaySettings::with_time_window(Duration::from_millis(window.into()))
+                    AntiReplaySettings::time_and_counter_based(Duration::from_millis(window.into()))
                 }
                 // Disable the replay window for third-party SAs. The window relies on increasing
                 // IVs, but other implementations can send IVs in any order (RFC 6054 §3).

@@ -117,9 +117,7 @@ impl TrafficKeys {
             .keys
             .iter_mut()
             .filter(|key| {
-                key.sa_number_and_family() == lineage
-                    && key.spi != spi
-                    && key.activate_at >= since
+                key.sa_number_and_family() == lineage && key.spi != spi && key.activate_at >= since
             })
             .filter(|key| key.will_be_used_for_sending() && !key.volume.nearly_exhausted)
             .min_by_key(|key| key.activate_at);

@@ -41,7 +41,10 @@ impl RekeyDraft<'_> {
         let mut random = [0; 2];
         self.entropy.fill(&mut random);
         let extra = usize::from(u16::from_be_bytes(random)) % SPI_SKIP_JITTER;
-        let skipped = self.spis.by_ref().take(MIN_SPIS_TO_SKIP_AFTER_RESTORE + extra);
+        let skipped = self
+            .spis
+            .by_ref()
+            .take(MIN_SPIS_TO_SKIP_AFTER_RESTORE + extra);
         self.rekey
             .traffic_keys
             .extend(skipped.map(|spi| NewTrafficKey {

@@ -27,7 +27,10 @@ impl Group {
         // so that it can ban the identity.
         if self.policy.registration.is_gdoi_only()
             && request.remote.port() != 0
-            && !request.other_names.iter().any(MemberIdentity::is_gdoi_flag)
+            && !request
+                .other_names
+                .iter()
+                .any(MemberIdentity::is_gdoi_member_marker)
         {
             return Outcome::Refused(CommandError::Overtaken);
         }

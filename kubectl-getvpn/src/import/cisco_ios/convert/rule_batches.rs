@@ -85,7 +85,9 @@ pub(super) fn split_into_batches(
         if has_permit(batch) || batch.is_empty() {
             continue;
         }
-        let filler = any_permit.then(|| build_placeholder_permit_rule(&all)).flatten();
+        let filler = any_permit
+            .then(|| build_placeholder_permit_rule(&all))
+            .flatten();
         match filler.filter(|rule| budget.reserve_capacity(rule).is_some()) {
             Some(rule) => batch.push(rule),
             None => {

@@ -8,7 +8,7 @@ use std::time::Instant;
 use crds::feed::{JoinRequest, PortMapping};
 use crds::v1alpha1::MigrationStep;
 
-use super::{ADDRESS_ACK_TIMEOUT, PendingAddressAck, MemberPodEntry, MembershipTopic, Subscriber};
+use super::{ADDRESS_ACK_TIMEOUT, MemberPodEntry, MembershipTopic, PendingAddressAck, Subscriber};
 use crate::feed::{ClusterState, PublishedMemberPod};
 
 /// A group's member pods in one namespace.

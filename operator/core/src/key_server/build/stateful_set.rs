@@ -72,7 +72,10 @@ pub fn with_replicas(mut stateful_set: StatefulSet, replicas: usize) -> Stateful
 
 /// Copies `volumeClaimTemplates` from the live StatefulSet. The field is immutable, so it can
 /// change only when the StatefulSet is recreated.
-pub fn with_existing_claims(mut stateful_set: StatefulSet, existing: &StatefulSet) -> StatefulSet {
+pub fn with_existing_volume_claim_templates(
+    mut stateful_set: StatefulSet,
+    existing: &StatefulSet,
+) -> StatefulSet {
     let claims = existing
         .spec
         .as_ref()

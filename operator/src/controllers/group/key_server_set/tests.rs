@@ -3,7 +3,7 @@
 use axum::{Json, Router};
 use http::{StatusCode, Uri};
 use operator_core::key_server::inputs::KeyServerDefaults;
-use operator_core::key_server::observed_state::StatefulSetView;
+use operator_core::key_server::observed_state::ObservedStatefulSet;
 
 use super::*;
 use crate::test_support::fixtures::group;
@@ -49,10 +49,10 @@ async fn expands_adopted_claims_then_stops_checking_them() {
         ("first", "1Gi", &VolumeExpansionStep::Done),
         ("second", "1Gi", &grow),
     ] {
-        state.observed.set = Some(StatefulSetView {
+        state.observed.set = Some(ObservedStatefulSet {
             uid: set.to_owned(),
             storage_size: Some("2Gi".to_owned()),
-            ..StatefulSetView::default()
+            ..ObservedStatefulSet::default()
         });
         let step = plan_volume_expansion(
             &client_with_claim(claim),

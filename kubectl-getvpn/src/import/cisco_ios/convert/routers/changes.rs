@@ -221,7 +221,10 @@ impl ChangeBuilder<'_> {
         }
         // Look up the router's `crypto isakmp identity` setting. If its configuration was not
         // provided, assume that it has the same setting as the old key server.
-        let key_server_device = found.memberships.first().map(|it| it.plan.first_key_server().0);
+        let key_server_device = found
+            .memberships
+            .first()
+            .map(|it| it.plan.first_key_server().0);
         let identity = found
             .device
             .or(key_server_device)
