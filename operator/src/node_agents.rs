@@ -63,8 +63,9 @@ pub(crate) async fn run_controller(context: Context) {
                             .await
                             .is_err()
                     }
-                    // A node label marks where pods that need a node agent can run. Recheck the
-                    // labels if the deleted pod was an agent, or possibly the last pod to use one.
+                    // Nodes that run an agent have a label, which is removed once no pod needs it.
+                    // Recheck the node labels if the deleted pod was an agent. Also recheck them if
+                    // it may have been the last pod that used an agent.
                     WatchEvent::Deleted(pod) => {
                         is_agent(pod) || (!agents_needed && uses_node_agent(pod))
                     }
@@ -74,8 +75,9 @@ pub(crate) async fn run_controller(context: Context) {
                 }
             }
         };
-        // Wait until `agents_needed` changes. Recomputing it scans all GroupMembers, and one group
-        // update causes many events, so skip the events that cannot change it.
+        // Wait for a GroupMember event that changes `agents_needed`. Recomputing that value scans
+        // all GroupMembers, and one group update causes many events. To limit the scans, first
+        // check whether the event could change the value.
         let member_changed = wait_for_change(&mut members, |event| {
             let uses_agent =
                 matches!(event, WatchEvent::Applied(it) if running_pods::has_node_placement(it));

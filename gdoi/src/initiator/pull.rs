@@ -222,8 +222,9 @@ impl Initiator {
             sa.pull = Some(pull);
             return;
         };
-        // The message is authentic, so advance the CBC IV chain. Any later error comes from the
-        // real key server, and therefore aborts the registration instead of being ignored.
+        // The message is authentic, so advance the CBC IV chain. If its content is invalid, the
+        // cause is the key server and not a forgery. Errors below therefore abort the registration
+        // instead of being ignored.
         pull.iv = decrypted.next_iv;
         let result = if pull.state == PullState::AwaitingPolicy {
             pull.process_policy_response(&payloads)

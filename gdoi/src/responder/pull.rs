@@ -58,8 +58,9 @@ impl Responder {
             .phase1
             .decrypt_and_verify_first_message(header, message);
         let decrypted = decrypted.ok_or(RejectReason::Authentication)?;
-        // Record the exchange as `Done` until the request has been parsed. A malformed request then
-        // leaves a finished exchange behind, and its retransmissions are ignored.
+        // Create the exchange in the `Done` state, and change the state after parsing the request.
+        // If the request is malformed, the exchange stays `Done`. The responder then ignores
+        // retransmissions of that request.
         let pull = established
             .pulls
             .entry(header.message_id)

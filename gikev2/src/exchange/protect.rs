@@ -56,8 +56,9 @@ pub(crate) fn seal(
 
 /// Encrypts `chain` into small fragments, as a fallback for a low path MTU.
 ///
-/// Even a short message is split in two. The peer copies a request's fragment size, so its response
-/// then uses small fragments too (see [`response_fragment_size`]).
+/// The peer takes the fragment size for its response from the request (see
+/// [`response_fragment_size`]). This function splits even a short request in two, so that the
+/// response also uses small fragments.
 ///
 /// # Errors
 ///

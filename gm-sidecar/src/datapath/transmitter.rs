@@ -91,9 +91,9 @@ impl<'a> Transmitter<'a> {
         if batch.len() <= segment_size {
             return sys::send(socket, to, &options, batch);
         }
-        // Send without GSO if it is unsupported or the destination is multicast. The kernel passes
-        // a GSO batch between network namespaces as one large packet, which multicast forwarding
-        // would silently drop for exceeding the MTU.
+        // Send without GSO if GSO is unsupported or the destination is multicast. A GSO batch
+        // crosses network namespaces as one large packet. That packet exceeds the MTU, so multicast
+        // forwarding would silently drop it.
         if multicast || !self.gso_enabled.get() {
             return sys::send_without_gso(socket, to, &options, batch, segment_size);
         }

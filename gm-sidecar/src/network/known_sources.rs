@@ -15,9 +15,9 @@ use super::routing_plan::{MAIN_TABLE_ID, RoutingRule};
 
 /// Joins two lists of routing rules, adding `goto` rules that send each packet to one of them.
 ///
-/// Packets with a source address use `known`. Packets from unbound sockets have none yet and use
-/// `unknown`. So do packets with the fwmark `translated_mark`, because SNAT will replace their
-/// source with a local address.
+/// Two kinds of packet use the `unknown` list, because their final source address is not known.
+/// Packets from unbound sockets have no source address yet. Packets with the fwmark
+/// `translated_mark` will get a local source address from SNAT. All other packets use `known`.
 pub(super) fn combine_rule_lists(
     family: Family,
     unknown: Vec<RoutingRule>,

@@ -1,10 +1,13 @@
 //! Converts the policy into routing rules and routes. The conversion is pure, so it can be tested
 //! without a kernel.
 //!
-//! Each entry of the merged access list becomes a rule. Protected traffic uses a table that routes
-//! into the TUN device, and plaintext traffic uses the host's rules. Preferences preserve the
-//! list's order. The firewall handles traffic that routing cannot distinguish. `destination_tables`
-//! merges consecutive destination-only rules into tables.
+//! Each entry of the merged access list becomes a routing rule. The rules' priorities (preferences)
+//! follow the order of the list. Protected traffic uses a table that routes into the TUN device.
+//! Plaintext traffic uses the host's own rules. Where routing rules cannot distinguish the two, the
+//! firewall handles the traffic.
+//!
+//! Some rules match on the destination alone. The `destination_tables` module merges consecutive
+//! rules of this kind into routing tables.
 
 mod fail_close;
 mod forwarded_registrations;
@@ -48,8 +51,8 @@ pub(super) struct RoutingRule {
     pub(super) protocol: Option<u8>,
     pub(super) source_ports: Option<(u16, u16)>,
     pub(super) destination_ports: Option<(u16, u16)>,
-    /// The table to look up. [`MAIN_TABLE_ID`] stands for the host's own routing: the packet skips
-    /// all our remaining rules.
+    /// The routing table to look up. [`MAIN_TABLE_ID`] has a special meaning: the packet skips the
+    /// member's remaining rules and uses the host's own routing.
     pub(super) table: u32,
     /// If set, this is a `goto` rule that jumps ahead by this many rules, and `table` is unused.
     /// `Some(0)` makes it a `nop` rule.
@@ -95,7 +98,8 @@ pub(super) struct NextHop {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct HostNetwork {
     pub(super) uplinks: UplinkAddresses,
-    /// Destination of a third-party route that wrongly reaches its gateway through the TUN device.
+    /// Destination of a third-party route that would cause a routing loop. Such a route has a next
+    /// hop (`via`) and uses the TUN device as its output interface.
     pub(super) looping_route: Option<IpNet>,
     /// Usable addresses on protected interfaces, best first, excluding link-local addresses.
     pub(super) addresses: Vec<IpAddr>,
@@ -107,15 +111,16 @@ pub(super) struct HostNetwork {
     pub(super) has_protected_route: bool,
     /// IP families for which the host forwards packets.
     pub(super) forwarding_families: Vec<Family>,
-    /// Whether third-party routing rules exist between ours and the main table's rule.
+    /// Whether any third-party routing rule comes after the member's rules and before the rule that
+    /// looks up the main table.
     pub(super) has_later_rules: bool,
     /// Map from destination prefix to the kind of egress interface, protected or unprotected.
     pub(super) egress: EgressMap,
-    /// Routes of the main table, which are copied into a separate table for the member's ESP
-    /// packets.
+    /// Routes of the main table, to be copied into a separate table for the member's ESP packets.
     ///
-    /// The main table can be very large. This list is therefore empty unless the policy has a
-    /// member-to-member rule or `has_full_tunnel` is set.
+    /// The main table can be very large, so the member avoids copying it. The copy is needed if the
+    /// policy has a member-to-member rule or `has_full_tunnel` is set. Otherwise this field is
+    /// empty.
     pub(super) main_routes: Vec<Route>,
     /// Whether another VPN captures all traffic. The member's own packets bypass that VPN.
     pub(super) has_full_tunnel: bool,
@@ -137,8 +142,9 @@ pub(super) struct RoutingParams {
 impl HostNetwork {
     /// Builds the routes that send a protected network into the TUN device.
     ///
-    /// Subnets behind unprotected interfaces get `throw` routes, which keep them out of the device.
-    /// Routing rules exclude those subnets too, but an earlier rule may select this table first.
+    /// Subnets behind unprotected interfaces must not be routed into the device. Routing rules
+    /// exclude those subnets, but a packet may match an earlier rule and still reach the TUN
+    /// device's table. Each such subnet therefore also gets a `throw` route in that table.
     fn build_tunnel_routes(&self, network: IpNet) -> impl Iterator<Item = (IpNet, RouteKind)> {
         let whole = self
             .unprotected_networks
@@ -395,10 +401,11 @@ pub(super) fn build_acl_entry_rules(
 }
 
 /// Returns the `from` prefixes for the routing rules of `selector`, where `None` means `from all`.
-/// The list is empty if this host never routes such packets.
+/// Returns no prefixes if this host never routes packets from the selector's source range.
 ///
-/// Packets from unbound sockets have no source address yet, so they match only `from all`. Unless
-/// `match_source` is set, a selector that covers a local address therefore yields `[None]`.
+/// Packets from unbound sockets have no source address yet, so they match only `from all`. If
+/// `match_source` is false, the rules must match these packets too. The result is then `[None]` for
+/// any selector whose source range contains a local address.
 pub(super) fn source_prefixes_to_match(
     selector: &Selector,
     host: &HostNetwork,
@@ -425,8 +432,9 @@ pub(super) fn source_prefixes_to_match(
 
 /// Returns whether packets that have a source address need a separate list of routing rules.
 ///
-/// The default list omits local source prefixes, so that it matches unbound sockets. It can
-/// therefore wrongly match forwarded packets, and packets from local addresses outside the policy.
+/// Packets from unbound sockets have no source address yet. To match them, the default rules use
+/// `from all` in place of a local source prefix. Such a rule can be too broad. It also matches
+/// forwarded packets, and packets from local addresses that the policy does not cover.
 fn needs_source_based_routing(plan: &TrafficPlan, host: &HostNetwork, family: Family) -> bool {
     let own = || host.addresses.iter().chain(&host.other_addresses);
     plan.outbound_rules().any(|(_, selector)| {

@@ -96,8 +96,8 @@ fn run(environment: &CniEnvironment, stdin: impl io::Read) -> Option<CniOutput> 
     })
 }
 
-/// Executes the CNI command. Only ADD fails on an invalid `config`, so that pods can always be
-/// deleted.
+/// Executes the CNI command. ADD fails if `config` is invalid. The other commands ignore `config`,
+/// so that an invalid configuration never blocks pod deletion.
 fn dispatch_command(
     environment: &CniEnvironment,
     config: Result<CniConfig, CniError>,

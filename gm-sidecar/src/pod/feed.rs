@@ -173,8 +173,9 @@ impl Subscription {
                 Ok(())
             },
         );
-        // The `Join` request promises the operator that every update this member acknowledges is in
-        // effect. Delay the request until the member has started applying updates to nftables.
+        // After a `Join` request, the operator assumes that this member has applied every update
+        // that it acknowledges. Delay `Join` until the member has started applying updates to
+        // nftables.
         let join = async {
             acknowledged.notified().await;
             self.tables.wait_until_started().await;

@@ -44,8 +44,8 @@ pub enum AuditEvent {
     /// All keys of a group were replaced as a precaution. The key server's state may have been
     /// restored from an old disk or VM snapshot.
     KeysReset { group: String },
-    /// This key server repeated an eviction (a ban from the group) that was missing from the other
-    /// key servers' state.
+    /// This key server evicted (banned) a member a second time, because the other key servers had
+    /// no record of the first eviction.
     EvictionReapplied { group: String, identity: String },
     /// A member's pseudotime (the anti-replay clock) is ahead of the key server's pseudotime. A
     /// rekey will resynchronise all members.

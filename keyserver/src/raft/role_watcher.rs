@@ -54,9 +54,9 @@ pub(super) async fn watch_role<A: Application>(
                     confirmed = Some((term, index, witnessed));
                 }
             }
-            // Give up the primary role only after a majority has been silent for twice the Raft
-            // leader lease. A shorter wait could mistake a busy host for a lost quorum. The extra
-            // time is safe, because Raft rejects proposals once the lease expires.
+            // Stay primary until the last acknowledgement from a quorum is two Raft leader leases
+            // old. With a shorter wait, a busy host could look like a lost quorum. Staying primary
+            // after the lease expires is safe, because Raft then rejects all proposals.
             let acknowledged = metrics.borrow_watched().last_quorum_acked;
             let has_lease =
                 is_sole_voter || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);

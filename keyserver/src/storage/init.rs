@@ -72,8 +72,8 @@ pub(super) fn create_redb_builder() -> redb::Builder {
     builder
 }
 
-/// Opens an in-memory copy of the database file, so that the file stays unchanged. redb writes to a
-/// file when it opens it after a crash.
+/// Opens an in-memory copy of the database file. Opening the file directly could modify it, because
+/// redb writes to the database when recovering from a crash.
 pub(super) fn open_in_memory_copy(path: &Path) -> Result<Database, redb::DatabaseError> {
     let bytes = std::fs::read(path)?;
     let copy = redb::backends::InMemoryBackend::new();

@@ -1,8 +1,8 @@
 //! The thread that performs all writes to the Raft store.
 //!
-//! The thread batches queued operations into one durable transaction (group commit), then
-//! acknowledges them. Votes, log entries, truncations and snapshots are therefore written in order,
-//! with one sync per batch.
+//! Votes, log entries, truncations and snapshots share one queue, so they are written in order. The
+//! thread batches queued operations into one durable transaction (group commit). It syncs once per
+//! batch, then acknowledges the operations.
 //!
 //! A failed write leaves the database file in an unknown state. The thread then stops writing and
 //! returns the same error for every later operation.

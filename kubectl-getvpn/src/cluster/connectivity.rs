@@ -63,10 +63,10 @@ struct ProbeOutcome {
 }
 
 impl ProbeOutcome {
-    /// Merges this UDP probe's result with that of the probe in the opposite direction.
+    /// Merges this UDP probe's result with `other`, the result for the opposite direction.
     ///
-    /// Only `self` determines success. Both pods can count the same plaintext packet, so the merged
-    /// count is the maximum rather than the sum.
+    /// The merged result succeeds if `self` succeeded, even if `other` failed. Its plaintext count
+    /// is the larger of the two counts. A sum could count a packet twice, once in each pod.
     fn merge_reverse_probe(self, other: Self) -> Self {
         let error = self.error.map(|error| match other.error {
             Some(other) => format!("{error}; {other}"),
@@ -157,7 +157,7 @@ pub async fn send_probe(
     let forward = exec_probe_in_pod(connection, from, flow);
     let outcome = if flow.protocol == UDP {
         // The target's kernel replies to TCP and ICMP probes, but not to UDP probes. For UDP, both
-        // pods must therefore send at the same time.
+        // pods send a probe at the same time, and each probe acts as the reply to the other.
         let (outcome, reverse) =
             tokio::join!(forward, exec_probe_in_pod(connection, to, flow.reversed()));
         outcome.merge_reverse_probe(reverse)

@@ -28,8 +28,9 @@ impl PacketEndpoint {
 
     /// Returns the policies of this endpoint's groups, as they apply to traffic with `peer`.
     ///
-    /// A `between: Members` rule matches traffic between two members of a group. If `peer` is a
-    /// member, the returned rule matches any address. Otherwise the rule is omitted.
+    /// A `between: Members` rule matches traffic between two members of a group. If `peer` is in
+    /// the same group, this function replaces the rule's addresses with wildcards. Otherwise it
+    /// removes the rule.
     fn resolve_policies_for_peer(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
         let mut groups = self.groups.clone();
         for (member, policy) in &mut groups {

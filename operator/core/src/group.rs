@@ -110,8 +110,8 @@ pub fn validate_with_associations<'a>(
     Ok(validated)
 }
 
-/// Rejects a group whose `keyServers.podMetadata` has the annotation that assigns a pod to
-/// GroupMembers. A key server cannot also be a group member.
+/// Rejects a group that would turn its key servers into group members, which is not allowed. This
+/// happens if `keyServers.podMetadata` has the `getvpn.dev/group-members` annotation.
 fn reject_key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
     let annotations = &group.spec.key_servers.as_ref()?.pod_metadata.annotations;
     let named = annotations.get(labels::GROUP_MEMBERS_ANNOTATION)?;

@@ -9,8 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::conditions::is_condition_true;
 use crate::{group_sharing, labels};
 
-/// Condition type that marks the GroupMember of a gateway or VM. Once set, it stays until the
-/// GroupMember is deleted.
+/// Type of the status condition that marks a GroupMember as representing a gateway or VM rather
+/// than pods. Once set, the condition stays until the GroupMember is deleted.
 pub const CONDITION_GATEWAY: &str = "Gateway";
 
 /// Returns whether `member` represents a gateway or VM.

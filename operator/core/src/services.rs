@@ -83,8 +83,8 @@ struct DnatCandidatePort {
     protocol: ServiceProtocol,
     port: u16,
     node_port: Option<u16>,
-    /// The endpoints behind this Service port. Only the backend half of the `PortMapping` is filled
-    /// in.
+    /// The endpoints behind this Service port. Of the `PortMapping` fields, only those that
+    /// describe the endpoints are set.
     backends: feed::PortMapping,
 }
 
@@ -333,11 +333,11 @@ pub(crate) fn port_number(port: i32) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
-/// Builds the table with which a pod translates Service IPs to endpoints (DNAT). The endpoints
-/// depend on the pod's node and zone.
+/// Builds a pod's DNAT table, which maps Service IPs to endpoints. The choice of endpoints depends
+/// on the pod's node and zone.
 ///
-/// A Service with an address in `node_translated` is left to kube-proxy, unless member pods back
-/// it.
+/// `node_translated` lists the Service addresses that kube-proxy should translate. The table omits
+/// a Service with such an address, unless member pods are or may become its endpoints.
 pub fn build_pod_dnat_table(
     candidates: &[DnatCandidateService],
     location: &PodLocation,

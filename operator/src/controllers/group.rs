@@ -272,8 +272,9 @@ impl Reconciliation<'_> {
         set
     }
 
-    /// Marks the group `Stalled` if the ConfigMap with the operator's address for sidecars cannot
-    /// be created because its name is taken.
+    /// Marks the group `Stalled` if an unrelated ConfigMap has the name of the enrolment ConfigMap.
+    /// The operator then cannot create the enrolment ConfigMap, from which sidecars read the
+    /// operator's address.
     fn check_enrolment_config_map(&mut self) {
         let (applier, namespace) = (&self.state.applier, self.namespace);
         let injected = || ca_bundle::namespaces_needing_config_map(&self.state.context);

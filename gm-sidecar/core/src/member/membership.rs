@@ -87,8 +87,10 @@ pub struct Membership {
     /// Whether the key server has announced a group reset, which requires all members to
     /// re-register. Cleared on re-registration.
     reset_received: bool,
-    /// Time at which new keys become active after the key server has reset the group. GDOI sends
-    /// this time only in the reset message, not in the registration that delivers the keys.
+    /// Activation time of the new keys after a group reset.
+    ///
+    /// With GDOI, the key server's reset message carries this time. The registration that then
+    /// delivers the keys does not, so the member stores the time here.
     reset_activation: Option<Instant>,
     /// Time at which this member's first keys become active. Until then, other members encrypt with
     /// older keys that this member lacks.
@@ -102,8 +104,8 @@ pub struct Membership {
     /// Whether the group was added by a reconfiguration while traffic was flowing. If so, traffic
     /// is not blocked while the member waits for this group's policy.
     pub(super) added_later: bool,
-    /// SPIs of the TEKs near their volume limit that the pending registration asks the key server
-    /// to replace.
+    /// SPIs of the TEKs that are near their volume limit, as reported in the pending registration.
+    /// The report is a request to the key server to replace these TEKs.
     reported_teks: Vec<Spi>,
     /// The Rekey SA and next expected rekey Message ID at the start of the current registration
     /// attempt. Used to detect a rekey that arrives during the attempt.
@@ -124,8 +126,8 @@ struct RegistrationInfo {
     key_server: SocketAddr,
     /// The local address on which the key server's response arrived.
     local: SocketAddr,
-    /// A new local address that is not registered yet, and the number of times in a row that it was
-    /// seen.
+    /// A new local address that the member has not registered from yet, and the number of
+    /// consecutive times that the member has observed this address.
     changed_address: Option<(IpAddr, u8)>,
     identity: Identification,
     proposal: String,
@@ -463,8 +465,8 @@ impl Membership {
         self.keys.remove_expired(now);
         let since = |association, family| self.keys.earliest_activation_time(association, family);
         self.list.update(&self.policy.rules, now, since);
-        // Remember that a key was active, so that `check_key_expiry` reports its expiry even if it
-        // expires before the next timer fires.
+        // `check_key_expiry` reports an expiry only if `could_send` is set. Set the flag now,
+        // because an active key might expire before the next timer fires.
         self.could_send |= self.keys.has_active_key(now);
         self.changed = true;
     }
@@ -474,8 +476,9 @@ impl Membership {
         if self.could_send && !can_send {
             self.events.push_back(MemberEventKind::KeysExpired);
             if self.keys.is_empty() && self.next_attempt.is_none() {
-                // Schedule a registration to replace the expired keys. This normally happens at
-                // soft expiry, but these keys arrived too close to the end of their lifetime.
+                // The member normally re-registers when its keys reach their soft lifetime. These
+                // keys arrived too close to their expiry for that, so schedule the registration
+                // now.
                 let timing = self.settings.timing;
                 let delay = timing.retry_initial + jitter::random_delay(timing.jitter, entropy);
                 self.request_registration(now, RegistrationReason::TrafficKeyExpiry, delay);

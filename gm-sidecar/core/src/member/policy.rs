@@ -21,10 +21,10 @@ pub(super) struct GroupPolicy {
     /// Whether the rules come from an explicit access list. Otherwise they are derived from the
     /// SAs' traffic selectors.
     pub(super) has_access_list: bool,
-    /// Traffic selectors of the SAs that this member had to number itself.
+    /// Traffic selectors of the SAs that arrived without an SA number.
     ///
-    /// Rules refer to SAs by a number, which the key server normally assigns. If it does not, the
-    /// index in this list is used.
+    /// Rules refer to each SA by a number, which the key server normally assigns. For an SA without
+    /// a number, the member uses the index of the SA's selectors in this vector.
     implicit_associations: Vec<(TrafficSelector, TrafficSelector)>,
     /// Whether the group is receive-only, so that its members send plaintext.
     pub(super) receive_only: bool,
@@ -40,8 +40,10 @@ pub(super) struct GroupPolicy {
 }
 
 impl GroupPolicy {
-    /// Builds a new policy from a registration's GSA payload. Only the locally assigned SA numbers
-    /// are carried over, because they link the installed keys to their rules.
+    /// Builds a new policy from a registration's GSA payload.
+    ///
+    /// The new policy keeps the SA numbers that this member assigned, because those numbers link
+    /// the installed keys to their rules. Nothing else is copied from `self`.
     pub(super) fn rebuild_from_gsa(&self, gsa: &GroupSecurityAssociation) -> Self {
         let mut policy = Self {
             implicit_associations: self.implicit_associations.clone(),
@@ -106,8 +108,9 @@ impl GroupPolicy {
         }
     }
 
-    /// Blocks the flows of a GSA payload that this member cannot apply. The added rules require
-    /// encryption but have no keys, so matching packets are dropped.
+    /// Blocks the traffic covered by `rejected`, a GSA payload that this member cannot apply. Adds
+    /// rules that require encryption for that traffic. The member has no keys for these rules, so
+    /// it drops the matching packets.
     ///
     /// Does nothing if the current or the rejected policy has an explicit access list. Such a list
     /// can also allow plaintext, so it must not be partly applied.
@@ -123,11 +126,12 @@ impl GroupPolicy {
         }
     }
 
-    /// Returns each data SA in `gsa` with the ID by which rules refer to it (its association
-    /// number). Call `merge_gsa` with the same payload first.
+    /// Returns each data SA in `gsa` with its association number. Rules use this number to refer to
+    /// the SA. Call `merge_gsa` with the same payload first.
     ///
-    /// getvpn key servers send the ID in an attribute. Without that attribute, SAs with equal
-    /// selectors get the same ID in every message.
+    /// getvpn key servers send the number in an attribute. If the attribute is missing, the member
+    /// assigns a number based on the SA's selectors. Equal selectors get the same number in every
+    /// message.
     pub(super) fn data_sa_policies_by_id<'a>(
         &self,
         gsa: &'a GroupSecurityAssociation,

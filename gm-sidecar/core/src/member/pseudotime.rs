@@ -23,14 +23,15 @@ const MAX_NORMAL_NETWORK_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a pseudotime query. A slower response is too imprecise to use.
 pub(super) const TIME_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Clock skew that is too small to correct when the member polls a key server. Two measurements of
-/// the skew also count as equal if they differ by at most this much.
+/// Tolerance for the clock skew that the member measures by polling a key server. The member does
+/// not correct a skew within this tolerance. It also treats two measurements as equal if their
+/// difference is within the tolerance.
 const SKEW_TOLERANCE_MS: i128 = 500;
 /// Largest amount by which a member sets its clock back after polling a key server.
 ///
-/// Members poll at different times, so their clocks disagree until all have polled. The limit keeps
-/// that difference within the default anti-replay window. A larger skew, as after a long suspend of
-/// the key servers, is corrected for all members at once by a rekey.
+/// Members poll at different times, so their clocks disagree until all have polled. This limit
+/// keeps the disagreement within the default anti-replay window. A long suspend of the key servers
+/// can cause a larger skew. For any skew above the limit, a rekey corrects all members at once.
 const MAX_CORRECTABLE_SKEW_MS: i128 = 4_000;
 
 /// The shift to apply to deadlines that were computed from a wrong pseudotime estimate.
@@ -144,7 +145,8 @@ impl PseudotimeEstimate {
     }
 }
 
-/// Returns whether a message's apparent `age` is large enough to warrant a pseudotime query.
+/// Returns whether a message's estimated `age` is more than normal network delay can explain. If
+/// so, the member should query a key server for the current pseudotime.
 pub(super) fn exceeds_normal_network_delay(age: Duration) -> bool {
     age > MAX_NORMAL_NETWORK_DELAY
 }

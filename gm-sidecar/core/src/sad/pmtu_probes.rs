@@ -1,8 +1,9 @@
 //! Path MTU discovery for traffic that does not set the DF flag.
 //!
-//! Routers silently fragment such ESP packets. Some firewalls drop the fragments, and so do older
-//! getvpn gateways. The member therefore sets DF on an occasional packet, so that the router drops
-//! it and reports its MTU by ICMP. The member then fragments packets before encrypting them.
+//! Routers silently fragment an oversized ESP packet that lacks DF. Some firewalls drop the
+//! fragments, and so do older getvpn gateways. To avoid ESP fragments, the member must learn the
+//! path MTU. It sets DF on an occasional packet. If that packet is too large, a router drops it and
+//! reports the MTU by ICMP. The member then fragments packets before encrypting them.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

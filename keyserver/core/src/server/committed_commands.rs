@@ -32,8 +32,8 @@ impl KeyServer {
         let (time, unix_ms) = (self.state.time(), self.state.last_command_unix_ms());
         self.clock = LogClock::new(now, self.unix_clock.unix_ms_at(now), time, unix_ms);
         if self.role != Role::NoQuorum {
-            // A new clock assumes that the Raft log is being replayed at startup. This key server
-            // is already running, so take the clock out of that mode.
+            // A new `LogClock` starts in the mode for replaying the Raft log at startup. This key
+            // server is past startup, so switch the clock out of replay mode.
             self.clock.handle_primary_change();
         }
         self.update_admission_settings();
@@ -75,9 +75,9 @@ impl KeyServer {
         if command.has_timestamp() {
             self.update_clock_from_command(now, command);
         } else if self.role == Role::Primary && command.proposer != self.endpoint.name {
-            // A Raft follower that has just started sends a command without a timestamp. Its clock
-            // may be seconds behind, so send it the time now by making the next heartbeat (`Tick`)
-            // due.
+            // A command without a timestamp comes from a Raft follower that has just started. The
+            // follower's clock may be seconds behind. Heartbeats (`Tick`) carry the primary's time,
+            // so schedule the next heartbeat immediately.
             self.last_own_command_at = now.checked_sub(TICK_COMMAND_INTERVAL).unwrap_or(now);
         }
         let is_own = self.proposals.mark_applied(&command.key);
@@ -132,8 +132,8 @@ impl KeyServer {
         entropy: &mut dyn Entropy,
     ) {
         match &command.action {
-            // Nothing to do here. `Tick` has no side effects, and `apply_committed_command` handles
-            // `Delivered` using the state from before the command.
+            // `Tick` has no side effects. The side effects of `Delivered` need the state from
+            // before the command, so `apply_committed_command` runs them.
             Action::Tick | Action::Delivered { .. } => {}
             Action::Register(register) => {
                 if let Outcome::Registered {

@@ -236,8 +236,9 @@ impl KeyServer {
             remote: offer.request.remote,
             acknowledges: gdoi.is_some_and(|gdoi| gdoi.acknowledgements),
             acknowledgement_key: SecretBytes::new(Vec::new()),
-            // G-IKEv2 rekeys are fragmented only if every member supports IKEv2 fragmentation. GDOI
-            // members do not use those rekeys, so record `true` to keep it enabled for the others.
+            // G-IKEv2 rekeys are fragmented only if every member supports IKEv2 fragmentation. A
+            // GDOI member does not use those rekeys. Record `true`, so that this member does not
+            // disable fragmentation for the G-IKEv2 members.
             fragmentation: true,
             used_traffic_keys: Vec::new(),
             tree_entropy: SecretBytes::random(REGISTRATION_ENTROPY_LEN, entropy),

@@ -267,8 +267,8 @@ impl KeyServer {
         let (registration_id, sender_ids) = (grant.registration_id, grant.keys.sender_ids.clone());
         let handle = peer.handle;
         // Track the registration only if the response was sent. Sending fails if the member has
-        // abandoned the exchange. In that case, the member's next registration replaces the
-        // committed one.
+        // abandoned the exchange. The abandoned registration is already committed to Raft, but the
+        // member's next registration replaces it.
         if self.responder.accept(now, handle, grant, entropy).is_ok() {
             let session = self.registrations.sessions.entry(handle.ike_sa());
             session.or_default().push((group_id, registration_id));

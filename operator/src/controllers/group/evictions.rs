@@ -20,8 +20,8 @@ const MAX_IDENTITY_LEN: usize = 1_024;
 /// Returns whether the key servers may have lost their list of evicted (banned) members. `recorded`
 /// is the backup of that list in the group's status.
 ///
-/// Restore the backup only in that case. Otherwise it would ban members that were readmitted on
-/// purpose.
+/// The caller must not restore the backup unless this returns `true`. The backup may still list
+/// members that were deliberately readmitted, and restoring it would ban them again.
 fn may_have_lost_evictions(
     recorded: &EvictedStatus,
     cluster_id: &str,

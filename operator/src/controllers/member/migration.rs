@@ -84,8 +84,8 @@ impl AcceptedMember<'_> {
             now: &now(),
         };
         let Some(status) = member.migration() else {
-            // A gradual migration starts with all pods sending plaintext. Skip it if any pod
-            // already encrypts, as happens when a GroupMember is recreated.
+            // A gradual migration starts with all pods sending plaintext. Skip the migration if any
+            // pod already encrypts. That happens when a GroupMember is recreated.
             let has_members = self.pods.iter().any(|it| is_active_and_has_ip(it));
             return Ok(Some(
                 planner.initial_status(!not_joined.is_empty() && !has_members),

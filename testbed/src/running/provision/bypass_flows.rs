@@ -11,10 +11,11 @@ use crate::plan::MemberPlan;
 use crate::site;
 
 impl Provisioner<'_> {
-    /// Returns the flows that a member leaves unencrypted without the user listing them.
+    /// Returns the flows that the lab automatically exempts from encryption for a member.
     ///
-    /// The GroupMember's bypass presets come first. If the member is the gateway of one of the
-    /// group's key servers, that server's Raft and admin API traffic follows.
+    /// The result starts with the GroupMember's bypass presets. If one of the group's key servers
+    /// uses the member as its gateway, the result also includes that server's Raft and admin API
+    /// traffic.
     pub(super) fn build_automatic_bypass_flows(
         &self,
         member: &MemberPlan,

@@ -25,8 +25,8 @@ const INITIAL_RETRANSMISSION_POLICY: RetransmissionPolicy = RetransmissionPolicy
     max_retransmissions: 2,
 };
 
-/// Number of additional retransmissions allowed after each failed round. A round tries each key
-/// server once.
+/// Amount by which the retransmission limit grows after each failed round of registration attempts.
+/// A round tries each key server once.
 const EXTRA_RETRANSMISSIONS_PER_ROUND: u32 = 2;
 const MAX_RETRANSMISSIONS: u32 = 8;
 

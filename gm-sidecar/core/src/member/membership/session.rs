@@ -223,11 +223,11 @@ impl Membership {
         self.schedule_retry(now, self.settings.timing.retry_unauthorized);
     }
 
-    /// Handles the loss of the IKE SA. Without a Rekey SA, this ends the membership
-    /// (RFC 9838 §2.3.3), so the member re-registers.
+    /// Handles the loss of the IKE SA. A member that has no Rekey SA loses its membership with the
+    /// IKE SA (RFC 9838 §2.3.3) and must re-register.
     ///
-    /// The member waits a random delay first, because a key server closes many IKE SAs at once when
-    /// it regains quorum.
+    /// A key server closes many IKE SAs at once when it regains quorum. Each member waits a random
+    /// delay, so that the members do not all re-register at the same time.
     fn handle_lost_ike_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self.registered.is_some() && self.receiver.is_none() {
             let timing = &self.settings.timing;

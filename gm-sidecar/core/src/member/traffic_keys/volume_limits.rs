@@ -44,8 +44,10 @@ impl TrafficKeys {
         volume.nearly_exhausted.then_some(*volume)
     }
 
-    /// Returns the SPIs of nearly exhausted SAs. The member repeats them in every registration,
-    /// because a key server cannot store them while it has no Raft quorum.
+    /// Returns the SPIs of nearly exhausted SAs.
+    ///
+    /// A key server cannot store these SPIs while it has no Raft quorum, so a single report could
+    /// be lost. The member therefore includes them in every registration.
     pub(in crate::member) fn exhausted_spis(&self) -> Vec<Spi> {
         self.keys
             .iter()
@@ -56,11 +58,11 @@ impl TrafficKeys {
 
     /// Returns whether the member must re-register to report an SA that is near its volume limit.
     ///
-    /// A report is repeated in two cases:
+    /// The key server ignores a report that is sent more than `activation_delay` before the key's
+    /// scheduled activation. The member repeats such a report when the key activates.
     ///
-    /// * It was sent more than `activation_delay` before the key's scheduled activation, so the key
-    ///   server ignored it. It is repeated when the key activates.
-    /// * No replacement key activates. A failover or restore may have lost the report.
+    /// A key server can also lose a report in a failover or restore. The member therefore repeats
+    /// the report if no replacement key activates.
     pub(in crate::member) fn must_report_volume_limit(
         &self,
         now: Instant,

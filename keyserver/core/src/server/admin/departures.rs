@@ -1,6 +1,7 @@
 //! Removes members that terminated without deregistering.
 //!
-//! A member can only deregister over an IKE SA. That SA is closed a few seconds after registration.
+//! A member needs an IKE SA to deregister, but that SA is closed a few seconds after registration.
+//! A later departure is reported through the admin API instead.
 
 use std::time::Instant;
 

@@ -1,8 +1,9 @@
 //! Splits a key server's ACLs into permit rules (encrypt) and deny rules (do not encrypt).
 //!
 //! The getvpn key server sends only permit rules over GDOI, so the deny rules go into each router's
-//! local ACL. A router evaluates that ACL first, which changes the order of the rules. A deny rule
-//! is therefore kept only if no earlier permit rule overlaps it.
+//! local ACL. A router evaluates its local ACL first. A deny rule could then override a permit rule
+//! that originally preceded it, and leave traffic unencrypted. To prevent this, the importer omits
+//! any deny rule that overlaps an earlier permit rule.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -191,8 +192,8 @@ fn collect_acl_rules(
 
 /// Removes each ACL rule that can never match because an earlier rule covers it.
 ///
-/// As an exception, an earlier permit rule does not remove a deny rule. The importer reports such a
-/// deny rule to the user later.
+/// A deny rule is removed only if an earlier deny rule covers it. If a permit rule covers it
+/// instead, the deny rule stays, and the importer later reports it to the user.
 fn remove_shadowed_rules(rules: Vec<(usize, AclRule)>) -> Vec<(usize, AclRule)> {
     let mut kept: Vec<(usize, AclRule)> = Vec::new();
     for (sa_index, rule) in rules {
