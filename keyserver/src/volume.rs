@@ -8,7 +8,7 @@ use nix::sys::statvfs::statvfs;
 
 /// Disk space is low if less than 1/N of the volume is free, where N is this value.
 const LOW_SPACE_DIVISOR: u64 = 10;
-/// Free bytes above which there is no low disk space warning, however large the volume is. Even the
+/// Free space in bytes that always counts as sufficient, regardless of the volume's size. Even the
 /// largest group needs far less.
 const SUFFICIENT_FREE_DISK_BYTES: u64 = 1 << 30;
 

@@ -19,8 +19,8 @@ pub struct TrafficReport {
     pub pod: String,
     /// How long the member has been recording unencrypted flows, in seconds.
     pub observed_seconds: u32,
-    /// Seconds since an unencrypted flow last went unrecorded. The member records flows in a kernel
-    /// set of limited size, which can overflow.
+    /// Seconds since the kernel set that records unencrypted flows last overflowed. The set has a
+    /// limited size, and flows that do not fit are not recorded.
     pub seconds_since_overflow: Option<u32>,
     /// The unencrypted flows, each with the seconds since its last packet.
     pub flows: Vec<(Flow, u32)>,
@@ -75,8 +75,11 @@ pub enum MigrationProblem {
     Unanswered(u32),
     /// The pod and the peer recently exchanged unencrypted packets, although both should encrypt.
     Unencrypted,
-    /// An open connection to a Service still relies on the node's DNAT, and its backend might be
-    /// the peer. The node cannot DNAT encrypted packets, so the DNAT must first move into the pod.
+    /// An open Service connection still relies on the node's DNAT. The peer might be that
+    /// connection's backend.
+    ///
+    /// The node cannot translate encrypted packets. The pod must take over the DNAT before the
+    /// connection is encrypted.
     NotAdopted {
         /// The client's port.
         port: u16,

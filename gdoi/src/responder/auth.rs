@@ -62,9 +62,9 @@ impl Responder {
         {
             claimed
         } else if auth_state.behind_nat {
-            // The member is behind a NAT, so use its public address as its identity. That address
-            // selected the pre-shared key, so nothing else is authenticated. Trusting the member's
-            // ID payload would allow impersonation.
+            // The member is behind a NAT, so use its public address as its identity. The pre-shared
+            // key was looked up by that address, so the key proves only the address. Trusting the
+            // member's ID payload would allow impersonation.
             Identification::from_ip_address(address)
         } else {
             return Err(RejectReason::Identity);

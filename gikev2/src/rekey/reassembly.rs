@@ -47,9 +47,9 @@ struct FragmentSet {
 impl FragmentSet {
     /// Returns whether this fragment is already stored and can be ignored.
     ///
-    /// Always returns `false` once all fragments have arrived. A complete rekey that is still
-    /// buffered has failed its signature check, and a retransmission should repeat that check. The
-    /// member may have received the key server's new public key in the meantime.
+    /// A complete rekey stays buffered only if its signature check failed. The check may pass
+    /// later, once the member has the key server's new public key. This function therefore returns
+    /// `false` for a complete rekey, so that a retransmission repeats the check.
     fn is_duplicate(&self, number: u16, digest: &[u8; 32]) -> bool {
         self.digests.len() < usize::from(self.total) && self.digests.get(&number) == Some(digest)
     }

@@ -223,9 +223,11 @@ impl AccessList {
 
 /// Returns the verdict of the first matching rule, with one exception.
 ///
-/// A rule for "traffic between member pods" matches every address here, because the data path
-/// cannot tell pods from gateways. Gateways ignore such rules. So if such a rule matches first, the
-/// next match with explicit addresses takes precedence, provided that it encrypts.
+/// Member-to-member rules apply to pods, and gateways ignore them. The data path cannot distinguish
+/// pods from gateways, so here these rules match every address.
+///
+/// If the first match is a member-to-member rule, the peer could still be a gateway. This function
+/// then finds the next matching rule with explicit addresses. If that rule encrypts, it wins.
 fn select_verdict<'a>(mut matching: impl Iterator<Item = &'a CompiledRule>) -> Verdict {
     let Some(first) = matching.next() else {
         return Verdict::NoRule;

@@ -59,9 +59,10 @@ pub(super) fn build_chains(
     protected: &str,
     mark: u32,
 ) -> [(&'static str, Vec<String>); 3] {
-    // firewalld's IPv6 reverse path filter (priority 10) would drop inbound ESP, because policy
-    // routing selects another interface for the way back to the sender. The member's firewall mark
-    // bypasses that routing, so set it before the filter and clear it afterwards.
+    // firewalld's IPv6 reverse path filter (priority 10) looks up the route back to a packet's
+    // sender. For inbound ESP, policy routing does not select the ingress interface, so the filter
+    // would drop the packet. The member's fwmark bypasses policy routing. Set the mark before the
+    // filter and clear it afterwards.
     let before = vec![
         "type filter hook prerouting priority 9; policy accept;".to_owned(),
         format!("ip frag-off & 0x3fff != 0 ip protocol udp iifname {protected} jump esp_fragment"),
@@ -81,8 +82,8 @@ pub(super) fn build_chains(
 /// Returns rules that mark fragments of UDP-encapsulated ESP, so that a gateway intercepts and
 /// reassembles them.
 ///
-/// Non-initial fragments have no UDP port that identifies them as ESP. The rules therefore mark all
-/// those that the firewall would otherwise drop.
+/// Only the first fragment has the UDP port that identifies ESP. A later fragment is assumed to be
+/// ESP if the firewall would otherwise drop it.
 fn build_fragment_rules(plan: &TrafficPlan, mark: u32) -> Vec<String> {
     let mut rules = vec!["ip frag-off & 0x1fff == 0 udp dport != 4500 return".to_owned()];
     for (selector, entry) in access_list_in_match_order(plan, Direction::Inbound) {

@@ -68,9 +68,9 @@ impl RoutingPlan {
                 self.merge_rules_of_family(list, tunnel_table, &mut tables, has_later_rules)
             };
             let known = compact_family(&by_source);
-            // If `known` is not empty, it handles every packet that has a source address. `list`
-            // then sees only packets from unbound sockets, so its rules with a source prefix can
-            // never match.
+            // `known` holds the rules for packets that already have a source address. If there are
+            // any, only packets from unbound sockets reach `list`. Those packets have no source
+            // address yet, so drop the rules in `list` that require one.
             let is_reachable = |rule: &&RoutingRule| known.is_empty() || rule.source.is_none();
             let list: Vec<RoutingRule> = list.iter().filter(is_reachable).cloned().collect();
             let unknown = compact_family(&list);
@@ -97,8 +97,9 @@ impl RoutingPlan {
         tables: &mut impl Iterator<Item = u32>,
         has_later_rules: bool,
     ) -> Vec<RoutingRule> {
-        // Only adjacent rules with the same source prefix can be merged, so sort by source prefix.
-        // Sorting is safe within a run of rules that select the same table.
+        // Rules can merge only if they are adjacent and have the same source prefix. Consecutive
+        // rules that select the same table form a run, and their order does not matter. Sort each
+        // run by source prefix.
         //
         // Rules that can merge with the previous run go first. Other mergeable rules go last, where
         // they may merge with the next run.
@@ -163,8 +164,9 @@ impl RoutingPlan {
     /// Converts consecutive routing rules into routes in `table`. Returns the rules that are still
     /// needed.
     ///
-    /// A plaintext destination becomes a `throw` route, so the kernel continues with the next rule.
-    /// If a later rule could capture that traffic (`matched_later`), the original rule is kept too.
+    /// A rule for a plaintext destination becomes a `throw` route, which makes the kernel continue
+    /// with the next rule. `matched_later` returns whether a later rule could then match that
+    /// destination. If so, the original rule is kept as well.
     fn convert_rules_to_routes(
         &mut self,
         run: &[RoutingRule],
@@ -214,7 +216,7 @@ impl RoutingPlan {
 }
 
 impl RoutingRule {
-    /// Returns the rule's optional source prefix, or `None` if the rule cannot become a route.
+    /// Returns `Some(self.source)` if the rule can become a route, and `None` otherwise.
     ///
     /// A rule can become a route if it matches only on addresses and selects `tunnel_table` or the
     /// main table.

@@ -9,8 +9,8 @@ use super::{NetworkError, RoutingManager, sysctl};
 const DUMMY_TUN_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 71));
 
 impl RoutingManager {
-    /// Assigns IP addresses to the TUN device if needed. `addresses` lists the addresses of the
-    /// protected interfaces.
+    /// Assigns IP addresses to the TUN device if the pod uses NAT or reverse-path filtering.
+    /// `addresses` lists the addresses of the protected interfaces.
     pub(super) async fn assign_tun_addresses(
         &self,
         tun_index: u32,

@@ -39,9 +39,9 @@ const MAX_RESPONSE_BYTES: usize = 4 << 20;
 enum DaemonSetState {
     Present,
     Deleted,
-    /// The API server rejected the service account token. This does not prove an uninstall: the
-    /// token becomes invalid if either the service account or just this pod is deleted. A deleted
-    /// pod gets a replacement.
+    /// The API server rejected the service account token. Either an uninstall deleted the service
+    /// account, or only this pod was deleted and will be replaced. The response is the same in both
+    /// cases.
     Unauthorized,
     /// The response does not show whether the DaemonSet exists. A retry may succeed.
     Inconclusive,

@@ -212,9 +212,9 @@ fn render_chains(
         let _ = writeln!(members, "{is_member} accept");
         let _ = writeln!(learn, "{update}");
     }
-    // The source of a decrypted packet is normally learned as a member address. Skip packets that
-    // match a subnet-based policy rule, since their source may be an ordinary host behind a
-    // gateway.
+    // The table learns member addresses from the source addresses of decrypted packets. Do not
+    // learn from packets that match a subnet-based policy rule. They may come from an ordinary host
+    // behind a gateway.
     let mut by_networks = String::new();
     for selector in plan
         .protected_selectors()

@@ -38,10 +38,10 @@ const NODE_AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct FlowMonitor {
     probes: ProbeTracker,
-    /// Open Service connections whose endpoint is unknown.
+    /// Open Service connections whose conntrack entries could not be moved from the node into the
+    /// pod. Their endpoints are unknown.
     ///
-    /// The node cannot apply DNAT to encrypted packets, so each connection's conntrack entry must
-    /// move from the node into the pod. For these connections, the move failed.
+    /// The entries must move because the node cannot apply DNAT to encrypted packets.
     unmoved_connections: Vec<TcpTuple>,
     tun: TunWriter,
     remaining_keepalive_rounds: u8,
@@ -149,8 +149,9 @@ impl TablesState {
             .unwrap_or_default()
     }
 
-    /// Returns how far traffic with a peer has migrated from plaintext to encryption. This is the
-    /// earlier of the two members' steps. Returns `None` if the peer is not a member.
+    /// Returns the migration step that applies to traffic with the peer at `address`. This is this
+    /// pod's step or the peer's step, whichever is closer to plaintext. Returns `None` if the peer
+    /// is not a member.
     fn effective_migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
         let mut active = self
             .member_to_member_groups
@@ -245,9 +246,10 @@ impl TablesState {
         Ok(peers)
     }
 
-    /// Requests that the node agent move the DNAT of open connections into the pod, because the
-    /// node cannot translate encrypted packets. Call this after a Service or a member's migration
-    /// step changes.
+    /// Requests that the node agent move the DNAT entries of open connections into the pod. The
+    /// node cannot translate encrypted packets.
+    ///
+    /// Call this when a Service changes, and when a member changes its migration step.
     pub(super) fn move_nat_entries_into_pod(&mut self) {
         match self.try_move_nat_entries_into_pod() {
             Ok(not_adopted) => self.monitor.unmoved_connections = not_adopted,

@@ -42,8 +42,8 @@ fn rank_voters(candidates: &[LeaderCandidate]) -> Vec<&LeaderCandidate> {
 /// Decides whether a newly elected Raft leader should transfer leadership to a higher-ranked key
 /// server.
 ///
-/// A candidate is normally skipped if its Raft log is behind. With `wait_for_preferred`, the leader
-/// waits for it instead.
+/// A candidate is normally skipped if its Raft log is behind. If `wait_for_preferred` is set, the
+/// leader waits for that candidate to catch up.
 pub fn decide_leader_transfer(
     candidates: &[LeaderCandidate],
     own_node: u64,

@@ -79,8 +79,8 @@ pub struct LogClock {
     /// Whether the key server is starting up and replaying its Raft log from disk. Startup ends
     /// with the first role update from Raft.
     starting: bool,
-    /// The cluster-wide time according to Raft command timestamps alone, and the `Instant` when it
-    /// was computed. It is a lower bound that a wrong local wall clock cannot affect.
+    /// A lower bound on the cluster-wide time, and the `Instant` at which it was computed. The
+    /// bound comes from Raft command timestamps, so a wrong local wall clock cannot affect it.
     lower_bound: (LogTime, Instant),
     /// The timestamp of the last applied command, and the time at which it was applied.
     last_command: (LogTime, Instant),
@@ -141,8 +141,8 @@ impl LogClock {
     ) {
         let first_from_primary = from_primary && !self.synced_to_primary;
         self.anchor = if self.starting {
-            // During log replay, let each command overwrite the clock. Only the newest command then
-            // matters, so wall-clock jumps between older commands have no effect.
+            // During log replay, each command overwrites the clock, so the newest command
+            // determines the result. Wall-clock jumps between older commands have no effect.
             applied.plus_millis(age_ms.unwrap_or(0))
         } else if first_from_primary {
             applied.plus_millis(age_ms.filter(|age| *age <= MAX_COMMAND_AGE_MS).unwrap_or(0))
@@ -200,9 +200,9 @@ impl LogClock {
     /// Synchronises the clock to the last applied Raft command. That command must have come from
     /// the current primary (Raft leader), not from log replay.
     pub fn sync_to_primary(&mut self, now: Instant) {
-        // The Raft leader sends a timestamp at least once per `TICK_COMMAND_INTERVAL`. If
-        // `lower_bound` is further ahead of the last timestamp than that, it came from a previous
-        // leader's clock, so reset it.
+        // The Raft leader sends a timestamp at least once per `TICK_COMMAND_INTERVAL`.
+        // `lower_bound` should thus be at most one interval ahead of the last timestamp. A larger
+        // value came from a previous leader's clock and must be reset.
         let (time, since) = self.last_command;
         let plausible = extrapolate(time, since, now + TICK_COMMAND_INTERVAL);
         if extrapolate(self.lower_bound.0, self.lower_bound.1, now) > plausible {

@@ -65,8 +65,9 @@ impl JoinRequests {
 
     /// Returns the ID of the Raft cluster that recently contacted this key server, if any.
     ///
-    /// A known cluster blocks bootstrapping. The record expires, so that an administrator can
-    /// delete all volumes and start a new cluster.
+    /// A key server does not bootstrap a new cluster while it knows of an existing one. Old
+    /// contacts are ignored, so that an administrator can delete all volumes and start a new
+    /// cluster.
     pub(crate) fn recently_seen_cluster_id(&self, now: Instant) -> Option<RaftClusterId> {
         let (at, incarnation) = lock(&self.inner).existing_cluster?;
         (now.saturating_duration_since(at) < EXISTING_CLUSTER_TTL).then_some(incarnation)

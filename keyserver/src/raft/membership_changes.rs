@@ -211,8 +211,11 @@ fn choose_voters_excluding(
     voters
 }
 
-/// Plans to move the list of removed nodes into the leader's Raft metadata, if it is stored
-/// elsewhere. Removing a node deletes its metadata, and only the leader is safe from removal.
+/// Plans to move the list of removed nodes into the leader's Raft metadata, if another node holds
+/// any of it.
+///
+/// Any node but the leader can be removed. Its metadata is then deleted, and its part of the list
+/// would be lost.
 fn plan_removed_nodes_update(view: &ClusterView) -> Option<MembershipStep> {
     view.nodes
         .iter()

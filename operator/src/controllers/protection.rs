@@ -32,8 +32,8 @@ use crate::k8s::watch_store::{WatchEvent, build_change_filter, wait_for_change};
 use crate::messages::NOT_PROTECTED;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between periodic reconciles. The operator does not watch StorageClasses, so it must
-/// poll to notice a new StorageClass.
+/// Interval between periodic reconciles. Creating the default group requires a default
+/// StorageClass. The operator does not watch StorageClasses, so it must poll for one.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Adds each namespace labelled `getvpn.dev/injection=protect` to the default group, creating the

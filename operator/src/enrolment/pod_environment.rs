@@ -119,8 +119,9 @@ pub(super) fn source_addresses_of_node(
         return Vec::new();
     };
     let mut sources = node_source_addresses(&node, is_pod_ip);
-    // With some CNI plugins, a node sends from one of the first addresses of its pod CIDR. Such an
-    // address is then also the pod's next hop. If it is not, discard these addresses.
+    // With some CNI plugins, a node sends from one of the first addresses of its pod CIDR. These
+    // plugins also use that address as the pods' next hop, which identifies them. With any other
+    // plugin, remove those first addresses from `sources`.
     if !first_host_of_each_pod_cidr(&own_node).any(|it| next_hops.contains(&it)) {
         sources.retain(|it| first_host_of_each_pod_cidr(&node).all(|first| first != *it));
     }

@@ -174,9 +174,9 @@ impl Applier {
                 Err(kube::Error::Api(status)) if status.code == 409 => {
                     existing = fetch_metadata(&api, key).await.api_context(operation)?;
                 }
-                // On a 403, retry but keep the existing owner references. Some clusters allow only
-                // clients with `delete` permission to change them. Stale references, as after a
-                // restore from backup, do not stop the object from working.
+                // Some clusters require `delete` permission to change owner references. On a 403,
+                // retry without changing them. They may be stale, for example after a restore from
+                // backup, but the object still works.
                 Err(kube::Error::Api(status))
                     if status.code == 403
                         && !keep_owners

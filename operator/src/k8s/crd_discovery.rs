@@ -29,8 +29,8 @@ const MAX_DISCOVERY_DELAY: Duration = Duration::from_secs(35);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive dry-run requests that must succeed before the CRD counts as discovered.
 ///
-/// An admission policy rejects these requests until then. The policy takes about a second to become
-/// active, so one success proves nothing.
+/// An admission policy rejects these requests while the CRD is undiscovered. However, the policy
+/// takes about a second to become active. A single request could succeed during that gap.
 const REQUIRED_PROBE_SUCCESSES: u32 = 2;
 /// Name of the Lease that is created in dry-run mode to test CRD discovery. An admission policy in
 /// the Helm chart matches this name.

@@ -19,8 +19,8 @@ pub struct ConnectionLimiter {
     max_bytes: usize,
     buffered_bytes: AtomicUsize,
     connections: Mutex<Vec<TrackedConnection>>,
-    /// Number of tracked connections that triggers the next scan. A scan removes closed connections
-    /// and checks the limits. Until then, new connections are always admitted.
+    /// Connection count that triggers the next scan. A scan removes closed connections and checks
+    /// the limits. Below this count, new connections are always admitted.
     rescan_threshold: AtomicUsize,
 }
 

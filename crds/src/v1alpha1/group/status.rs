@@ -50,9 +50,9 @@ pub struct GetVpnGroupStatus {
     /// The key that signs rekeys, without key material.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signing_key: Option<SigningKeyStatus>,
-    /// Pod selectors of the group's GroupMembers. The API server uses them to reject selected pods
-    /// that lack a sidecar. The map key is one of the selector's labels, such as `app=web`, or the
-    /// empty string if the selector matches all pods.
+    /// Pod selectors of the group's GroupMembers. An admission policy reads this field and rejects
+    /// pods that match a selector but have no sidecar. Each selector is indexed by one of its
+    /// labels, such as `app=web`. Selectors that match all pods are indexed by the empty string.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "pod_selectors_schema")]
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
@@ -114,19 +114,20 @@ pub struct MemberSelector {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EvictedStatus {
-    /// ID of the key servers' Raft cluster when the operator read this list of evicted (banned)
-    /// members. The current ID is in `status.keyServers.formation`.
+    /// ID of the Raft cluster from which the operator copied the evicted identities. The key
+    /// servers' current cluster ID is in `status.keyServers.formation`.
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub formation: String,
-    /// Value of `status.keys.epoch`, the count of forced re-registrations, when the operator read
-    /// this list of evicted (banned) members. If the key servers later report a different epoch or
-    /// a lower `keyGeneration`, they may have been restored from a snapshot.
+    /// Value of `status.keys.epoch` when the operator copied the evicted identities from the key
+    /// servers. The epoch counts forced re-registrations. If the key servers later report another
+    /// epoch, they may have been restored from a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub epoch: Option<i64>,
-    /// Generation number of the group's keys when the operator read this list of evicted (banned)
-    /// members. Every key change increments the generation.
+    /// Key generation number when the operator copied the evicted identities from the key servers.
+    /// Every key change increments the number. If the key servers later report a lower one, they
+    /// may have been restored from a snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991i64))]
     pub key_generation: Option<i64>,

@@ -242,9 +242,10 @@ impl GroupMember {
             .iter()
             .any(|membership| membership.is_known_spi(spi))
         {
-            // The packet uses a key that this member has already removed. Either the sender missed
-            // a rekey, or the key servers' clock is slow and newly registered members have copied
-            // it. Send a time query, which lets the key servers detect a slow clock.
+            // The sender still uses a key that this member has removed. The sender may have missed
+            // a rekey. It may also have a slow clock, copied from the key servers during a recent
+            // registration. Send a time query, so that the key servers can detect whether their
+            // clock is slow.
             if self.skew.try_start_time_query() {
                 for membership in &mut self.memberships {
                     membership.resync_pseudotime(now, entropy);

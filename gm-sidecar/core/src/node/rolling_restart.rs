@@ -30,8 +30,8 @@ impl<M> RollingRestart<M> {
         }
     }
 
-    /// Limits how many member processes start at once. Returns the process that must receive its
-    /// keys before the next one starts, and the deadline for that wait.
+    /// Returns the member process to wait for before starting another, and a deadline. The caller
+    /// waits until that process has its keys. This limits the number of concurrent starts.
     pub fn member_to_wait_for(&self, now: Instant) -> Option<(&M, Instant)> {
         let member = self.started.iter().rev().nth(MAX_CONCURRENT_STARTS - 1)?;
         Some((member, self.deadline?.min(now + MEMBER_START_TIMEOUT)))
@@ -42,8 +42,8 @@ impl<M> RollingRestart<M> {
         self.started.push(member);
     }
 
-    /// Ends the rolling restart and returns the started members with a deadline. The node agent
-    /// becomes ready when all of them have keys, or at the deadline.
+    /// Ends the rolling restart. Returns the started members and the deadline for them to receive
+    /// their keys. The node agent becomes ready when all of them have keys, or at the deadline.
     pub fn finish(self) -> Option<(Vec<M>, Instant)> {
         Some((self.started, self.deadline?))
     }

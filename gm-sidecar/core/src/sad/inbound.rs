@@ -153,9 +153,9 @@ impl Inbound {
             u64::from_be_bytes(esp_header.iv),
             esp_header.sequence_number(),
         );
-        // The replay check depends on the sender's IV format. getvpn's IVs hold a Sender-ID and a
-        // counter whose low 32 bits equal the ESP sequence number. Linux instead XORs the sequence
-        // number with a random value.
+        // Detect the sender's IV format, which the replay check depends on. A getvpn IV holds a
+        // Sender-ID and a counter, and its low 32 bits equal the ESP sequence number. A Linux IV is
+        // the sequence number XORed with a random value.
         let has_counter = iv as u32 == sequence;
         if has_counter && sa.senders.iter().any(|(own, _)| *own == sender) {
             return Err(DropReason::OwnPacket);
@@ -264,8 +264,9 @@ impl Inbound {
 
 /// Finds the SA for `spi`.
 ///
-/// Two groups can use the same SPI. In that case, this function picks the group whose rules match
-/// the outer addresses. This works because the outer addresses are copies of the inner ones.
+/// If several groups use that SPI, picks the group whose rules match the packet. Rules apply to the
+/// inner addresses, which are still encrypted. The outer addresses are copies of them and are
+/// matched instead.
 fn find_sa<'i>(
     installed: &'i InstalledDataPlane,
     outer: &OuterHeader,

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use crate::ip::Family;
 use crate::ip::header::{FragmentKind, Header};
 
-/// Size in bytes below which path MTU black hole detection ignores a packet or TCP payload. Every
-/// path is assumed to carry this size.
+/// Minimum size in bytes of the packets and TCP payloads that black hole detection tracks. Packets
+/// up to this size are assumed to fit every path.
 pub(super) const LARGE_PACKET_THRESHOLD: usize = 1100;
 /// Path MTUs to try, in order, when TCP keeps retransmitting a large segment. The first value
 /// leaves room for a 1280-byte inner IPv6 packet.
@@ -27,8 +27,8 @@ const FLOW_TABLE_SIZE: usize = 128;
 /// Minimum TCP retransmission timeout (RTO). Earlier retransmissions are ignored, because they
 /// repair isolated losses and do not indicate an MTU problem.
 const MIN_RTO: Duration = Duration::from_millis(20);
-/// Time for which a retransmitting TCP flow keeps its slot in the hash table, even if another flow
-/// hashes to the same slot.
+/// How long a retransmitting TCP flow is protected from eviction by a hash collision in the flow
+/// table.
 const FLOW_EVICTION_DELAY: Duration = Duration::from_secs(4);
 
 /// The black hole detector's decision for a TCP segment.
@@ -186,8 +186,8 @@ fn track_tcp_segment_slow_path(
     }
 }
 
-/// Returns the next smaller path MTU to probe, or 0 if there is none. The TCP segment is then sent
-/// unsplit.
+/// Returns the next smaller path MTU to probe. Returns 0 if no smaller size is left, which means
+/// that the TCP segment is sent unsplit.
 ///
 /// `tried` is the previous probe size. `outer` is the current path MTU.
 fn next_probe_size(tried: u16, (family, outer): (Family, u16)) -> u16 {

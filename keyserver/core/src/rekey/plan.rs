@@ -53,8 +53,10 @@ pub enum KeyChange {
     Scheduled(RekeyTask),
     /// Resynchronises the members' pseudotime (the anti-replay clock) with the key server.
     ResyncTime {
-        /// How far the fastest member's clock is ahead of the key server's. That member may have
-        /// switched to the next traffic keys early, so the rekey activates them for all members.
+        /// The largest lead of any member's clock over the key server's clock.
+        ///
+        /// A member with a fast clock may already use the next traffic keys. The rekey therefore
+        /// activates those keys for all members.
         ahead: Duration,
     },
     Policy(Box<GroupPolicy>),
@@ -76,7 +78,8 @@ pub enum KeyChange {
         /// after a restored disk or VM snapshot was taken.
         skip_spis: bool,
     },
-    /// Evicts the member with this identity, even if it has re-registered in the meantime.
+    /// Evicts the member with this identity, even if it re-registered after the eviction was
+    /// requested.
     Evict {
         identity: MemberIdentity,
         /// Other members to remove with the same rekey. Unlike the evicted member, they are not
@@ -313,9 +316,9 @@ impl RekeyDraft<'_> {
         )?;
         sa.tree = change.as_ref().map(TreeUpdate::from);
         if !excluded.is_empty() || change.is_some() {
-            // Make the rekey conditional on an unchanged LKH key tree. If a member re-registers
-            // before the Raft commit, the rekey is rebuilt. An excluded member therefore cannot
-            // escape by re-registering.
+            // A member could try to escape exclusion by re-registering before Raft commits this
+            // rekey. Re-registering changes the LKH key tree, so require an unchanged tree. If the
+            // tree has changed, the rekey is rebuilt.
             self.rekey.expected.next_key_id = Some(tree.next_key_id());
         }
         self.rekey.rekey_sa = Some(sa);
@@ -339,8 +342,9 @@ impl RekeyDraft<'_> {
     }
 
     fn reregistration_activation_delay_ms(&self) -> u64 {
-        // If all keys were replaced recently, the replacements may not be active yet. Members have
-        // until their activation to re-register, so do not activate the new keys any sooner.
+        // An earlier forced re-registration may still be in progress. Its deadline is the
+        // activation time of the keys that it created. Do not activate the new keys before that
+        // deadline.
         let first_activation = self
             .group
             .associations
@@ -385,9 +389,11 @@ impl RekeyDraft<'_> {
         if new.rekey.transport != old.rekey.transport
             || new.registration.gdoi != old.registration.gdoi
         {
-            // Replace the Rekey SA to announce the new rekey transport or GDOI settings. Do not
-            // exclude departed members here. A rekey that carries traffic keys must not exclude
-            // anyone (RFC 9838 §3.2.1).
+            // Replace the Rekey SA to announce the new rekey transport or GDOI settings.
+            //
+            // A new Rekey SA normally excludes the members that have left the group. Skip that
+            // here, because a rekey that carries traffic keys must not exclude members
+            // (RFC 9838 §3.2.1).
             self.rekey.rekey_sa = Some(self.new_rekey_sa());
         }
         Ok(())
@@ -442,9 +448,9 @@ impl RekeyDraft<'_> {
 /// Computes the LKH key tree update that locks members out of future rekeys. Returns `None` if
 /// there is no leaf to exclude.
 ///
-/// The update covers every leaf in `required`. It also covers as many leaves of `departed` members
-/// as fit in the message, lowest first. The rest wait for the next rekey, so that they cannot delay
-/// an eviction.
+/// The leaves in `required` are always excluded. `departed` holds the leaves of members that left
+/// earlier. These are excluded in ascending order, as far as the message has room. The rest wait
+/// for the next rekey, so that they cannot delay an eviction.
 fn plan_lkh_member_removal(
     tree: &KeyTree,
     required: &[u32],

@@ -67,7 +67,8 @@ pub fn next_task(group: &Group, time: LogTime) -> Option<(LogTime, RekeyTask)> {
             .required_key_chains()
             .map(|slot| slot.chain)
     };
-    // Replace expired traffic keys first, because members reject a rekey that lists no key.
+    // Postpone signing key rotation if all traffic keys have expired. Its rekey would list no
+    // traffic key, and members reject such a rekey.
     let keys_expired = || {
         chains().next().is_some()
             && crate::group_policy::current_and_staged_keys(&group.associations, time).is_empty()

@@ -9,11 +9,11 @@ use gikev2::{Entropy, Transmit};
 
 use super::KeyServer;
 
-/// Maximum time that a rekey waits for replication. The wait is also capped at a fraction of the
-/// activation delay.
+/// Maximum time that a rekey waits for replication.
 ///
-/// A slow or failed key server must not hold up a rekey. Senders switch keys after the activation
-/// delay, whether or not all receivers have the new keys.
+/// Senders switch keys after the activation delay, even if some receivers lack the new keys. A slow
+/// or failed key server must therefore not hold up a rekey. For the same reason, the wait is also
+/// capped at a fraction of the activation delay.
 const REPLICATION_TIMEOUT: Duration = Duration::from_millis(250);
 const REPLICATION_TIMEOUT_DIVISOR: u32 = 4;
 

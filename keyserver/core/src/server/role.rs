@@ -50,9 +50,10 @@ impl KeyServer {
             self.work.clear();
             self.admin_requests
                 .fail_pending_requests(&AdminError::OutcomeUnknown);
-            // Drop the pending commands that only the primary (Raft leader) may propose. The next
-            // primary makes its own decisions. Retrying after a long outage could apply an outdated
-            // rekey or delete a recreated group.
+            // This key server has lost its role as primary (Raft leader). Drop the pending commands
+            // that require that role, and leave those decisions to the next primary. A command
+            // retried after a long outage could apply an outdated rekey or delete a recreated
+            // group.
             self.proposals.withdraw_matching(is_primary_only_action);
         }
         match self.role {
@@ -83,11 +84,11 @@ impl KeyServer {
     }
 }
 
-/// Returns whether only the Raft leader may propose `action`. Such proposals are dropped when
-/// leadership is lost.
+/// Returns whether only the Raft leader may propose `action`. A key server drops such proposals
+/// when it loses leadership.
 ///
-/// `RemoveMembers` is not dropped, because this may be the only key server that knows that the
-/// member left.
+/// `RemoveMembers` must survive a loss of leadership, because the other key servers may not know
+/// that the member left.
 const fn is_primary_only_action(action: &Action) -> bool {
     match action {
         Action::PutGroup(_)

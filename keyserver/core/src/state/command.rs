@@ -115,8 +115,8 @@ pub enum Action {
 }
 
 impl Action {
-    /// Returns the group policy in this action, if any. Needed because the policy's GDOI settings
-    /// are encoded separately.
+    /// Returns the group policy in this action, if any. `Command::encode` uses it to encode the
+    /// policy's GDOI settings separately.
     fn policy(&self) -> Option<&GroupPolicy> {
         match self {
             Self::PutGroup(policy) => Some(policy),
@@ -161,7 +161,7 @@ pub struct SetSigningKey {
     pub private_key: SecretBytes,
     /// The public key as a DER SubjectPublicKeyInfo.
     pub public_key: Vec<u8>,
-    /// Whether to replace a different key that has the same label.
+    /// Whether to overwrite the stored signing key if `label` already names another key.
     pub overwrite: bool,
 }
 
@@ -246,8 +246,10 @@ pub struct RekeyPrecondition {
     pub generation: u64,
     /// Number of SPIs allocated so far across all groups.
     pub spis_allocated: u64,
-    /// The next Key ID of the LKH key tree, which shows whether the tree changed after the rekey
-    /// was built. `None` if the rekey neither changes the tree nor wraps keys with it.
+    /// The expected value of the LKH key tree's Key ID counter. Every new key in the tree advances
+    /// the counter, so a mismatch means that the tree changed after the rekey was built.
+    ///
+    /// `None` if the rekey neither changes the tree nor wraps keys with it.
     pub next_key_id: Option<u32>,
 }
 
@@ -327,8 +329,8 @@ impl NewRekeySa {
 
 /// A member that a rekey removes from the group.
 ///
-/// The key server sends it that rekey once as a notice, so that a well-behaved member stops
-/// immediately.
+/// The member is still sent one copy of the rekey. A well-behaved member detects its removal from
+/// that copy and stops immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExcludedMember {
     pub registration_id: u64,

@@ -45,9 +45,9 @@ struct Shared {
 impl PeerPool {
     /// Creates a connection pool.
     ///
-    /// Outgoing frames take their node ID and cluster ID from the store. Each new connection uses
-    /// the latest TLS configuration. The counter records how many connections are replaced before
-    /// they expire.
+    /// `store` provides the node ID and cluster ID for outgoing frames. Each new connection uses
+    /// the latest configuration from `tls`. `renewed` counts the connections that are replaced
+    /// before they expire.
     pub fn new(store: Store, tls: watch::Receiver<Arc<ClientConfig>>, renewed: Counter) -> Self {
         Self(Arc::new(Shared {
             store,

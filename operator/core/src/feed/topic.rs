@@ -25,17 +25,18 @@ pub use reports::PodState;
 /// timeout, the new pod announces itself to those members directly.
 const ADDRESS_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for which a newly elected operator leader keeps new pods from starting.
+/// Delay between winning the leader election and allowing new pods to start.
 ///
-/// The leader's list of pod addresses may be incomplete at first, because the API server can lag
-/// behind the node agents. The delay lets the agents connect and report their addresses.
+/// The API server can lag behind the node agents, so a new leader may not know all pod addresses.
+/// The delay gives the agents time to connect and report them.
 const POD_START_DELAY_AFTER_ELECTION: Duration = Duration::from_secs(3);
 
 /// Interval for rechecking which members have not yet acknowledged a new pod's addresses.
 const LAGGING_MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Limit on queued join requests from pods that the operator has not yet seen in the API server.
-/// Only the total is enforced: this value times the number of subscriber streams.
+/// Join queue capacity that each subscriber stream adds. All streams share one queue.
+///
+/// A pod's join request stays queued until the operator sees the pod in the API server.
 const MAX_PENDING_JOINS_PER_STREAM: usize = 4096;
 
 /// An authenticated sidecar or node agent that receives membership updates.
@@ -98,11 +99,11 @@ struct MemberPodEntry {
 
 #[derive(Debug)]
 struct PendingAddressAck {
-    /// Deadline for the other members to acknowledge the new pod. Once the pod has been allowed to
-    /// start, this is the time of the next check for missing acknowledgements.
+    /// Time of the next check for missing acknowledgements. If the new pod is still waiting at that
+    /// time, it may start without them.
     due: Instant,
-    /// Addresses of the members that have not acknowledged the new pod, as last reported to that
-    /// pod. `None` while the pod is still waiting for permission to start.
+    /// Addresses of the members that have not acknowledged the new pod. The operator sends this
+    /// list to the pod and keeps the last version here. `None` until the pod is allowed to start.
     behind: Option<Vec<IpAddr>>,
 }
 
@@ -270,8 +271,8 @@ impl MembershipTopic {
             all.filter(|(applied, ..)| *applied < publisher.last_sequence())
                 .collect::<Vec<_>>()
         });
-        // Use one shared timer to recheck which members have not acknowledged each new pod. The
-        // member list is then scanned once per interval, not once per pod.
+        // Finding the members that have not acknowledged a new pod requires a scan of all members.
+        // All new pods share one timer, so that one scan per interval serves them all.
         if self.next_refresh <= now {
             self.next_refresh = now + LAGGING_MEMBERS_REFRESH_INTERVAL;
         }

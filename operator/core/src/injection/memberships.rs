@@ -19,11 +19,11 @@ pub struct PodMemberships<'a> {
     pub skipped: Vec<&'a GroupMember>,
 }
 
-/// Decides which of the GroupMembers that select a running pod take effect.
+/// Decides which GroupMembers apply to a running pod. `selecting` lists those that select the pod.
 ///
-/// Those that the pod was injected with always do. The rest are tried oldest first, and skipped if
-/// the pod cannot join their group. A misconfigured new GroupMember therefore cannot break the
-/// pod's existing groups.
+/// The GroupMembers that the pod was injected with always apply, so a misconfigured new one cannot
+/// break the pod's existing groups. The others are tried oldest first. Each is skipped if the pod
+/// cannot join its group.
 pub fn resolve_memberships<'a>(
     pod: &Pod,
     selecting: &[&'a GroupMember],

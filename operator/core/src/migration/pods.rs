@@ -23,8 +23,10 @@ use crate::list_utils::sorted_unique;
 const MIN_PROBE_ROUNDS: u32 = 3;
 /// Number of seconds without a probe response after which a peer counts as failed.
 const PROBE_TIMEOUT_SECONDS: u32 = 8;
-/// Age in seconds below which a pod counts as newly created. Once a migration step has lasted twice
-/// this long, it stops waiting for such pods, so that pod churn cannot block it.
+/// Maximum age of a "new" pod, in seconds.
+///
+/// Constant pod churn could block a migration step forever. The operator therefore stops waiting
+/// for new pods once the step has lasted twice this time.
 const NEW_POD_MAX_AGE_SECONDS: i64 = 15;
 /// Maximum age of a pod's status report. Older reports are ignored. During a migration, each pod
 /// reports every second.
@@ -45,11 +47,11 @@ pub fn target_step(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
     }
 }
 
-/// Returns the `direction` to put in the pods' configuration, normally the GroupMember's
+/// Returns the `direction` for the pods' configuration. This is normally the GroupMember's
 /// `spec.direction`.
 ///
-/// If that field turns encryption off, it must not take effect at once. The pods first go back
-/// through the migration steps, and use the group's direction (`Inherit`) until they are done.
+/// Encryption must be turned off gradually, by taking the migration steps in reverse. Until that is
+/// done, this function returns `Inherit`, so the pods follow the group's direction.
 pub fn direction_for_pod_config(group: &GetVpnGroup, member: &GroupMember) -> MemberDirection {
     match member.migration() {
         Some(status) if status.step.min(Bidirectional) > target_step(group, member) => {
@@ -188,8 +190,8 @@ impl MemberMigrationInputs<'_> {
         }
     }
 
-    /// Returns a message that lists the pods without a recent, matching status report. `predicate`
-    /// decides whether a report matches.
+    /// Checks that each pod has a recent status report that satisfies `predicate`. Returns a
+    /// message that lists the pods that fail the check.
     fn describe_pods_without_matching_report(
         &self,
         description: &str,
@@ -283,9 +285,9 @@ impl MemberMigrationInputs<'_> {
                 let Some(peer) = by_address.get(address) else {
                     continue;
                 };
-                // Pods probe their peers to test encrypted connectivity. Count only the failures
-                // that this GroupMember's pods report, so that other pods cannot roll back its
-                // migration.
+                // Pods probe their peers to test encrypted connectivity, and failed probes can roll
+                // back a migration. Unrelated pods must not be able to cause a rollback, so count
+                // only the probe failures that this GroupMember's pods report.
                 let pair = match problem {
                     MigrationProblem::NotAdopted { port, service }
                         if own_pods.contains(pod.uid) || own_pods.contains(peer.uid) =>

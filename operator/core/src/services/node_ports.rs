@@ -20,8 +20,9 @@ use crate::labels;
 
 /// Builds the flows that let a pod accept unencrypted NodePort and LoadBalancer traffic from nodes.
 ///
-/// The flows cover only the pod ports that such Services expose. They list the node addresses in
-/// `networks` (the CIDRs of the traffic rules), up to `MAX_NETWORKS_PER_FLOW`.
+/// The flows cover only the pod ports that such Services expose. `networks` holds the CIDRs of the
+/// traffic rules. A node address is included only if it lies in one of them. At most
+/// `MAX_NETWORKS_PER_FLOW` node addresses are included.
 pub fn build_node_port_bypass_flows<'a>(
     pod: &Pod,
     services: impl IntoIterator<Item = &'a Service>,
@@ -64,8 +65,9 @@ pub fn build_node_port_bypass_flows<'a>(
     flows
 }
 
-/// Returns the pod ports that `service` exposes outside the cluster. Empty for
-/// `externalTrafficPolicy: Local`, because nodes then apply no SNAT.
+/// Returns the pod ports that `service` exposes outside the cluster through the nodes' SNAT.
+///
+/// With `externalTrafficPolicy: Local`, nodes apply no SNAT, so the result is empty.
 fn exposed_ports(pod: &Pod, service: &Service) -> Vec<(ServiceProtocol, u16)> {
     let Some(spec) = &service.spec else {
         return Vec::new();

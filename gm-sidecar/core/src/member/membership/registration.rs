@@ -40,9 +40,9 @@ impl Membership {
         let receiver = self.receiver.as_ref();
         let behind = rekey_sa && receiver.is_some_and(|it| it.is_newer_than(&registration));
         let outdated = match &self.receiver {
-            // A response can be older than the last accepted rekey for two reasons. If a rekey
-            // overtook it in flight, reject it. Otherwise the key servers were restored from a
-            // backup, so accept it.
+            // Reject a response that is older than the last accepted rekey, but only if that rekey
+            // arrived during this registration. If the rekey arrived earlier, the old response
+            // means that the key servers were restored from a backup, and it must be accepted.
             Some(_) if rekey_sa => (behind && self.rekey_position() != self.position_at_attempt)
                 .then_some("the key server's response is older than the last rekey"),
             // A key server that has lost Raft quorum sends no Rekey SA and may have stale state.

@@ -4,11 +4,13 @@ use super::{AssignedSenderIds, CandidateKey, TrafficKeys};
 use crate::esp::{SenderId, SequenceNumbering, Spi};
 
 impl TrafficKeys {
-    /// Assigns a registration's Sender-IDs to its keys (`candidates`) and to all keys received
-    /// later.
+    /// Assigns the Sender-IDs from a registration to traffic keys.
     ///
-    /// This includes candidates that are already installed. All other installed keys keep their
-    /// Sender-IDs, even if the key server has since given those IDs to another member.
+    /// `candidates` holds the keys from that registration. They get the new IDs, even if they are
+    /// already installed. So do all keys received later.
+    ///
+    /// Other installed keys keep their old Sender-IDs, even if the key server has since given those
+    /// IDs to another member.
     pub(in crate::member) fn assign_sender_ids(
         &mut self,
         senders: AssignedSenderIds,
