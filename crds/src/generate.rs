@@ -74,11 +74,12 @@ fn add_standard_fields(properties: &mut Value, kind: Kind) {
     let version = format!("API version of this object: `{GROUP}/{VERSION}`.");
     properties["apiVersion"] = string_schema(version);
     properties["kind"] = string_schema(format!("`{kind}`."));
-    // CEL rules validate `metadata.name`, so the schema must declare it for their `fieldPath`.
+    // Some CEL rules validate `metadata.name` and use it as their `fieldPath`. The schema must
+    // therefore declare that field.
     //
-    // The API server rejects CEL rules on a name of unbounded length. `maxLength` only satisfies
-    // that check; the rules enforce shorter limits. The API server ignores `maxLength` unless
-    // `generateName` is declared too.
+    // The API server rejects CEL rules on a name of unbounded length. `maxLength` is set only to
+    // pass that check. The CEL rules enforce the real, shorter limits. `generateName` is declared
+    // because the API server otherwise ignores `maxLength`.
     let name = json!({ "type": "string", "maxLength": 253 });
     properties["metadata"] =
         json!({ "type": "object", "properties": { "generateName": name, "name": name } });

@@ -46,8 +46,8 @@ pub(crate) const POD_WAS_RUNNING_ENV_VAR: &str = "GETVPN_POD_WAS_RUNNING";
 /// time to obtain keys without dropping requests.
 const PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// How long a running pod may use plaintext while it waits for keys, if it joins a group in
-/// receive-only mode (`InboundOnly`).
+/// Grace period for a running pod that joins a group in receive-only mode (`InboundOnly`). During
+/// this period, the pod may use plaintext while it waits for keys.
 ///
 /// The period can be long, because a receive-only member sends plaintext even if it has keys.
 const MIGRATION_PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(3600);
@@ -197,9 +197,9 @@ pub async fn install_initial_firewall(
         host_has_nat: false,
         uplinks: Default::default(),
     };
-    // A running pod that joins a group may use plaintext while it waits for keys. Existing firewall
-    // rules mean that the pod joined earlier and the member is restarting, so it gets no grace
-    // period.
+    // A running pod that joins a group gets a grace period, in which it may use plaintext while it
+    // waits for keys. If firewall rules already exist, the pod joined earlier and its member
+    // process is just restarting. The grace period does not apply in that case.
     let is_joining = pod_env.was_running && matches!(firewall.is_active(), Ok(false));
     let closed = pod_env.failure_mode == FailureMode::FailClosed && !is_joining;
     let plan = TrafficPlan::for_unregistered_member(closed, Vec::new());

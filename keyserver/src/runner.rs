@@ -297,8 +297,9 @@ impl Runner {
         if self.has_saved_evictions && !self.core.is_restoring_evictions() {
             self.has_saved_evictions = false;
             let store = handle.store.clone();
-            // Delete the on-disk backup of member bans, which is no longer needed. Ignore the
-            // result: the store reports write errors separately, and the process then exits.
+            // The saved member bans (evictions) have been restored, so delete their on-disk backup.
+            // The result can be ignored. The store reports write errors separately, and such an
+            // error stops the process.
             tokio::spawn(async move { store.clear_saved_evictions().await });
         }
         while let Some(proposal) = self.core.poll_proposal() {
@@ -399,9 +400,9 @@ impl Runner {
     }
 }
 
-/// Returns `first`, followed by datagrams from `next`, up to [`MAX_DATAGRAM_BATCH_SIZE`] in total.
+/// Yields `first` and then datagrams from `next`, up to [`MAX_DATAGRAM_BATCH_SIZE`] in total.
 ///
-/// Stops calling `next` when the batch is full, so no datagram is lost.
+/// `next` is not called once the batch is full. An extra call would consume a datagram and lose it.
 fn take_datagram_batch<T>(first: T, next: impl FnMut() -> Option<T>) -> impl Iterator<Item = T> {
     std::iter::once(first)
         .chain(std::iter::from_fn(next))

@@ -66,10 +66,11 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
     }
 }
 
-/// Returns a short requeue delay while a migration between plaintext and encryption is in progress,
-/// or if its status has just changed.
+/// Returns the delay until the next reconciliation of a migration between plaintext and encryption.
 ///
-/// The requeue also retries a status update that [`write_if_changed`] skipped after a conflict.
+/// Returns a short delay if the migration is in progress or its status has just changed. Otherwise
+/// returns `None`. If [`write_if_changed`] skipped a status update after a conflict, the next
+/// reconciliation also retries that update.
 pub(crate) fn migration_requeue_delay(
     before: Option<&MigrationStatus>,
     after: Option<&MigrationStatus>,

@@ -44,8 +44,9 @@ struct LastAuthenticatedRekey {
     /// SHA-256 hashes of the message's datagrams.
     digests: Vec<[u8; 32]>,
     /// When the member last acknowledged this rekey, or `None` if the member rejected it.
-    /// Acknowledging a rejected rekey would make the key server assume that the member has the new
-    /// keys.
+    ///
+    /// A rejected rekey must never be acknowledged. The key server would wrongly assume that the
+    /// member has the new keys.
     acknowledged_at: Option<Instant>,
 }
 

@@ -32,8 +32,10 @@ pub struct SecurityAssociation {
 /// A proposal in an SA payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// The proposal number. When a member lists its supported transforms (SAg payload), it gives
-    /// proposals that belong together the same number (RFC 9838 §2.3.3).
+    /// The proposal number.
+    ///
+    /// In an SAg payload, which lists a member's supported transforms, related proposals share a
+    /// number (RFC 9838 §2.3.3).
     pub number: u8,
     /// The security protocol.
     pub protocol: ProtocolId,

@@ -15,8 +15,8 @@ use crate::ip::protocol;
 
 /// Maximum number of bytes returned by one receive call: the largest datagram or GRO batch.
 pub const MAX_RECEIVE_LEN: usize = 65_536;
-/// Packet count at which no further socket reads go into a receive buffer. One read can return
-/// several packets, so a buffer may end up with more.
+/// Soft limit on the number of packets in a receive buffer. At this limit, the buffer counts as
+/// full. The last socket read can exceed the limit, because one read can return several packets.
 pub const MAX_PACKETS_PER_BUFFER: usize = 256;
 /// Minimum packet size in bytes for a TCP segment to count as bulk traffic.
 const MIN_BULK_PACKET_LEN: usize = 1000;
@@ -68,10 +68,11 @@ pub struct DeliveryQueue {
     overrun: bool,
     /// Total number of buffers that have been dequeued and delivered.
     delivered: u64,
-    /// For each flow hash, the number of the last buffer that holds a packet of that flow.
+    /// Tracks which flows have queued packets. Indexed by flow hash.
     ///
-    /// Buffers are numbered from 1 in delivery order. A flow therefore has no queued packets once
-    /// `self.delivered` reaches its entry.
+    /// Buffers are numbered from 1 in delivery order. Each entry identifies the last buffer that
+    /// holds a packet of the flow. Once `self.delivered` reaches that number, the flow has no
+    /// queued packets.
     drained_after: Box<[u64]>,
     bypassing: Vec<Range<usize>>,
     free: Vec<ReceiveBuffer>,

@@ -94,9 +94,10 @@ fn format_quoted_packet_match(selector: &Selector) -> String {
         Family::V6 => ("ipv6", IPV6_OFFSETS),
     };
     let mut parts = vec![format!("meta nfproto {version}")];
-    // A rule for traffic between member pods has no addresses to match. Packets addressed to a
-    // member carry `MEMBER_TRAFFIC_MARK` instead. An ICMP error with that mark therefore quotes a
-    // packet from a member.
+    // A rule for traffic between member pods has no addresses to match. Instead, packets addressed
+    // to a member carry `MEMBER_TRAFFIC_MARK`. An ICMP error is addressed to the sender of the
+    // packet that it quotes. If the error has the mark, the quoted packet therefore came from a
+    // member.
     let between_members = selector.is_between_members();
     parts.extend(between_members.then(|| format!("meta mark {MEMBER_TRAFFIC_MARK:#x}")));
     for (offset, range) in [

@@ -14,7 +14,9 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::AddressRange;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
-/// Maximum size of a protected multicast range whose groups the member joins in advance. In a
+/// Size limit for joining multicast groups in advance.
+///
+/// If a protected multicast range has at most this many groups, the member joins all of them. In a
 /// larger range, the member joins a group only after an application does.
 const MAX_PREJOINED_MULTICAST_GROUPS: u128 = 16;
 
@@ -129,7 +131,8 @@ fn join_multicast_group(group: IpAddr, device: u32) -> std::io::Result<Socket> {
     }
 }
 
-/// Returns every multicast membership in the network namespace, with its user count.
+/// Returns every multicast membership in the network namespace, with the kernel's reference count
+/// for it.
 fn read_multicast_memberships() -> Vec<(MulticastMembership, usize)> {
     let mut found = parse_igmp(&fs::read_to_string("/proc/net/igmp").unwrap_or_default());
     found.extend(parse_igmp6(

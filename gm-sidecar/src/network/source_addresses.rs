@@ -11,8 +11,10 @@ use super::egress_map::EgressRoute;
 use super::host_routes::{overlaps, supernets};
 use super::routing_plan::{Route, RouteKind};
 
-/// Maximum size of the map from destination prefix to source address. If there are more prefixes,
-/// the longest are dropped and inherit their parent's source address.
+/// Maximum number of entries in the map from destination prefix to source address.
+///
+/// Above this limit, the most specific prefixes are omitted. Their destinations use the source
+/// address of the enclosing prefix.
 const MAX_DESTINATION_PREFIXES: usize = 1024;
 
 /// Maps destination prefixes to source addresses. Omits a prefix if its parent has the same source.
@@ -41,10 +43,12 @@ pub(super) fn build_source_address_map(
     sources.into_iter().take(MAX_DESTINATION_PREFIXES).collect()
 }
 
-/// Sets the preferred source address of each route into the TUN device, by looking up its
-/// destination in `sources`. Adds a more specific route if a subnet needs a different source.
+/// Sets the preferred source address of each route into the TUN device.
 ///
-/// A route is left unchanged if the policy does not protect traffic from the new source address.
+/// `sources` maps destination prefixes to source addresses. If such a prefix covers only part of a
+/// route, a more specific route is added for the prefix.
+///
+/// A route keeps its old source address if the policy does not protect traffic from the new one.
 pub(super) fn set_preferred_sources(
     routes: &mut Vec<Route>,
     sources: &BTreeMap<IpNet, IpAddr>,

@@ -63,8 +63,8 @@ pub(super) struct PolicyEnforcer {
     previous_counts: BTreeMap<String, u64>,
     /// Packet counts of the installed ruleset, as last read.
     current_counts: BTreeMap<String, u64>,
-    /// Sample `(source, destination)` pairs of flows whose destination matches a permit rule but
-    /// whose source does not.
+    /// Sample flows that match a permit rule's destination but not its source. Each is stored as
+    /// `(source, destination)`.
     unmatched: BTreeSet<(IpAddr, IpAddr)>,
     /// Hosts that sent protected traffic in plaintext.
     plaintext_sources: PlaintextSourceTracker,
@@ -170,8 +170,11 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Updates the key server ports to which the firewall allows the member's own (fwmarked)
-    /// packets. Does nothing if the firewall does not filter those packets by port.
+    /// Updates the firewall's list of key server ports.
+    ///
+    /// The member's own packets carry a firewall mark. The firewall can restrict marked packets by
+    /// destination port, and then uses this list. Without that restriction, this function does
+    /// nothing.
     pub(super) fn set_key_server_ports(&mut self, key_servers: &[SocketAddr]) {
         let ports = key_servers.iter().map(SocketAddr::port).collect();
         if let Some(known) = &mut self.firewall.restrict_mark_to_ports
@@ -285,8 +288,9 @@ impl PolicyEnforcer {
 
     /// Restores the firewall rules if another process changed them.
     ///
-    /// A deleted nftables table is reinstalled immediately, without inspection. Speed matters,
-    /// because only the routes block plaintext while the table is missing.
+    /// If the nftables table was deleted, the routes are the only remaining protection against
+    /// plaintext leaks. The table is then reinstalled immediately, without inspecting the rules
+    /// first.
     pub(super) fn restore_firewall(&mut self, change: Option<RulesetChange>) {
         if change != Some(RulesetChange::NatChainAdded) {
             if self.restore_count >= MAX_FIREWALL_RESTORES_PER_INTERVAL {
@@ -304,7 +308,8 @@ impl PolicyEnforcer {
         self.adapt_to_host_nat();
     }
 
-    /// Detects third-party NAT, adapts the firewall to it and exempts ESP from source NAT.
+    /// Checks whether another program has installed NAT rules on this host. Updates the firewall
+    /// settings to match, and exempts ESP from source NAT.
     fn adapt_to_host_nat(&mut self) {
         match sync_snat_exemption(&self.firewall.member, self.firewall.mark) {
             Ok(has_nat) => {

@@ -28,13 +28,14 @@ use crate::netfilter::set_elements::{
     ElementField, ElementValue, SetElementBatch, SetElementClient,
 };
 
-/// Maximum number of attempts to pick a random Service endpoint by rejection sampling. Each attempt
-/// succeeds more than half the time. Stopping at this limit therefore skews load balancing by less
-/// than 0.1%.
+/// Maximum number of attempts to pick a random Service endpoint by rejection sampling.
+///
+/// If all attempts fail, a fallback picks from a subset of the endpoints. Each attempt succeeds
+/// more than half the time, so the fallback skews load balancing by less than 0.1%.
 const MAX_ENDPOINT_SELECTION_ATTEMPTS: usize = 10;
 
-/// Base-2 logarithm of the smallest capacity of the load-balancing rules. The rules always have
-/// room for 16 endpoints per Service, so most Services can scale up without a rule change.
+/// Minimum capacity of the load-balancing rules: `2^4` (16) endpoints per Service. This lets most
+/// Services scale up without a rule change.
 const MIN_ENDPOINT_CAPACITY_LOG2: u32 = 4;
 
 /// Kind of Service address: `(IP version, is_node_port)`. Each kind has its own nftables maps and
@@ -44,7 +45,8 @@ type ServiceFrontendKind = (Family, bool);
 /// Inputs from which the Service table's rules are generated.
 #[derive(Clone, Default, PartialEq)]
 struct ServiceRuleParams {
-    /// Number of endpoints per Service that the rules support (log2), by kind of Service address.
+    /// Capacity of the load-balancing rules for each kind of Service address. A value of `n` allows
+    /// up to `2^n` endpoints per Service.
     capacity_log2: BTreeMap<ServiceFrontendKind, u32>,
     service_networks: BTreeSet<IpNet>,
 }
@@ -232,7 +234,9 @@ impl ServiceRuleParams {
             let _ = writeln!(lookups, "{condition}{key} vmap @{kind}_targets");
         }
         let mut unknown = String::new();
-        // Add the NAT chain only if needed. NAT enables conntrack, which slows down every packet.
+        // NAT enables conntrack, which slows down every packet. Omit the NAT chain if it would have
+        // no Service lookup rules.
+        //
         // The chain runs after a service mesh's redirect rules, which have priority -100.
         if !lookups.is_empty() {
             let _ = writeln!(
@@ -248,8 +252,9 @@ impl ServiceRuleParams {
                 "{ip} daddr {network} {ip} daddr != @passed_{version} meta mark != {mark:#x} counter drop"
             );
         }
-        // Drop packets to unknown Service IPs. The node may already know a new Service and would
-        // forward these packets unencrypted.
+        // The node can learn of a new Service before this pod does. It would then forward the pod's
+        // packets to that Service unencrypted. To prevent this, drop packets to unknown Service
+        // IPs.
         if !self.service_networks.is_empty() {
             let _ = writeln!(
                 text,

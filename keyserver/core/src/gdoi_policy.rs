@@ -47,8 +47,8 @@ fn to_gdoi_esp_transform(encryption: EspEncryption) -> EspTransform {
     use AesKeyLength::{Aes128, Aes256};
     use HashAlgorithm::{Sha1, Sha256};
     match encryption {
-        // Map ChaCha20-Poly1305 arbitrarily. A GDOI group never uses this cipher, because GDOI
-        // defines no transform for it.
+        // GDOI defines no transform for ChaCha20-Poly1305, so a GDOI group never uses that cipher.
+        // The transform returned for it is only a placeholder.
         EspEncryption::Aes256Gcm | EspEncryption::ChaCha20Poly1305 => EspTransform::AesGcm(Aes256),
         EspEncryption::Aes128Gcm => EspTransform::AesGcm(Aes128),
         EspEncryption::Aes256CbcSha256 => EspTransform::AesCbc(Aes256, Sha256),

@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 
 /// ID type of a metadata entry that holds a certificate's expiry time.
 ///
-/// Metadata about a member is stored as extra entries in its list of alternative names, because
-/// every key server release preserves that list. The entries have private-use IKE ID types (RFC
-/// 7296 §3.5), with which no member can authenticate.
+/// Each member has a list of alternative names, which every key server release preserves. Metadata
+/// about the member is stored as extra entries in that list, so that no release discards it. These
+/// entries have private-use IKE ID types (RFC 7296 §3.5). A member cannot authenticate with such a
+/// type.
 const ID_TYPE_CERTIFICATE_EXPIRY: u8 = 201;
 
 /// Marker for a member that registered over GDOI. It is stored in the member's list of alternative
@@ -32,8 +33,8 @@ pub struct MemberIdentity {
     /// Text form, used for display and pattern matching. It is replicated so that all key servers
     /// show the same text.
     ///
-    /// Comparisons ignore this field. A certificate subject has several spellings, and an evicted
-    /// member must not rejoin under a different spelling.
+    /// Comparisons ignore this field, because one certificate subject can have several text forms.
+    /// If the text were compared, an evicted member could rejoin under another form.
     text: String,
 }
 
@@ -112,8 +113,11 @@ impl MemberIdentity {
         }
     }
 
-    /// Wraps a certificate's expiry time in a `MemberIdentity`, so that it can be stored in the
-    /// member's list of alternative names. `not_after` is in UNIX seconds.
+    /// Creates a metadata entry that holds a certificate's expiry time. `not_after` is in UNIX
+    /// seconds.
+    ///
+    /// Metadata is stored in the member's list of alternative names. That list holds
+    /// `MemberIdentity` values, so the entry has this type although it is not a real identity.
     pub fn from_certificate_expiry(not_after: i64) -> Self {
         let seconds = u64::try_from(not_after).unwrap_or(0);
         Self {
@@ -140,8 +144,10 @@ impl MemberIdentity {
         }
     }
 
-    /// Creates the marker that is added to a member's alternative names if its credentials also
-    /// work for GDOI. Such a member may have obtained the GDOI KEK in an earlier registration.
+    /// Creates the marker for a member whose credentials also work for GDOI. The marker is stored
+    /// in the member's list of alternative names.
+    ///
+    /// Such a member may have registered over GDOI earlier, and so may know the GDOI KEK.
     pub(crate) fn new_gdoi_capable_marker() -> Self {
         Self {
             id_type: HAS_GDOI_CREDENTIALS_MARKER,
@@ -223,8 +229,8 @@ impl fmt::Display for MemberIdentity {
 /// Formats the value of an ID payload, without its type, as printable text or as `0x`-prefixed hex.
 fn format_id_value(identification: &Identification) -> String {
     if identification.id_type == IdType::KEY_ID {
-        // Print a key ID as text even if it is four bytes long and so looks like a numeric group
-        // ID.
+        // A four-byte key ID looks like a numeric group ID, but must not be formatted as a number
+        // here. Format it like any other key ID.
         return match std::str::from_utf8(&identification.data) {
             Ok(text) if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()) => {
                 text.to_owned()

@@ -21,8 +21,8 @@ pub const REKEY_KEYING_MATERIAL_LEN: usize = 36 + 32;
 /// Length in bytes of a GDOI KEK: the IV and key for AES-256-CBC.
 const GDOI_KEK_LEN: usize = 16 + 32;
 
-/// Generates the keying material for a new Rekey SA. If GDOI is enabled, appends the previous SA's
-/// GDOI KEK.
+/// Generates the keying material for a new Rekey SA. If GDOI is enabled, the material also holds a
+/// new GDOI KEK, followed by the KEK of the `previous` SA.
 pub fn generate_for_rekey_sa(
     policy: &GroupPolicy,
     previous: Option<&RekeySa>,

@@ -23,8 +23,9 @@ use crate::{certificates, messages};
 
 /// Maximum number of authenticated Raft connections.
 ///
-/// At the limit, a new connection is accepted only if some other IP address has more connections
-/// than the new client's address. One of those connections is then closed.
+/// At the limit, the listener looks for an IP address with more connections than the new client's
+/// address. It closes one of those connections to make room. If there is no such address, it
+/// rejects the new client.
 const MAX_CONNECTIONS: usize = 128;
 /// Maximum number of concurrent TLS handshakes.
 ///
@@ -160,9 +161,9 @@ async fn accept_tls_connection<A: Application>(
     let acceptor = TlsAcceptor::from(tls.borrow_and_update().clone());
     configure_socket(&stream);
     let reason = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        // Accept only key server certificates, which have the `serverAuth` key usage. Admin API
-        // clients use the same CA. With Raft access, they could choose the group's keys, which must
-        // stay secret from them.
+        // The same CA issues certificates to key servers and to admin API clients. Admin clients
+        // must not learn the group's keys, but Raft access would let them choose those keys.
+        // Therefore accept only key server certificates, which have the `serverAuth` key usage.
         Ok(Ok(stream))
             if certificates::allows_server_auth(stream.get_ref().1.peer_certificates()) =>
         {

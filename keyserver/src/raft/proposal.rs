@@ -1,4 +1,5 @@
-//! Proposes Raft commands from any key server, forwarding them to the leader if necessary.
+//! Proposes Raft commands. A key server that is not the Raft leader forwards its commands to the
+//! leader.
 
 use std::time::Duration;
 

@@ -132,10 +132,10 @@ async fn get_pod_if_using_node_agent(
     Ok(object.filter(uses_node_agent))
 }
 
-/// Falls back to an HTTP request through a port forward if `result` is an RBAC error from accessing
-/// the pod's node agent. Otherwise returns `result` unchanged.
+/// Retries a request through a port forward if RBAC denied access to the pod's node agent.
 ///
-/// The request goes to `path` on the pod. It is a POST if `body` is set.
+/// `result` is the outcome of the first attempt, and is returned as is in all other cases. The
+/// retry is an HTTP request to `path` on the pod. It is a POST if `body` is set.
 pub async fn retry_by_port_forward(
     result: Result<String, ClusterError>,
     connection: &Connection,

@@ -29,8 +29,9 @@ pub struct GroupValidation<'a> {
     pub host: Option<&'a GetVpnGroup>,
     /// The validated group, or the validation errors.
     ///
-    /// A group with `externalKeyServers` gets its policy from those servers, so this is `Err` even
-    /// if the group is valid. Each of its SecurityAssociations, if any, is listed as rejected.
+    /// A group with `externalKeyServers` gets its policy from those servers, so the operator has no
+    /// policy to put here. This field is then `Err` even if the group is valid. The error list has
+    /// a rejection for each of the group's SecurityAssociations, and may be empty.
     pub outcome: Result<ValidatedGroup<'a>, Vec<Rejection>>,
     /// The accepted GroupMembers.
     pub members: Vec<&'a GroupMember>,

@@ -247,8 +247,10 @@ pub fn build_disallow_namespace_patch(group: &GetVpnGroup, namespace: &str) -> O
     Some(build_allowed_namespaces_patch(group, &allowed))
 }
 
-/// Builds a merge patch for `allowedNamespaces`. The patch replaces the whole list, so it includes
-/// `resourceVersion` to fail on a concurrent change.
+/// Builds a merge patch for `allowedNamespaces`.
+///
+/// A merge patch replaces the whole list, which could overwrite a concurrent change. The patch
+/// includes `resourceVersion`, so that the API server rejects it in that case.
 fn build_allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value {
     json!({
         "metadata": { "resourceVersion": group.metadata.resource_version },
@@ -256,8 +258,8 @@ fn build_allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value
     })
 }
 
-/// Builds an additional NetworkPolicy that allows getvpn's encrypted packets for the pods that
-/// `policy` isolates. An owner reference makes Kubernetes delete it together with `policy`.
+/// Builds an additional NetworkPolicy for the pods that `policy` isolates. The new policy allows
+/// getvpn's encrypted packets. It is owned by `policy`, so Kubernetes deletes both together.
 pub fn build_vpn_traffic_policy_with_owner_ref(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let mut transport = build_vpn_traffic_policy(policy, &VpnTrafficPolicyOptions::default())?;
     let transport_labels = transport.metadata.labels.insert(labels::for_operator());

@@ -48,8 +48,9 @@ pub const SERVING_CERT_SECRET_NAME: &str = "getvpn-operator-serving";
 pub const RULES: &[Rule] = &[
     // Permissions on the custom resources.
     Rule {
-        // Deleting a namespace can remove the operator's Role before the GetVpnGroups are gone. A
-        // ClusterRole lets the operator still remove their finalizers.
+        // When a namespace is deleted, Kubernetes may delete the operator's Role before the
+        // GetVpnGroups. The operator must still be able to remove the groups' finalizers, so this
+        // permission is in a ClusterRole.
         scope: Scope::Cluster,
         group: "getvpn.dev",
         resources: &["getvpngroups"],

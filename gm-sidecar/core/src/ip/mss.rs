@@ -82,8 +82,8 @@ fn clamp_mss_option(transport: &mut [u8], at: usize, limit: u16, round: bool) ->
     }
     let after = limit.to_be_bytes();
     transport[at..at + 2].copy_from_slice(&after);
-    // Byte-swap the old and new MSS for the checksum update if the field is at an odd offset. Such
-    // a field straddles two 16-bit checksum words.
+    // At an odd offset, the MSS field straddles two 16-bit checksum words. The checksum update then
+    // needs the old and new values byte-swapped.
     let (before, after) = if at.is_multiple_of(2) {
         (before, after)
     } else {

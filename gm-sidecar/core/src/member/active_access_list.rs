@@ -35,9 +35,11 @@ pub(super) struct ActiveAccessList {
     entries: Vec<AccessListEntry>,
     /// Flows that this member decrypts but does not encrypt.
     ///
-    /// Members switch to a new access list at slightly different times, so peers may encrypt flows
-    /// that this member's list does not cover. Adding those flows to `entries` would make the
-    /// firewall allow their return traffic as plaintext.
+    /// Members switch to a new access list at slightly different times. A peer may therefore
+    /// encrypt a flow that this member's list does not cover.
+    ///
+    /// Such flows are kept out of `entries`, because the firewall also applies an entry to return
+    /// traffic. It would then allow the return traffic as plaintext.
     pub(super) inbound_only: Vec<Selector>,
     /// The access list that peers may be using during a policy change. This is the new list until
     /// this member switches, and the old list afterwards.
@@ -88,7 +90,7 @@ impl ActiveAccessList {
         });
     }
 
-    /// Switches to a new access list immediately. Peers switch later, at the given time.
+    /// Switches to a new access list immediately, although the peers do not switch until `at`.
     ///
     /// This member stops sending plaintext for flows that now require encryption. It accepts
     /// plaintext for those flows until the peers have switched.
@@ -169,7 +171,8 @@ impl ActiveAccessList {
 
     /// Returns the access list as entries for the kernel to enforce.
     ///
-    /// For protected flows, `outbound` enables encryption and `inbound` rejects incoming plaintext.
+    /// Both flags apply to protected flows. If `outbound` is set, outgoing packets are encrypted.
+    /// If `inbound` is set, incoming plaintext is rejected.
     pub(super) fn kernel_policy_entries(
         &self,
         group_id: u32,
@@ -230,8 +233,9 @@ fn merge_access_lists(ours: &[Rule], other: &[Rule]) -> (Vec<AccessListEntry>, V
         if !complete {
             parts.push(entry(rule.selector.clone(), false));
         }
-        // The rule was split into narrower entries, followed by a catch-all for the whole rule.
-        // Remove the entries directly before the catch-all that have the same effect as it.
+        // `parts` holds the entries for subsets of the rule, and ends with a catch-all for the
+        // whole rule. The entry just before the catch-all is redundant if both have the same
+        // effect. Keep removing such entries.
         if let Some(rest) = parts.pop() {
             while parts
                 .last()

@@ -27,8 +27,11 @@ use crate::state::membership::Member;
 /// Clock skew below this threshold is harmless and is ignored.
 const CLOCK_SKEW_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Time after a rekey during which the key server ignores members whose anti-replay clock is ahead,
-/// in milliseconds. They may still be correcting their clocks.
+/// Minimum time between a rekey and the next resync of the anti-replay clock (pseudotime), in
+/// milliseconds.
+///
+/// A member whose clock is ahead normally triggers a resync. Just after a rekey, however, the
+/// member may still be correcting its clock.
 const PSEUDOTIME_RESYNC_COOLDOWN_MS: u64 = 30_000;
 
 /// The wall clock, extrapolated with the monotonic clock between readings.
@@ -113,7 +116,7 @@ impl KeyServer {
     }
 
     /// Responds to a member's pseudotime query. The query may also ask whether the member is still
-    /// registered. Returns `false` for any other datagram.
+    /// registered. Returns `false` if `datagram` is not a pseudotime query.
     pub(super) fn handle_pseudotime_query(
         &mut self,
         now: Instant,

@@ -32,8 +32,9 @@ pub struct SigningKeyAnnouncement {
     pub first_rekey: u64,
     /// The time after which all members are assumed to have the next signing key.
     ///
-    /// The old traffic keys expire by then. A member can only get new ones from a rekey or a
-    /// registration, and both carry the signing key.
+    /// The old traffic keys expire by this time, so every member needs new ones. New traffic keys
+    /// arrive only in a rekey or a registration response. Both messages also carry the next signing
+    /// key.
     pub until: LogTime,
     /// Registration IDs of the members that have not confirmed the next signing key.
     pub unaware: BTreeSet<u64>,

@@ -131,8 +131,11 @@ impl ConnectionTask {
         }
     }
 
-    /// Makes `current` available for requests, and keeps replacing it before it expires. Returns
-    /// the close reason once a connection closes without a replacement.
+    /// Makes the connection `current` available for requests, and replaces each connection before
+    /// it expires.
+    ///
+    /// Runs until a connection closes before it has been replaced. Returns the reason why it
+    /// closed.
     async fn maintain_connection(&mut self, mut current: AuthenticatedConnection) -> String {
         loop {
             self.backoff = INITIAL_BACKOFF;

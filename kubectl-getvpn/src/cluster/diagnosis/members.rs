@@ -71,9 +71,10 @@ pub(super) fn check<'a>(
         let mut recorder = FindingRecorder::new("Pod", pod, findings);
         match Report::deserialize(json) {
             Ok(report) => {
-                // Members list the senders of dropped packets in `lastOffenders`, which allows old
-                // drops to be ignored. Older releases lack the field. Look for it in the raw JSON,
-                // because `Report` parses a missing list as empty.
+                // A member lists the senders of dropped packets in `lastOffenders`. The diagnosis
+                // uses that list to ignore old drops. Older releases do not report the field, and
+                // `Report` parses a missing list as empty. Check the raw JSON to distinguish the
+                // two cases.
                 let lists_senders =
                     array_items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
                 check_report(&report, &mut recorder);

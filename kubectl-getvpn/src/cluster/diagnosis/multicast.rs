@@ -11,8 +11,8 @@ use super::finding::{Finding, FindingRecorder};
 
 /// Maximum expected difference between the arrival times of one multicast rekey at two members.
 const MAX_REKEY_ARRIVAL_SKEW_SECONDS: f64 = 60.0;
-/// A member that has registered this many times without accepting any rekey is assumed not to
-/// receive multicast.
+/// Threshold for detecting that multicast does not reach a member. The member must have registered
+/// this many times without accepting any rekey.
 const REGISTRATIONS_WITHOUT_REKEY_THRESHOLD: u64 = 3;
 
 pub(super) fn check(group: &GetVpnGroup, reports: &[(&str, Report)], findings: &mut Vec<Finding>) {

@@ -33,9 +33,9 @@ struct ImportedGroup<'a> {
     servers: Vec<(&'a Device, &'a GdoiGroupBlock, &'a ServerLocalBlock)>,
     /// Key server addresses, indexed by StatefulSet ordinal. An unknown address is `None`.
     addresses: Vec<Option<IpAddr>>,
-    /// The group's ACLs, split into the permit rules that the key server sends over GDOI and the
-    /// deny rules that each router configures locally. `None` unless Cisco routers will join the
-    /// group.
+    /// The group's ACLs, split into permit rules and deny rules. The key server sends the permit
+    /// rules over GDOI. The deny rules are configured locally on each router. `None` unless Cisco
+    /// routers will join the group.
     split: Option<routers::PermitAndDenyRules>,
 }
 

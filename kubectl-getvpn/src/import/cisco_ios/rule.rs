@@ -116,9 +116,9 @@ pub(super) enum AclRole {
 
 /// Expands an ACL's entries to rules.
 ///
-/// Unsupported match conditions never lead to more plaintext. A `permit` entry is imported without
-/// the unsupported condition. A `deny` entry is dropped entirely. Both cases are reported in
-/// `notes`.
+/// An entry may have a match condition that getvpn does not support. If it is a `permit` entry, it
+/// is imported without that condition. If it is a `deny` entry, it is omitted. Neither case allows
+/// more plaintext than the original ACL. Both cases are reported in `notes`.
 pub(super) fn expand_acl(
     device: &Device,
     list: &AccessList,

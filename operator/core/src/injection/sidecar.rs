@@ -65,7 +65,7 @@ pub struct OperatorIdentity {
 /// The mechanism that provides `/dev/net/tun` to the sidecar.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum TunDeviceSource {
-    /// The node's `/dev/net/tun` is mounted. Needs no preparation of the node.
+    /// The sidecar mounts the node's `/dev/net/tun` as a hostPath volume. The node needs no setup.
     #[default]
     HostPath,
     /// A device plugin provides the TUN device under this resource name. No hostPath volume is
@@ -306,9 +306,9 @@ pub(super) fn build_container(
 
 /// Returns the Linux capabilities that the sidecar needs.
 ///
-/// ESP without UDP encapsulation needs `NET_RAW`. A group with external key servers always needs
-/// `NET_RAW`, because its encapsulation is unknown. Such a group also needs `NET_BIND_SERVICE` to
-/// bind a port below 1024.
+/// Raw ESP (without UDP encapsulation) requires `NET_RAW`. The operator does not know whether
+/// external key servers will select raw ESP, so their members always get `NET_RAW`. Those members
+/// also get `NET_BIND_SERVICE`, to bind a port below 1024.
 fn required_capabilities(
     members: &[&GroupMember],
     catalog: &ResourceIndex<'_>,

@@ -25,7 +25,8 @@ use crate::{labels, names};
 pub struct ConflictingObject {
     pub kind: String,
     pub name: String,
-    /// The group that needs the conflicting name. `None` if the operator needs the name for itself.
+    /// The group for which the operator tried to create the object. `None` if the object was for
+    /// the operator itself.
     pub group: Option<String>,
 }
 

@@ -86,9 +86,9 @@ pub enum WaitReason {
 pub fn plan_rollout(group: &str, goal: &RolloutGoal, observed: &ObservedKeyServers) -> RolloutPlan {
     let Some(set) = &observed.set else {
         return RolloutPlan {
-            // The StatefulSet does not exist, but volumes from an earlier one may. Start a key
-            // server for each of them, because the stored Raft cluster may need them all for a
-            // quorum. Any surplus servers are later removed one at a time.
+            // The StatefulSet does not exist, but an earlier one may have left volumes behind. The
+            // Raft cluster stored on those volumes may need all of them for a quorum, so start one
+            // key server per volume. Surplus servers are later removed one at a time.
             replicas: goal.replicas.max(goal.retained_replicas),
             step: RolloutStep::Wait(WaitReason::StatefulSet),
         };
@@ -207,9 +207,9 @@ fn plan_pod_replacement(
         };
     }
     let Some(cluster) = cluster else {
-        // Wait for Raft to elect a leader. If that takes too long, replace a pod that is both
-        // outdated and unready. The old pod template may be the cause, and deleting an unready pod
-        // cannot reduce availability.
+        // Wait for Raft to elect a leader. If that takes too long, the old pod template may be
+        // preventing the election. In that case, replace a pod that is both outdated and unready.
+        // Deleting an unready pod cannot reduce availability.
         let first = outdated.iter().find_map(|ordinal| {
             let pod = pods.get(ordinal)?;
             let idle = pod.state != PodState::Ready;
@@ -278,8 +278,8 @@ fn find_server_missing_from_raft(goal: &RolloutGoal, cluster: &RaftCluster) -> O
 
 /// Plans a Raft leadership transfer. Returns `Wait` if no successor has caught up with the log.
 ///
-/// The successor must normally be a voter. Two key servers run as one voter and one learner, so in
-/// that case the learner qualifies and becomes the voter.
+/// The successor must normally be a voter. The exception is a cluster of two key servers, which has
+/// one voter and one learner. There, the learner takes over and becomes the voter.
 fn plan_leader_transfer(cluster: &RaftCluster, primary: usize) -> RolloutStep {
     let single_voter = cluster.voters().count() == 1;
     let has_successor = cluster.members.iter().any(|member| {

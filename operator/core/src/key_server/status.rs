@@ -120,9 +120,9 @@ pub fn was_bootstrapped(status: &GetVpnGroupStatus) -> bool {
 /// Returns the Raft cluster ID to store in the group's status, and the number of times that the
 /// Raft state has been lost.
 ///
-/// Key servers that lose all state bootstrap a cluster with a new ID. That counts as a loss only
-/// once the new cluster serves the group and no key server reports the old ID. A single server with
-/// another ID may just have an empty or wrong volume.
+/// Key servers that lose all state bootstrap a cluster with a new ID. A new ID alone does not prove
+/// a loss, because one server may just have an empty or wrong volume. A loss is counted once the
+/// new cluster serves the group and no key server reports the old ID.
 fn raft_cluster_id_and_loss_count(
     inputs: &GroupStatusInputs<'_>,
     previous: Option<&KeyServersStatus>,
@@ -288,10 +288,11 @@ fn build_keys_status(view: &GroupStatus, previous: Option<&KeysStatus>, now: &Ti
     }
 }
 
-/// Returns whether a generated signing key is at least `days` old. Zero disables rotation.
+/// Returns whether a generated signing key is at least `days` old. If `days` is 0, rotation is
+/// disabled.
 ///
-/// The key's age comes from `known`, the group's `status.signingKey`. Returns false if that status
-/// does not describe the key in use, whose fingerprint is `active`.
+/// `known` is the group's `status.signingKey`, which records the key's creation time. `active` is
+/// the fingerprint of the key in use. Returns `false` unless both refer to the same key.
 pub fn is_signing_key_rotation_due(
     known: &SigningKeyStatus,
     days: i32,

@@ -19,7 +19,8 @@ pub(super) enum BodyError<E> {
     /// The client did not send the body before the deadline.
     #[error("timed out reading the request body")]
     TimedOut,
-    /// The server's request buffer is full, and this client has buffered the most bytes.
+    /// The server's memory limit for request bodies was exceeded. This request fails because its
+    /// client has the most bytes buffered.
     #[error("cannot read the request body: concurrent requests exceed the server's buffer limit")]
     BufferFull,
     #[error(transparent)]

@@ -139,8 +139,10 @@ impl Registration {
     /// Installs the registration's Rekey SA in `receiver`, which processes rekey messages. On
     /// error, `receiver` is unchanged.
     ///
-    /// An existing receiver is normally updated in place. It is recreated if the registration comes
-    /// from different key servers, or if the key servers rolled back to an older state (`behind`).
+    /// An existing receiver is normally updated in place. It is recreated if the registration
+    /// changes the protocol or the GDOI KEK, because the key servers may not be those of the
+    /// previous registration. It is also recreated if `behind` is set, which means that the key
+    /// servers rolled back to an older state.
     pub(super) fn install_rekey_sa(
         &mut self,
         now: Instant,

@@ -1,4 +1,5 @@
-//! Applies new settings to a running membership and re-registers if necessary.
+//! Applies new settings to a running group membership. Some changes, such as a new identity or
+//! certificate, make the member re-register.
 
 use std::time::{Duration, Instant};
 
@@ -68,8 +69,9 @@ impl Membership {
             // certificate.
             self.session = None;
             self.pending_connect = None;
-            // Re-register, because the key server excludes the member when the old certificate
-            // expires. Add jitter, because many members may renew at once.
+            // Re-register with the new certificate. Otherwise the key server would exclude this
+            // member when the old certificate expires. Add jitter, because many members may renew
+            // their certificates at once.
             self.register_with_jitter(now, RegistrationReason::CertificateRenewed, entropy);
         }
         false

@@ -13,8 +13,8 @@ pub const REASON_KEY_SERVER_MISMATCH: &str = "KeyServerMismatch";
 /// Condition type: rekeys happen on schedule.
 pub const CONDITION_KEYS_CURRENT: &str = "KeysCurrent";
 
-/// Fraction of the group's Sender-IDs in use at which the status reports `SenderSpaceLow`, in
-/// tenths (9 means 90%).
+/// Sender-ID usage threshold, in tenths (9 means 90%). The status reports `SenderSpaceLow` once
+/// this share of the group's Sender-IDs is in use.
 const SENDER_ID_USAGE_THRESHOLD_TENTHS: u64 = 9;
 /// Grace period before a late rekey is reported as overdue, in milliseconds. It leaves time for a
 /// Raft leader election.
