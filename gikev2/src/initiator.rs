@@ -188,8 +188,10 @@ impl Initiator {
             RetransmitAction::Wait => {}
             RetransmitAction::Resend => {
                 // If the only IKE_SA_INIT response so far was an error, give up so that the member
-                // can try another key server. The error is unauthenticated, but trusting it adds no
-                // risk. An attacker could also break the handshake by forging a success response.
+                // can try another key server.
+                //
+                // The error is unauthenticated and could be forged. An attacker gains nothing from
+                // this, because a forged success response would also break the handshake.
                 let unauthenticated_error = match &mut self.state {
                     State::SaInit(sa_init) => sa_init.unauthenticated_error.take(),
                     _ => None,
@@ -326,9 +328,10 @@ impl Initiator {
         let datagrams = schedule
             .seal(&header, &chain, fragment_size)
             .map_err(encode_error)?;
-        // Prepare a copy in small fragments, in case the path MTU is low. The peer copies the
-        // request's fragment size, so this also helps a short request that has a long response.
-        // Skip INFORMATIONAL exchanges, in which both messages are short.
+        // Prepare a second copy of the request in small fragments, in case the path MTU is low. The
+        // peer uses the request's fragment size for its response. Even a short request therefore
+        // needs this copy if the response is long. Skip INFORMATIONAL exchanges, in which both
+        // messages are short.
         let small_fragments = if fragmentation && exchange != ExchangeType::INFORMATIONAL {
             schedule.seal_small_fragments(&header, &chain, &datagrams)
         } else {

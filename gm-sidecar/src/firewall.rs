@@ -50,8 +50,10 @@ const BYPASS_COUNTER_PREFIX: &str = "bypass_";
 /// has a policy.
 const FAIL_OPEN_COUNTER_PREFIX: &str = "exposed_";
 
-/// Name prefix of the nftables sets and counters for packets that go to a protected destination
-/// unencrypted, because the access list does not cover their source address.
+/// Name prefix of the nftables sets and counters for packets with an unmatched source address.
+///
+/// Such a packet has a protected destination, but the access list does not cover its source. It is
+/// therefore sent unencrypted.
 const UNMATCHED_SOURCE_NAME_PREFIX: &str = "unmatched_";
 
 /// A member's firewall settings. The nftables rules are generated from these settings and the
@@ -109,8 +111,11 @@ impl Firewall {
     }
 
     /// Returns the number of nftables verdicts (such as `accept` or `drop`) in the rules for
-    /// `plan`. A different count in the kernel shows that the rules were changed. This check is
-    /// used when no earlier `nft list` output is available for comparison.
+    /// `plan`.
+    ///
+    /// The member normally detects rule changes by comparing `nft list` output with an earlier
+    /// listing. If it has no earlier listing, it compares this number with the number of verdicts
+    /// in the kernel.
     pub fn verdict_count(&self, plan: &TrafficPlan) -> usize {
         count_verdicts(&self.build_ruleset(plan))
     }
@@ -161,9 +166,10 @@ pub struct TableSnapshot {
     /// Packet count per counter since the rules were last replaced. [`is_drop_counter`] identifies
     /// the drop counters.
     pub counters: BTreeMap<String, u64>,
-    /// Sample `(source, destination)` addresses of packets that went to a protected destination
-    /// unencrypted, because the access list does not cover their source. See
-    /// [`is_unmatched_source_counter`].
+    /// Sample `(source, destination)` addresses of packets with an unmatched source.
+    ///
+    /// These packets had a protected destination, but the access list does not cover their source.
+    /// They were therefore sent unencrypted. See [`is_unmatched_source_counter`].
     pub unmatched: Vec<(IpAddr, IpAddr)>,
     /// Hosts that recently sent protected traffic in plaintext.
     pub plaintext_sources: Vec<PlaintextSource>,

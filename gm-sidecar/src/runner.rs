@@ -44,9 +44,11 @@ pub use handover::{Handover, HandoverState};
 pub(crate) use start::check_interfaces_and_install_firewall;
 pub use start::{RunError, install_fallback_firewall, install_initial_firewall, run};
 
-/// Number of timer ticks for which encryption continues after a policy change switches flows to
-/// plaintext. Their packets may still be queued in the TUN device. The first tick can come at any
-/// moment, so a full interval takes two.
+/// Number of timer ticks allowed for draining the TUN device.
+///
+/// When a policy change switches a flow to plaintext, some of its packets may still be queued in
+/// the TUN device. The member keeps encrypting them for this many ticks. The first tick can come
+/// immediately, so two ticks are needed to wait at least one full interval.
 const TUN_DRAIN_TICKS: u8 = 2;
 
 /// Delay for batching firewall and route updates while the firewall blocks all traffic.

@@ -57,8 +57,8 @@ pub struct NftablesTables {
 /// Identity and join state of a member's pod.
 #[derive(Default)]
 pub(crate) struct PodInfo {
-    /// The pod's `namespace/name`. Service session affinity hashes it, so that pods spread across
-    /// the endpoints.
+    /// The pod's `namespace/name`. If a Service has session affinity, the pod hashes this name to
+    /// select an endpoint. This spreads the pods across the endpoints.
     pub(crate) name: String,
     /// The pod's UID, if the node agent runs the member.
     pub(crate) uid_on_node: Option<String>,
@@ -75,8 +75,8 @@ struct TablesState {
     replicas: BTreeMap<u32, GroupReplica>,
     /// Services listed in the configuration.
     configured_services: FeedState,
-    /// IDs of the groups whose policy has a rule for traffic between any two members. Such a rule
-    /// needs the member addresses in nftables.
+    /// IDs of the groups whose policy has a member-to-member rule. To match packets against such a
+    /// rule, nftables needs the addresses of the group's members.
     member_to_member_groups: BTreeSet<u32>,
     /// Whether this pod may send hellos (address announcements) and connectivity probes to other
     /// members. They must be encrypted, so this is false until encryption works.
@@ -208,8 +208,9 @@ impl NftablesTables {
     pub(crate) fn start(&self, config: &Config, health: Health) -> Result<(), FirewallError> {
         let (address_table, mark) = (MemberAddressTable::new(&config.name), config.network.mark);
         self.update_state_and_nftables(|state| {
-            // If a previous process left a table of member addresses, keep it up to date. The old
-            // firewall rules depend on it until we replace them.
+            // A previous process may have left its firewall rules and its table of member
+            // addresses. Those rules use the table until this process replaces them, so keep the
+            // table up to date.
             if address_table.exists() {
                 state.member_to_member_groups = state.replicas.keys().copied().collect();
             }
@@ -257,8 +258,9 @@ impl NftablesTables {
         let _ = self.update_state_and_nftables(|state| {
             let is_new = !groups.is_subset(&state.member_to_member_groups);
             state.member_to_member_groups.extend(&groups);
-            // Hellos and probes to other members must be encrypted. Pause them until the routes of
-            // a newly added group are installed.
+            // This pod sends address announcements (hellos) and connectivity probes to other
+            // members. Both must be encrypted. If a group was added, pause both until that group's
+            // routes are installed.
             state.can_send_control_datagrams &= !is_new;
             if let Some(kernel) = &mut state.kernel {
                 let rules = Some(FlowRuleParams {

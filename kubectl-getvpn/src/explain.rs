@@ -71,10 +71,10 @@ pub(crate) fn explain(
     Ok(lines)
 }
 
-/// Returns each distinct combination of two or more groups that some member has joined. The groups
-/// are in that member's configured order.
+/// Returns the list of groups of each member that has joined two or more groups. Each list is in
+/// that member's configured order. Duplicate lists are omitted.
 ///
-/// If no member has joined several groups, returns the combination of all groups.
+/// If no member has joined several groups, returns a single list of all groups.
 fn find_group_combinations<'a>(
     resources: &ValidatedManifests,
     policies: &'a [GroupPolicy],

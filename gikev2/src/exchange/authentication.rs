@@ -37,8 +37,8 @@ pub(crate) const SUPPORTED_SIGNATURE_HASHES: [HashAlgorithmId; 4] = [
 
 /// A store of members' pre-shared keys.
 ///
-/// Timing should not reveal which identities exist. As far as possible, a lookup should therefore
-/// take equally long for known and unknown identities, as AUTH verification does.
+/// Response times should not reveal which identities exist. AUTH verification takes equally long
+/// for known and unknown identities. As far as possible, a lookup in this store should do the same.
 pub trait PreSharedKeys: Send + Sync {
     /// Returns the pre-shared key for `identity`, if any.
     fn key(&self, identity: &Identification) -> Option<&Secret>;

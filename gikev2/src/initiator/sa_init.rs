@@ -19,7 +19,8 @@ use crate::wire::{
 use super::state::{IkeSaWithKeys, PeerCapabilities, SaInitState, State};
 use super::{Config, ExchangeContext, IkeSaPurpose, Initiator, InitiatorError, NatTraversal};
 
-/// Maximum number of IKE_SA_INIT retries for a cookie or a different key exchange method.
+/// Maximum number of IKE_SA_INIT retries. The member retries when the key server demands a cookie
+/// or requests another key exchange method.
 const MAX_SA_INIT_RETRIES: u8 = 6;
 
 impl Initiator {

@@ -24,8 +24,8 @@ const POLL_BUDGET_DIVISOR: u32 = 16;
 /// Maximum busy-poll budget that an idle thread can accumulate.
 const MAX_POLL_BUDGET: Duration = Duration::from_millis(5);
 
-/// Packets per [`PACKET_RATE_INTERVAL`] at which a receive thread starts to sleep between reads, so
-/// that it can read larger batches.
+/// Threshold for receive coalescing, in packets per [`PACKET_RATE_INTERVAL`]. Once traffic reaches
+/// this rate, a receive thread sleeps between reads to collect larger batches.
 ///
 /// Request/response traffic stays below this rate. So does traffic that uses GRO, because a GRO
 /// batch counts as one packet.
@@ -36,8 +36,8 @@ const RECEIVE_COALESCING_DELAY: Duration = Duration::from_micros(50);
 /// Timer slack of the packet threads, in nanoseconds. The kernel's default is 50,000.
 const TIMER_SLACK_NS: libc::c_ulong = 1_000;
 
-/// Gap between packets from which batching is pointless, as in request/response traffic. Each
-/// packet is then forwarded as soon as it is read.
+/// Threshold for sparse traffic, such as requests and responses. If packets arrive at least this
+/// far apart, batching does not help. The thread then forwards each packet as soon as it is read.
 const SPARSE_TRAFFIC_MIN_GAP: Duration = Duration::from_micros(30);
 /// Largest read, in bytes, that counts as a single packet rather than a GSO or GRO batch.
 const MAX_SINGLE_PACKET_LEN: u64 = 2048;
@@ -52,8 +52,9 @@ const MAX_CPU_CONTENTION_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Longest gap between packets, including wakeup latency, at which busy polling is worthwhile.
 const STEADY_TRAFFIC_MAX_GAP: Duration = Duration::from_micros(300);
-/// Number of packets that must arrive in quick succession before a thread starts to busy-poll.
-/// After each long gap, this number is subtracted from the running count.
+/// Threshold for busy polling. A thread counts the packets that arrive in quick succession, and
+/// starts to busy-poll when the count reaches this value. Each long gap between packets reduces the
+/// count by this value.
 const MIN_SHORT_WAITS_TO_BUSY_POLL: u32 = 8;
 
 /// Statistics about the packets that a thread read after one wakeup.
@@ -149,8 +150,10 @@ pub(super) struct BusyPoll {
     /// Whether only one CPU is available. Busy polling is then disabled because it would only delay
     /// other threads.
     single_cpu: bool,
-    /// Score that enables busy polling when packets arrive steadily. A wait shorter than
-    /// `STEADY_TRAFFIC_MAX_GAP` adds 1, and a longer one subtracts `MIN_SHORT_WAITS_TO_BUSY_POLL`.
+    /// A score for how steadily packets arrive. A high score enables busy polling.
+    ///
+    /// The score rises by 1 if the thread waits less than `STEADY_TRAFFIC_MAX_GAP` for a packet.
+    /// After a longer wait, it falls by `MIN_SHORT_WAITS_TO_BUSY_POLL`.
     short_waits: u32,
     paused_until: Instant,
 }
@@ -158,8 +161,8 @@ pub(super) struct BusyPoll {
 impl BusyPoll {
     /// Creates the wait strategy for the calling thread and lowers that thread's timer slack.
     pub(super) fn new() -> Self {
-        // Reduce the timer slack and ignore errors. With the default slack, the short sleeps
-        // between reads take twice as long. That only adds latency.
+        // With the default timer slack, the short sleeps between reads take twice as long, so
+        // reduce the slack. Ignore a failure, because its only effect is higher latency.
         let _ = nix::sys::prctl::set_timerslack(TIMER_SLACK_NS);
         let now = Instant::now();
         Self {
@@ -177,8 +180,9 @@ impl BusyPoll {
     /// Updates the traffic estimate after a batch of reads. `batch` covers both the TUN device and
     /// the sockets. `arrivals` counts only the packets from the sockets.
     pub(super) fn record_batch(&mut self, now: Instant, arrivals: u32, batch: BatchStats) {
-        // At a high receive rate, the thread sleeps between reads to batch packets. That would only
-        // delay request/response traffic, so let each sent packet cancel out a received one.
+        // At a high receive rate, the thread sleeps between reads to batch packets. Sleeping would
+        // delay request/response traffic for no gain. Such traffic flows in both directions, so
+        // exclude it from the rate by subtracting sent packets from received packets.
         self.rate.arrivals = self.rate.arrivals.saturating_sub(batch.reads - arrivals);
         self.rate.record_arrivals(now, arrivals);
         self.backlogged = batch.more;

@@ -32,8 +32,8 @@ pub(super) const MAX_PACKET_LEN: usize = 2047;
 const NFT_UPDATE_BATCH_DELAY: Duration = Duration::from_millis(500);
 /// Minimum interval between requests to add the same ESP flow to the fast path.
 const MIN_ADD_FLOW_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of flows waiting to be added to nftables. Also limits how many flows each receive
-/// thread remembers.
+/// Maximum number of flows waiting to be added to nftables. This is also the maximum number of
+/// flows in each receive thread's `FlowRateLimiter`.
 const MAX_PENDING_FLOWS: usize = 1024;
 
 /// An ESP flow, identified by source, destination and SPI.

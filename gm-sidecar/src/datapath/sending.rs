@@ -16,8 +16,10 @@ use super::transmitter::Transmitter;
 /// Maximum number of TUN reads before a flush, so that a steady stream of small packets is not
 /// delayed.
 const MAX_READS_PER_BATCH: u32 = 64;
-/// Maximum number of large packets read from the TUN device per packet sent. Reading faster than
-/// sending moves waiting packets from the kernel's FIFO into this thread's fair queue.
+/// Maximum number of large packets that the thread reads from the TUN device before it sends one.
+///
+/// The thread reads faster than it sends on purpose. Packets then wait in the thread's fair queue
+/// instead of the kernel's FIFO.
 const MAX_TUN_READS_PER_SEND: u32 = 4;
 /// Backoff after a failed read. A deleted TUN device always polls as ready, which would cause a
 /// busy loop.

@@ -45,8 +45,8 @@ pub fn authorise_gikev2(
     }
     let mut accepted = group.policy.registration.proposals.iter();
     if !accepted.any(|proposal| convert_ike_proposal(*proposal) == request.proposal) {
-        // Reject the negotiated IKE proposal, because this group does not allow it. Another group
-        // on this key server may allow weaker algorithms, which must not give access here.
+        // IKE may have negotiated a weaker proposal that another group on this key server allows.
+        // That proposal must not give access to this group, so reject the registration.
         return Err(RejectionCause::Proposal);
     }
     if let Some(capabilities) = &request.capabilities
@@ -204,8 +204,9 @@ pub fn build_registration_response(
         .members
         .get(registration_id)
         .filter(|member| member.epoch == group.epoch)?;
-    // A third-party member would send an SA's traffic unencrypted if the SA had no key, so fail the
-    // registration. Only third-party members have `acknowledges` unset.
+    // A third-party member learns an SA's traffic selectors only together with a key. If an SA has
+    // no key, the member would send that SA's traffic unencrypted, so fail the registration.
+    // `acknowledges` is false only for third-party members.
     if !member.acknowledges && !group_policy::has_key_for_every_sa(&group.associations, time) {
         return None;
     }

@@ -66,9 +66,9 @@ pub fn build_traffic_selectors(
 
 /// Returns whether an SA's traffic selectors cover only the traffic that its Permit rules match.
 ///
-/// [`build_traffic_selectors`] merges the rules into one range, which can cover extra traffic. That
-/// traffic may be lost: members that know only the selectors encrypt it, and members that know the
-/// rules drop it.
+/// [`build_traffic_selectors`] merges the rules into one range, which can cover extra traffic. A
+/// sender that knows only the selectors encrypts this extra traffic. A receiver that knows the
+/// exact rules then drops it.
 pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
     [4, 6].into_iter().all(|family| {
         let mut permits = permit_rules(policy, family);

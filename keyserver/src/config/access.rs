@@ -2,8 +2,8 @@
 
 use crds::identity::{IdentityKind, IdentityPattern};
 
-/// The organizational unit that makes an admin API client read-only if it appears in the client's
-/// certificate subject. `admin.administrators` overrides it.
+/// The organizational unit (OU) of read-only admin API clients. A client with this OU in its
+/// certificate subject is read-only, unless it matches `admin.administrators`.
 const READ_ONLY_ORGANIZATIONAL_UNIT: &str = "ou=readers";
 
 /// Access rules of the admin API. Each rule is a certificate subject pattern in RFC 4514 format.

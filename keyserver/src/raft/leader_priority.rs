@@ -67,7 +67,9 @@ pub(super) async fn enforce_leader_priority<A: Application>(handle: RaftHandle<A
     }
 }
 
-/// Waits a limited time for a higher-priority key server, and transfers Raft leadership to it.
+/// Transfers Raft leadership to a key server with a higher priority than this node, if one becomes
+/// available within a grace period.
+///
 /// Returns early if this node loses leadership or the term changes.
 async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term: u64) {
     let RaftHandle { raft, timing, .. } = handle;
@@ -76,8 +78,8 @@ async fn yield_to_preferred_leader<A: Application>(handle: &RaftHandle<A>, term:
     let last_contact = *handle.leader_contact.borrow();
     let elected_at = runtime::clock::now();
     let grace_period = match last_contact {
-        // The previous leader was alive just before the election, so it handed over leadership on
-        // purpose. Do not override its choice.
+        // The previous leader contacted this node less than one election timeout ago. It therefore
+        // did not fail, but handed leadership to this node on purpose. Remain the leader.
         Some(contact) if elected_at.duration_since(contact.at) < timing.election_maximum => return,
         Some(_) => timing.election_maximum,
         None => timing.election_maximum * STARTUP_GRACE_PERIOD_IN_ELECTION_TIMEOUTS,

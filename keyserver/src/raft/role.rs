@@ -19,8 +19,9 @@ pub enum Role {
         term: u64,
         /// The applied Raft log index at the time this node became primary.
         index: u64,
-        /// Whether this leader is known to have every committed log entry. If `false`, its voters
-        /// may have been restored from disk snapshots, and entries may be missing.
+        /// Whether this leader is known to have every committed log entry. If `false`, the key
+        /// servers that voted for it may have been restored from disk snapshots. The leader's log
+        /// may then lack committed entries.
         witnessed: bool,
     },
     /// A key server that is not the primary (Raft leader). It serves group members from the

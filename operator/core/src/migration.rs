@@ -48,11 +48,11 @@ pub struct MigrationPlanner<'a> {
 }
 
 impl MigrationPlanner<'_> {
-    /// Returns the status with which a migration to encryption begins.
+    /// Returns the initial status of a migration to encryption.
     ///
-    /// Existing plaintext traffic must not be interrupted, so members start by only accepting
-    /// encrypted packets (`InboundOnly`). Without such traffic, they go straight to the target
-    /// step.
+    /// Existing plaintext traffic must not be interrupted. If there is any, the migration starts at
+    /// `InboundOnly`, where members accept encrypted packets but still send plaintext. Otherwise it
+    /// starts at the target step.
     pub fn initial_status(&self, has_plaintext_traffic: bool) -> MigrationStatus {
         match has_plaintext_traffic {
             true => self.build_status_for_step(InboundOnly, Some(InboundOnly)),
@@ -101,8 +101,9 @@ impl MigrationPlanner<'_> {
         if current.failure.is_some() {
             return self.build_status_for_step(step, Some(from));
         }
-        // Wait until all members have confirmed the current step. Going back from `Strict` needs no
-        // wait: it only makes members accept connections from non-members again.
+        // Wait until all members have confirmed the current step. Skip the wait when going back
+        // from `Strict`. The only effect of that change is that members accept connections from
+        // non-members again.
         if let Some(reason) = blockers
             .not_applied
             .filter(|_| step != Strict || goal == Strict)

@@ -69,8 +69,8 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
         .iter()
         .map(|association| build_sa_policy(validated, association))
         .collect::<Result<Vec<_>, _>>()?;
-    // Put a rule first that keeps multicast rekeys out of ESP. Members must be able to read a rekey
-    // without the traffic keys that it delivers.
+    // A rekey delivers traffic keys, so members must be able to read it without those keys. Exempt
+    // multicast rekeys from ESP with a rule that precedes all others.
     if let (RekeyTransport::Multicast { address, .. }, Some(first)) =
         (&rekey.transport, associations.first_mut())
     {

@@ -33,8 +33,8 @@ const NON_PUBLIC_IPV6_PREFIXES: [([u16; 2], u8); 4] = [
     ([0x2001, 0x0db8], 32),
 ];
 
-/// Number of permit rules in a SecurityAssociation from which the operator suggests merging
-/// adjacent prefixes.
+/// Threshold for the prefix aggregation warning. The operator suggests merging adjacent prefixes
+/// only if a SecurityAssociation has at least this many permit rules.
 const AGGREGATION_WARNING_THRESHOLD: usize = 4;
 
 /// The traffic rules of one accepted SecurityAssociation, including the generated reverse-direction

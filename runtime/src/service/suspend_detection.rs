@@ -38,10 +38,9 @@ impl ClockSnapshot {
 
     /// Estimates how long the machine was suspended since the clock reading `earlier`.
     ///
-    /// The monotonic clock stops during a suspension, so the estimate is how far it has fallen
-    /// behind the boot clock or the wall clock, whichever is more. The boot clock reveals system
-    /// sleep. The wall clock reveals that a VM was saved or migrated, once the VM corrects its
-    /// time.
+    /// The monotonic clock stops during a suspension, so it falls behind two other clocks. The boot
+    /// clock keeps running during system sleep. The wall clock jumps forward when a saved or
+    /// migrated VM corrects its time. The estimate is the larger of the two differences.
     ///
     /// Setting the wall clock forward also counts as a suspension.
     pub fn estimate_suspend_duration(&self, earlier: &Self) -> Duration {

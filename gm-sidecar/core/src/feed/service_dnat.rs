@@ -91,9 +91,9 @@ impl DnatTable {
 
     /// Updates the DNAT table to match the Services in `sources`, and returns the changes.
     ///
-    /// An existing entry is recomputed if `has_changed` returns `true` for its Service port's
-    /// identifier. If several Service ports share an address, protocol and port number, the first
-    /// is used.
+    /// `has_changed` takes the identifier of a Service port. If it returns `true`, that port's
+    /// existing entries are recomputed. If several Service ports share an address, protocol and
+    /// port number, the first is used.
     pub fn sync_service_ports(
         &mut self,
         sources: &[&FeedState],

@@ -50,8 +50,8 @@ pub(super) struct VolumeLifetime {
     nearly_exhausted: bool,
     /// The time at which a key server was last notified that the key is nearly exhausted.
     reported_at: Option<Instant>,
-    /// Number of times that the key was reported as nearly exhausted. Reports in quick succession
-    /// count as one.
+    /// Number of times that this member has notified a key server that the key is nearly exhausted.
+    /// Notifications in quick succession count as one.
     reports: u32,
 }
 
@@ -104,8 +104,10 @@ pub(super) struct TrafficKeys {
     keys: Vec<TrafficKey>,
     /// Sender-IDs from the latest registration, used for newly installed keys.
     senders: AssignedSenderIds,
-    /// SPIs and fingerprints of expired keys, oldest first. Restored key servers may reuse an SPI
-    /// for a new key.
+    /// SPIs and fingerprints of expired keys, oldest first.
+    ///
+    /// A key server that was restored from a snapshot may reuse an SPI for a new key. The
+    /// fingerprint distinguishes the new key from the expired one.
     expired_spis: VecDeque<(Spi, [u8; 32])>,
 }
 
@@ -199,8 +201,9 @@ impl TrafficKeys {
             }
             None => {
                 new.senders = self.senders.clone();
-                // This member may have started using an older key ahead of schedule. Store the
-                // actual activation time, so that the older key still sorts before the new one.
+                // Keys are sorted by `activate_at`. If this member started using an older key ahead
+                // of schedule, that key could sort after the new one. Prevent this by storing the
+                // older key's actual activation time.
                 for old in &mut self.keys {
                     if old.sa_number_and_family() == new.sa_number_and_family()
                         && old.is_active(now)
@@ -242,10 +245,11 @@ impl TrafficKeys {
         }
     }
 
-    /// Relinks the installed keys to a new access list.
+    /// Updates the SA number of each installed key to match a new access list.
     ///
-    /// Rules refer to SAs by number, and a new list can change the numbers. `replaced` holds the
-    /// `(old, new)` pairs. The old keys can then carry traffic until the new keys activate.
+    /// Rules refer to SAs by number, and a new list can change the numbers. Renumbering lets the
+    /// installed keys carry traffic until their replacements activate. `replaced` holds pairs of
+    /// `(old number, new number)`.
     pub(super) fn update_sa_numbers(&mut self, replaced: &[(u16, u16)]) {
         for key in &mut self.keys {
             if let Some((_, new)) = replaced.iter().find(|(old, _)| *old == key.association) {
@@ -264,11 +268,12 @@ impl TrafficKeys {
 
     /// Phases out all installed SAs that are not among the newly received `candidates`.
     ///
-    /// An old SA is used for sending until its successor activates, which may be in the future
-    /// after a policy change or a group reset. An SA without a successor is used until
-    /// `switchover`, when the new access list takes effect.
+    /// The member keeps sending with an old SA until the SA's successor activates. After a policy
+    /// change or a group reset, that activation may be in the future. If there is no successor, the
+    /// member keeps sending until `switchover`, when the new access list takes effect.
     ///
-    /// The SA then accepts packets for `grace`. If `grace` is `None`, it is deleted immediately.
+    /// After that, the old SA still accepts inbound packets for the `grace` period. If `grace` is
+    /// `None`, the SA is deleted immediately.
     pub(super) fn retire_keys_not_in(
         &mut self,
         candidates: &[CandidateKey],
@@ -299,8 +304,8 @@ impl TrafficKeys {
         }
     }
 
-    /// Returns whether the installed keys are newer than `candidates`, which indicates a stale key
-    /// server.
+    /// Returns whether the installed keys are newer than the `candidates` that a key server sent.
+    /// If so, that key server's state is stale.
     ///
     /// The result is `true` if this member has already deleted one of the candidates. It is also
     /// `true` if an installed key is missing from the candidates and expires after all of them.
@@ -495,9 +500,9 @@ impl TrafficKeys {
 
 /// The Sender-IDs that this member received in one registration.
 ///
-/// Using them with keys older than that registration could repeat an IV. The key server reassigns
-/// Sender-IDs when it resets the group (RFC 9838 §2.5), and their previous owner might still use
-/// the older keys.
+/// A Sender-ID is part of the IV. When the key server resets the group, it reassigns the Sender-IDs
+/// (RFC 9838 §2.5). The previous owner of an ID might still send with the old keys. If this member
+/// used the ID with a key older than the registration, both members could produce the same IV.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AssignedSenderIds {
     /// The Sender-IDs, one for each send queue.

@@ -23,8 +23,8 @@ pub struct PathMtuCache {
 }
 
 impl PathMtuCache {
-    /// Records the path MTU to `destination`. An entry can only be lowered, so an increase takes
-    /// effect after the entry expires.
+    /// Records the path MTU to `destination`. If the cache already holds a lower MTU, the new value
+    /// is ignored. The MTU can therefore increase only after the cached entry expires.
     pub fn record_path_mtu(&mut self, destination: IpAddr, mtu: u16, now: Instant) {
         let mtu = mtu.max(match destination {
             IpAddr::V4(_) => MIN_MTU_V4,

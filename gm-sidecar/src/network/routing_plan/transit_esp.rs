@@ -87,8 +87,8 @@ pub(super) fn build_rules(
 
 /// Returns the inbound selectors of the bypass entries that match all protocols.
 ///
-/// The local bypass list exempts traffic from encryption, so ESP that matches such an entry does
-/// not belong to the group.
+/// A bypass entry exempts traffic from the group's encryption. If an ESP packet matches one of
+/// these selectors, the group did not encrypt it.
 fn inbound_bypass_selectors(plan: &TrafficPlan) -> impl Iterator<Item = Selector> {
     plan.entries
         .iter()

@@ -105,10 +105,10 @@ impl KeyServer {
 }
 
 /// Finds the GDOI member that sent an acknowledgement. Matches by source address first, then by the
-/// claimed ID.
+/// ID in the acknowledgement (`claimed`).
 ///
-/// The claimed ID is unreliable, because it is always the member's local IP address. It differs
-/// from the registered identity if the member uses a certificate or is behind NAT.
+/// That ID is always the member's local IP address. It is unreliable, because a member that uses a
+/// certificate or is behind NAT is registered under another identity.
 fn find_ack_sender<'a>(
     group: &'a Group,
     claimed: &MemberIdentity,

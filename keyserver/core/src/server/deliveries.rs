@@ -124,8 +124,9 @@ impl KeyServer {
             let work = self.work.get_mut(&rekey.group_id);
             let work = work.filter(|_| rekey.rekey_sa.is_some());
             let expired = work.map_or(Vec::new(), |work| std::mem::take(&mut work.expired));
-            // Notify the removed members over both G-IKEv2 and GDOI. The state no longer records
-            // which protocol they use. A member ignores the protocol that it does not use.
+            // Send the rekey to the removed members too, to notify them of their removal. The state
+            // no longer records whether they use G-IKEv2 or GDOI, so send both formats. Each member
+            // ignores the format that it does not use.
             let datagrams = &sent.message.datagrams;
             for it in rekey.excluded_members().chain(&expired) {
                 exclusion_notices
@@ -152,9 +153,9 @@ impl KeyServer {
     pub(super) fn resume_deliveries(&mut self, now: Instant) {
         for (group_id, group) in self.state.groups() {
             let work = self.work.entry(*group_id).or_default();
-            // A new Raft leader cannot know which keys the members have, since not every rekey
-            // carries traffic keys and not every member acknowledges. Unless the group was never
-            // rekeyed, include all keys and the access list in the next rekey.
+            // Some rekeys carry no traffic keys, and some members send no acknowledgements. A new
+            // Raft leader therefore cannot know which keys the members have. If the group has ever
+            // been rekeyed, include all keys and the access list in the next rekey.
             let last = group.sent.last();
             work.all_acknowledged = last.is_none();
             work.missing_access_list = last.is_none().then(BTreeSet::new);
@@ -326,8 +327,8 @@ impl KeyServer {
                 let all_have_keys = unacknowledged
                     .iter()
                     .all(|id| group.members.get(*id).is_none());
-                // Treat a multicast rekey as unconfirmed, because members acknowledge only unicast
-                // rekeys.
+                // Members do not acknowledge multicast rekeys. Only a unicast rekey can therefore
+                // confirm that all members have the keys.
                 let unicast = sent.transport == RekeyTransport::Unicast;
                 let mut addressed = group.members.iter().filter(|it| sent.has_recipient(it));
                 work.all_acknowledged = all_have_keys

@@ -1,8 +1,11 @@
-//! Repeats evictions (bans of members) that a restored disk or VM snapshot has undone (ADR 16).
+//! Evicts members again after a snapshot restore has undone their eviction (ADR 16).
 //!
-//! If the other key servers were restored, this key server discards its Raft log and adopts their
-//! state. That state may lack recent evictions. This key server therefore remembers them and
-//! proposes them again, even if it is not the Raft leader.
+//! An eviction bans a member from a group. Key servers that are restored from a disk or VM snapshot
+//! lose all evictions made since that snapshot.
+//!
+//! If its peers were restored, this key server discards its Raft log and adopts their state. It
+//! first saves its own list of evictions. It then proposes the missing evictions to Raft again,
+//! even if it is not the leader.
 
 use std::time::Instant;
 
@@ -64,10 +67,11 @@ impl KeyServer {
         !self.lost_evictions.pending.is_empty()
     }
 
-    /// Proposes the next Raft command to reapply an eviction that was lost in a state rollback.
+    /// Proposes one Raft command to reapply an eviction that a snapshot restore has undone.
     ///
-    /// Only a registered member can be evicted. If the identity is not registered, the command
-    /// registers it. Otherwise, the command is the rekey that evicts the member.
+    /// An eviction is a rekey that removes a registered member. If the member is registered, this
+    /// function proposes that rekey. If not, it registers a placeholder with the member's identity,
+    /// and a later call evicts the placeholder.
     pub(super) fn reapply_lost_evictions(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let lost = &mut self.lost_evictions;
         let in_flight = lost.in_flight.as_ref();

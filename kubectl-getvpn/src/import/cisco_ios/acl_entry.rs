@@ -27,8 +27,8 @@ pub(super) struct AclEntry {
     pub(super) destination: AclEndpoint,
     /// Match conditions that getvpn rules do not support, such as `established`.
     pub(super) conditions: Vec<String>,
-    /// The error that interrupted the parsing of a `permit` entry, if any. The unparsed fields
-    /// match every packet.
+    /// The parse error, if this is a `permit` entry that was only partly parsed. The remaining
+    /// fields of the entry are treated as wildcards.
     pub(super) parse_error: Option<ParseError>,
     /// The entry's explicit sequence number, if any.
     pub(super) sequence: Option<u32>,

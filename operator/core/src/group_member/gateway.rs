@@ -1,7 +1,8 @@
 //! Detects GroupMembers that represent a gateway or VM. Pods cannot use such a GroupMember.
 //!
-//! A missing `podSelector` is not enough evidence, because a pod can also name its GroupMember in
-//! an annotation. The GroupMember must also have been issued a certificate while it had no pods.
+//! A GroupMember qualifies if it has no `podSelector` and was issued a certificate while it had no
+//! pods. The missing selector alone is not enough, because a pod can also name its GroupMember in
+//! an annotation.
 
 use crds::v1alpha1::GroupMember;
 

@@ -23,7 +23,7 @@ use crate::list_utils::join_truncated;
 use crate::rejection::{Rejection, RejectionReason};
 use crate::versions::{self, ReportedVersion};
 
-/// Condition type: the pods that the GroupMember selects can be injected.
+/// Condition type: sidecar injection is allowed for the pods that the GroupMember selects.
 pub const CONDITION_INJECTION_ALLOWED: &str = "InjectionAllowed";
 /// Condition type: all pods are registered and have keys.
 pub const CONDITION_REGISTERED: &str = "Registered";
@@ -344,8 +344,8 @@ fn build_injected_pods_registered_condition(
     let unauthorized = unregistered
         .iter()
         .any(|pod| pod.reason.as_deref() == Some(REASON_NOT_AUTHORIZED));
-    // Keep `Registered` true while new pods are starting, because Jobs and rollouts create pods
-    // constantly.
+    // Jobs and rollouts create pods constantly, and each new pod is unregistered at first. Keep
+    // `Registered` true while those pods are starting, so that the condition does not flap.
     let previously_registered = were_all_pods_registered(inputs);
     let is_starting = |pod: &&PodHealth<'_>| {
         (previously_registered || pod.pod.runs_to_completion)

@@ -33,10 +33,11 @@ pub fn migration_status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
         .and(group.status.as_ref()?.migration.as_ref())
 }
 
-/// Returns the status with which a group's migration to encryption begins, or `None` if the policy
-/// has no permit rule yet.
+/// Returns the initial status of a group's migration to encryption, or `None` if the policy has no
+/// permit rule yet.
 ///
-/// A group that already had permit rules needs no gradual transition and starts at the target step.
+/// If the group's previous policy already had permit rules, no gradual transition is needed. The
+/// migration then starts at the target step.
 pub fn initial_status(
     controller: &MigrationPlanner<'_>,
     group: &GetVpnGroup,

@@ -160,8 +160,8 @@ pub(super) async fn reconcile(
                 .await
                 .map_err(KeyServerSetError::Failed);
         }
-        // Resizing the volumes requires recreating the StatefulSet. Wait for the scale-down to
-        // finish first, or all surplus key servers would stop at once.
+        // A volume resize must recreate the StatefulSet. Doing that during a scale-down would stop
+        // all surplus key servers at once, so wait for the scale-down to finish.
         VolumeExpansionStep::Recreate => Ok(()),
     };
     let applied = apply_stateful_set(state, &inputs, objects.stateful_set, &next).await;
@@ -187,8 +187,9 @@ async fn reconcile_secrets(
     group_state: &mut CachedGroupState,
 ) -> Result<Vec<ConflictingObject>, Error> {
     let now = runtime::clock::now();
-    // Treat a new `resourceVersion` of the pre-shared key Secret as a change. Users edit this
-    // Secret without changing the group, and new pods use the new key immediately.
+    // Users can edit the pre-shared key Secret without changing the group, and new pods use the new
+    // key immediately. Track the Secret's `resourceVersion`, so that such an edit also updates the
+    // key servers' Secrets.
     let psk_version = match &inputs.pre_shared_keys {
         Some(name) => {
             state
@@ -283,8 +284,8 @@ async fn count_retained_volumes(
     let created_before = match &observed.set {
         Some(set) if goal.bootstrapped || set.replicas <= goal.replicas => return Ok(0),
         None if goal.bootstrapped => None,
-        // Count only volumes that predate this group. They come from a deleted group with the same
-        // name. Newer volumes hold no Raft state yet.
+        // Count only the volumes that are older than this group. A deleted group with the same name
+        // left them behind. Newer volumes hold no Raft state yet.
         _ => host.creation_timestamp(),
     };
     let (namespace, group) = (host.namespace().unwrap_or_default(), host.name_any());
@@ -312,10 +313,9 @@ async fn plan_volume_expansion(
     let Some(set) = &set_state.observed.set else {
         return Ok(VolumeExpansionStep::Done);
     };
-    // Check the PVC sizes only once per StatefulSet and requested size.
-    //
-    // A StatefulSet creates new PVCs with the right size. However, it may also adopt smaller PVCs
-    // from a deleted group with the same name.
+    // A StatefulSet creates new PVCs with the right size, but it may also adopt smaller PVCs from a
+    // deleted group with the same name. The PVC sizes therefore need checking. One successful check
+    // is enough until the StatefulSet is replaced or the requested size changes.
     let desired = Some((set.uid.clone(), size.clone()));
     if group_state.verified_storage == desired {
         return Ok(VolumeExpansionStep::Done);

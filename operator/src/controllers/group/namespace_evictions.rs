@@ -16,9 +16,9 @@ use crate::error::{AdminResultExt as _, Error};
 impl PrimaryKeyServerSession<'_> {
     /// Evicts the members outside `allowed_namespaces` and returns the remaining members.
     ///
-    /// Eviction normally also bans a member from registering again. No ban is needed if the key
-    /// servers' policy already denies the namespace (`policy_active`). Such members can rejoin as
-    /// soon as their namespace is allowed again.
+    /// Eviction normally also bans a member from registering again. If `policy_active` is true, the
+    /// key servers' policy already denies the member's namespace, so this function leaves no ban.
+    /// The member can then rejoin as soon as its namespace is allowed again.
     pub(super) async fn evict_disallowed_members(
         &mut self,
         mut rows: Arc<RegisteredMembersByName>,

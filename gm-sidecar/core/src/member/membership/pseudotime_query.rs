@@ -133,8 +133,10 @@ impl Membership {
         self.adjust_key_deadlines(now, corrected);
     }
 
-    /// Notifies the key servers that this member's clock is ahead of theirs, by sending them a time
-    /// query. The responses are ignored, because a rekey will correct all members at once.
+    /// Notifies the key servers that this member's clock is ahead of theirs.
+    ///
+    /// The notification is a time query, which carries this member's pseudotime. The member ignores
+    /// the responses, because a rekey will correct the clocks of all members at once.
     pub(super) fn report_clock_ahead(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if let Some((_, query)) = self.build_time_query(now, entropy) {
             self.send_to_key_servers(&query, None);
@@ -159,8 +161,9 @@ impl Membership {
 
     /// Shifts the keys' activation and expiry times after a clock correction.
     ///
-    /// Does nothing between a group reset and the re-registration that follows. Members that missed
-    /// the reset message keep the old times, and all members must switch keys together.
+    /// All members must switch keys together, but members that miss a group reset keep the old
+    /// times. To stay in step with them, this function does nothing after a reset until this member
+    /// has re-registered.
     pub(super) fn adjust_key_deadlines(
         &mut self,
         now: Instant,

@@ -2,8 +2,10 @@
 //! a rekey.
 //!
 //! A key server can forget a member after losing its disk or being restored from a snapshot. It
-//! then cannot contact that member. Without polling, even a member that was banned from the group
-//! would use its keys until they expire. If no key server responds, the member keeps its keys.
+//! then cannot contact that member, not even to ban it from the group. Without polling, the member
+//! would use its keys until they expire.
+//!
+//! If no key server responds to a poll, the member keeps its keys.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -21,10 +23,11 @@ use crate::member::jitter;
 /// Time to wait for a response before the next key server is tried.
 const KEY_SERVER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Number of re-registrations after which the member starts to poll the key servers less often.
+/// Number of re-registrations that polls can trigger before the member starts to poll less often.
 ///
-/// A poll can return "register again", and an on-path attacker can forge that response. Exponential
-/// backoff limits the effect. A rekey resets the count.
+/// A key server can respond to a poll with "register again", and an on-path attacker can forge that
+/// response. Exponential backoff limits how often the attacker can force a re-registration. A rekey
+/// resets the count.
 const MAX_REREGISTRATIONS_WITHOUT_BACKOFF: u32 = 3;
 /// Maximum number of times that the polling interval doubles. This caps the interval at 80 seconds.
 const MAX_BACKOFF_EXPONENT: u32 = 3;

@@ -20,10 +20,11 @@ use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::pseudotime;
 use crate::member::traffic_keys::{CandidateKey, KeyDelays, UnusablePolicy};
 
-/// Longest time that the deletion of an SA is postponed until its replacement activates.
+/// Maximum time that the member postpones deleting an SA while it waits for the replacement SA to
+/// activate.
 ///
-/// No group can configure a longer activation delay. A new SA that activates later is therefore
-/// meant for a future scheduled rollover, and the deletion does not wait for it.
+/// No group can configure an activation delay above this limit. If a new SA activates even later,
+/// it must belong to a future scheduled rollover. The member does not wait for such an SA.
 const MAX_WAIT_FOR_REPLACEMENT_SA: Duration = Duration::from_secs(60);
 
 /// The smallest advance of the pseudotime that counts as a clock jump instead of drift.
@@ -107,8 +108,9 @@ impl Membership {
                         new_rekey_sa: accepted.new_rekey.is_some(),
                         deletes: accepted.deletes,
                     };
-                    // A rekey that resets the group has no timestamp, so query the time below. The
-                    // key servers' clocks might have stopped during a suspend.
+                    // A group reset can mean that the key servers were suspended and their clocks
+                    // stopped. The reset message has no timestamp, so the member must query a key
+                    // server for the time.
                     let reset = update.message_id == RESET_MESSAGE_ID;
                     self.reset_received |= reset;
                     self.missed_rekey |= expected_id.is_some_and(|id| id < update.message_id);
@@ -117,10 +119,12 @@ impl Membership {
                     needs_time_query = pseudotime::exceeds_normal_network_delay(
                         self.apply_rekey(now, update, entropy),
                     ) || reset;
-                    // Re-register if this member might have missed the deletion of a key that it
-                    // still sends with. Each deletion is sent in only one rekey, which may have
-                    // been lost. No deletion is sent at all for a key that expires because the key
-                    // server's clock jumps forward.
+                    // This member may still be sending with a key that the group no longer uses. If
+                    // so, re-register.
+                    //
+                    // There are two causes. The member may have missed the one rekey that deleted
+                    // the key. Or the key server's clock may have jumped past the key's expiry, in
+                    // which case the key server sends no deletion.
                     let clock_jumped =
                         self.pseudotime
                             .get()
@@ -210,9 +214,9 @@ impl Membership {
             let group_wide = gsa.group_wide.as_ref();
             if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
                 age = self.pseudotime.advance_to_timestamp(now, milliseconds);
-                // The group's clock stays at 0 until the first member registers. A rekey with
-                // timestamp 0 can thus be of any age, and its key lifetimes may be wrong.
-                // Re-register to get the current values.
+                // The group's clock stays at 0 until the first member registers. A timestamp of 0
+                // therefore does not show how old the rekey is. Without that age, the key lifetimes
+                // may be wrong. Re-register to get the current lifetimes.
                 if milliseconds == 0 && !age.is_zero() {
                     self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
                 }
@@ -263,8 +267,9 @@ impl Membership {
                 }
             }
         }
-        // Keep the deleted SAs until the first new SA activates, when all senders switch to it. Do
-        // not keep them longer, or a deleted SA that is not yet active could start being used.
+        // Senders switch to the first new SA when it activates. Until then, keep the SAs that this
+        // rekey deletes. Do not keep them longer: one of them might not be active yet, and could
+        // activate in the extra time.
         if let Some(active) =
             first_activation.filter(|active| *active <= MAX_WAIT_FOR_REPLACEMENT_SA)
         {

@@ -1,18 +1,19 @@
 //! Key rollover after a group reset. A reset replaces all keys and starts a new *epoch*.
 //!
-//! Members keep sending with the old keys until the new keys activate. Each member retires the old
-//! keys itself, because the key servers might have lost them.
+//! Members keep sending with the old keys until the new keys activate. The key servers might have
+//! lost the old keys, and then cannot request their deletion. Each member therefore retires the old
+//! keys itself.
 
 use std::time::{Duration, Instant};
 
 use super::{CandidateKey, TrafficKey, TrafficKeys};
 
 impl TrafficKeys {
-    /// Prepares the key rollover after a group reset. `activation` is the time at which the new
-    /// keys become active. Call [`Self::update_schedule`] afterwards.
+    /// Prepares the key rollover after a group reset. Call [`Self::update_schedule`] afterwards.
     ///
-    /// If the old keys expire before then, the member activates the new keys early. Peers can
-    /// decrypt with a key as soon as they receive it.
+    /// The new keys normally become active at `activation`. If the old keys expire before then, the
+    /// member activates the new keys early. This works because peers can decrypt with a key as soon
+    /// as they receive it.
     ///
     /// Also clears the list of expired SPIs. A key server might reuse those SPIs after being
     /// restored from a snapshot.
@@ -53,8 +54,9 @@ impl TrafficKeys {
 
     /// Postpones the activation of installed keys when the key server goes back to an older key.
     ///
-    /// This can happen after the key servers resume from suspend. Otherwise the member would treat
-    /// the older key as the latest, and delete the newer keys before the group uses them.
+    /// After resuming from suspend, a key server can send an older key as the active one. If the
+    /// installed keys kept their activation times, the member would treat that older key as the
+    /// latest. It would then delete the newer keys before the group uses them.
     pub(in crate::member) fn postpone_newer_keys(
         &mut self,
         candidates: &[CandidateKey],
@@ -76,10 +78,11 @@ impl TrafficKeys {
         }
     }
 
-    /// Cancels a key that is not yet active if a more recently received key activates before it.
+    /// Cancels superseded keys that are left over from before a group reset.
     ///
-    /// The cancelled key is left over from before a group reset. The newer key might have been
-    /// issued to lock out a member, for example.
+    /// A leftover key may still be waiting to activate. It is superseded if the member has since
+    /// received another key that activates sooner. The leftover key must not replace that newer
+    /// key, which might have been issued to lock out a member, for example.
     pub(super) fn retire_superseded_keys(&mut self, deactivation_delay: Duration) {
         for index in 0..self.keys.len() {
             let old = &self.keys[index];

@@ -23,8 +23,8 @@ impl Group {
         // Reject a G-IKEv2 registration if the group became GDOI-only after the command was
         // proposed.
         //
-        // Remote port 0 is exempt. It marks a dummy registration, which the key server creates only
-        // so that it can ban the identity.
+        // To ban an identity that is not registered, the key server first registers a placeholder
+        // with remote port 0. Exempt such placeholders from this check.
         if self.policy.registration.is_gdoi_only()
             && request.remote.port() != 0
             && !request
@@ -80,11 +80,12 @@ impl Group {
             key_server: request.key_server.clone(),
             missed_rekeys: 0,
         });
-        // The policy can limit how much data a traffic key encrypts. Flag the keys that the member
-        // reports as near this limit, so that they are replaced early.
+        // The policy can limit how much data a traffic key encrypts. The member reports the keys
+        // that are near this limit. Flag those keys for early replacement.
         //
-        // Ignore deleted keys, and keys that the member cannot have used yet. After exhausting a
-        // key, a member may start on the next one early, by at most `activation_delay_ms`.
+        // A member that exhausts a key may start using the next key up to `activation_delay_ms`
+        // early. It cannot have used a key that activates later than that, so ignore such keys.
+        // Also ignore deleted keys.
         let delay_ms = u64::from(self.policy.activation_delay_ms);
         let activation_limit = context.time.plus_millis(delay_ms);
         for spi in &request.used_traffic_keys {

@@ -7,8 +7,10 @@ use super::DeviceParser;
 use crate::import::cisco_ios::device::{CryptoIdentity, DeadPeerDetectionSettings, IkePolicy};
 use crate::import::cisco_ios::statement::Statement;
 
-/// Starting priority number for IKEv2 proposals, which have none in IOS. Lower numbers are tried
-/// first, so the proposals come after the ISAKMP policies.
+/// The first priority number that the importer assigns to IKEv2 proposals.
+///
+/// IOS gives priority numbers to ISAKMP policies, but not to IKEv2 proposals. Lower numbers are
+/// tried first, so this high value puts the proposals after the ISAKMP policies.
 const IKEV2_PROPOSAL_BASE_PRIORITY: u32 = 100_000;
 
 /// Returns the peer in `crypto isakmp key KEY address ADDRESS [MASK]`, or `None` if the key applies

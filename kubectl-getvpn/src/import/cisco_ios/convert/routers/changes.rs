@@ -12,8 +12,11 @@ use crate::import::cisco_ios::device::{
 };
 use crate::import::cisco_ios::rule::AclRule;
 
-/// Priority number of the ISAKMP policy that is added to the router, unless that number is taken.
-/// IOS tries lower numbers first, so other IKE peers keep using their existing policies.
+/// Preferred priority number for the ISAKMP policy that the migration adds to a router. Another
+/// number is used if this one is taken.
+///
+/// IOS tries lower numbers first. This number is high so that the router's other IKE peers keep
+/// using their existing policies.
 const FIRST_ISAKMP_POLICY_NUMBER: u32 = 848;
 
 /// Returns whether a router's existing IKE policy can be reused with the new key servers. It must
