@@ -97,8 +97,10 @@ fn describe_type(node: &Value) -> String {
     }
 }
 
-/// Returns whether `value` is an enum value that the schema lists but validation always rejects.
-/// Listing it lets a CEL rule explain the rejection, instead of a generic schema error.
+/// Returns whether `value` is an enum value that validation always rejects.
+///
+/// The schema lists such values so that a CEL rule can reject them with an explanation. An unlisted
+/// value would get a generic schema error.
 fn is_unsupported_enum_value(value: &Value) -> bool {
     value.as_str().is_some_and(|name| name.ends_with("CBC"))
 }

@@ -25,9 +25,9 @@ pub use mac_message::MacMessageError;
 
 /// The reserved Message ID (and GDOI sequence number) of the rekey that resets a group.
 ///
-/// After all key servers restart together, they send a rekey that deletes the Rekey SA and makes
-/// members register again. Their restored Message ID counter may be out of date and could repeat an
-/// earlier ID. That rekey therefore uses this ID instead.
+/// After all key servers restart together, they reset the group. The reset deletes the Rekey SA and
+/// makes members register again. It cannot take its ID from the restored Message ID counter,
+/// because that counter may be out of date and repeat an earlier ID.
 pub const RESET_MESSAGE_ID: u32 = u32::MAX;
 
 /// Maximum interval at which a member polls a key server to confirm that the member is still

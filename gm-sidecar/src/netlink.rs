@@ -8,7 +8,7 @@ use netlink_packet_core::{
 };
 use netlink_sys::{AsyncSocket, Socket, SocketAddr, TokioSocket};
 
-/// Opens a socket for requests, in the network namespace of this thread.
+/// Opens a netlink socket for requests to the kernel, in the calling thread's network namespace.
 pub(crate) fn connect(protocol: isize) -> io::Result<Socket> {
     let mut socket = Socket::new(protocol)?;
     socket.bind_auto()?;

@@ -238,8 +238,9 @@ async fn run_controller<K: StaticResource, F>(
 
 /// Returns the requeue delay after a failed reconcile.
 ///
-/// For an error that needs manual intervention (`Stalled`), the delay is at most the normal polling
-/// interval. The group's key servers keep running, so its status still needs regular updates.
+/// A `Stalled` error needs manual intervention. The group's key servers keep running meanwhile, so
+/// the group's status still needs regular updates. For this error, the delay is capped at the
+/// normal polling interval.
 fn requeue_delay(error: &Error, backoff: Duration) -> Duration {
     match error {
         Error::Stalled(_) => backoff.min(with_jitter(group::POLL_INTERVAL)),

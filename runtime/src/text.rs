@@ -73,7 +73,8 @@ fn read_with_size_limit(mut reader: impl Read) -> io::Result<Zeroizing<Vec<u8>>>
 
 /// Decodes a UTF-8 or UTF-16 file, such as YAML, and normalizes line endings to `\n`.
 ///
-/// Accepts legacy 8-bit encodings such as Latin-1 only in `#` comments.
+/// A `#` comment may use a legacy 8-bit encoding such as Latin-1. Anywhere else, such an encoding
+/// is an error.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, TextError> {
     let text = match Utf16Input::detect(bytes) {
         // Reject UTF-32LE first. Its BOM begins with the same bytes as the UTF-16LE BOM.

@@ -21,8 +21,8 @@ use super::site::{self, BEHIND_GATEWAY_ANNOTATION, GatewaySpec, Site};
 /// GroupMember annotation that selects the lab's member nodes, by count or by name.
 pub const MEMBERS_ANNOTATION: &str = "lab.getvpn.dev/members";
 
-/// GetVpnGroup annotation that shortens the group's timers, such as key lifetimes. Each timer is
-/// multiplied by its value.
+/// GetVpnGroup annotation that shortens the group's timers, such as key lifetimes. The lab
+/// multiplies each timer by the annotation's value.
 pub const TIME_SCALE_ANNOTATION: &str = "lab.getvpn.dev/time-scale";
 
 /// Number of member nodes that the lab runs for a GroupMember without the `lab.getvpn.dev/members`
@@ -31,8 +31,8 @@ const DEFAULT_MEMBER_COUNT: u16 = 2;
 
 /// Default leader election priority of a cluster's first key server.
 const FIRST_KEY_SERVER_PRIORITY: u8 = 100;
-/// Amount by which each key server's default leader election priority is lower than the previous
-/// server's.
+/// Step between default leader election priorities. Each key server's priority is this much lower
+/// than the previous server's.
 const KEY_SERVER_PRIORITY_DECREMENT: u8 = 5;
 
 /// A planned key server cluster.

@@ -73,8 +73,9 @@ pub struct Frontend {
     /// Whether session affinity is enabled (`sessionAffinity: ClientIP`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub affinity: bool,
-    /// Whether the client pod may leave DNAT to its node. The node cannot DNAT encrypted packets,
-    /// so this is true only if none of the Service's endpoints is a group member.
+    /// Whether the client pod may skip DNAT and let its node translate the address. A node cannot
+    /// translate encrypted packets. This is therefore false if any of the Service's endpoints is a
+    /// group member, because packets to members are encrypted.
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional: bool,
     /// The only namespace whose clients use this frontend, or `None` for all namespaces. The

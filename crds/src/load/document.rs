@@ -255,8 +255,8 @@ fn convert_yaml_to_json(node: Spanned<YamlNode>, source: &str) -> (Value, Source
 
 /// Returns whether the number at `location` is written with a decimal point or an exponent.
 ///
-/// The parsed value does not show this. The YAML parser also returns a float for an integer such as
-/// `010`, which kubectl reads as octal.
+/// Checks the source text, because the YAML parser also returns floats for some integers. One
+/// example is `010`, which kubectl reads as an octal integer.
 fn is_float_literal(source: &str, location: Location) -> bool {
     let offset = location.span().byte_offset();
     let rest = offset.and_then(|offset| source.get(usize::try_from(offset).ok()?..));

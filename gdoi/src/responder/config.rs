@@ -19,8 +19,10 @@ pub trait PreSharedKeys: Send + Sync {
     /// `identity`.
     ///
     /// By default, the identity must be `address` itself, so members that share a key cannot
-    /// impersonate each other. On `false`, the responder rejects the member, unless it is behind a
-    /// NAT. In that case, the responder replaces the identity with `address`.
+    /// impersonate each other.
+    ///
+    /// If this method returns `false`, the responder normally rejects the member. For a member
+    /// behind a NAT, the responder instead uses `address` as the identity.
     fn allows_identity(&self, address: IpAddr, identity: &Identification) -> bool {
         phase1::identity_matches_address(identity, address)
     }

@@ -216,8 +216,9 @@ fn select_transforms(
     transform_types.sort();
     transform_types.dedup();
     // A proposal has seven slots for additional key exchanges: the transform types ADDKE1 to ADDKE7
-    // (RFC 9370 §2.2.1). Find a slot that offers the chosen method. All other slots must be
-    // answered with NONE, so prefer a slot that does not offer NONE.
+    // (RFC 9370 §2.2.1). We select the chosen method in one slot, and must select NONE in all
+    // others. Several slots may offer the method. Prefer one that does not offer NONE, because such
+    // a slot cannot be left unused.
     let additional = match choice.additional_key_exchange() {
         None => None,
         Some(method) => {

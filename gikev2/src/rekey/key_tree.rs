@@ -54,8 +54,8 @@ pub struct RegistrationLkhKeys {
     /// The Rekey SA's keying material, which is the root of the key tree. It is encrypted with the
     /// next key on the path to the member's leaf.
     pub sa_key: WrappedKey,
-    /// The keys of the inner nodes between the tree's root and the member's leaf. Each is encrypted
-    /// with the next key towards the leaf.
+    /// The keys of the inner nodes on the path from the root to the member's leaf. Each node's key
+    /// is encrypted with the key of its child on that path.
     pub wrap_keys: Vec<WrappedKey>,
     /// The Key ID of the member's leaf key.
     pub leaf_key_id: u32,

@@ -313,7 +313,7 @@ impl Handle {
         self.shared.copies.store(Arc::new(copies));
     }
 
-    /// Sets the TUN MTU to the inner MTU of the installed SAs.
+    /// Sets the TUN device's MTU to the largest plaintext packet size that the installed SAs allow.
     fn sync_tun_mtu(&self) {
         let mtu = self.shared.installed.load().inner_mtu();
         if mtu == self.tun_mtu.load(Ordering::Relaxed) {

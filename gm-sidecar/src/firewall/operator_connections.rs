@@ -21,8 +21,9 @@ const MAX_PROBE_BYTES: u16 = 80;
 
 /// Returns two alternative `nft` expressions that match connections to the operator.
 ///
-/// The first matches the member's reserved source ports. The second matches the operator's address,
-/// because older releases use any source port and must still connect after a rollback.
+/// The first matches the member's reserved source ports. Older releases do not use these ports, but
+/// must still be able to connect after a rollback. The second expression covers them by matching
+/// the operator's address.
 pub(super) fn build_match_expressions(operator: SocketAddr, direction: Direction) -> [String; 2] {
     let (address, remote, local) = match direction {
         Direction::Outbound => ("daddr", "dport", "sport"),
@@ -36,8 +37,11 @@ pub(super) fn build_match_expressions(operator: SocketAddr, direction: Direction
     ]
 }
 
-/// Returns `notrack` chains that stop a service mesh from redirecting the member's connections to
-/// the operator. The mesh's proxy starts only after the member, and untracked packets skip NAT.
+/// Returns `notrack` chains that let the member's connections to the operator bypass a service
+/// mesh.
+///
+/// A mesh uses NAT to redirect connections to its proxy. The member cannot use that proxy, because
+/// the proxy starts after the member. Untracked packets skip NAT, so they are not redirected.
 ///
 /// The SYN and RST packets of the member's connectivity tests are also untracked. Other TCP packets
 /// between the test ports are dropped, so that applications cannot use those ports to bypass the

@@ -1,11 +1,15 @@
 //! Generates the `nft` ruleset: one table with a policy chain for each direction.
 //!
-//! Outbound packets are matched against the access list unchanged. Group entries also apply
-//! unchanged to inbound packets, because all members share them. Local bypass entries describe
-//! outbound traffic. For inbound packets they are *mirrored*: source and destination are swapped.
+//! The access list has group entries and local bypass entries. An entry is applied either as
+//! written or *mirrored*, with its source and destination swapped.
 //!
-//! If no entry matches, the group entries are checked again in mirrored form. A one-way rule thus
-//! also protects replies, so no connection is encrypted in only one direction.
+//! All members share the group entries, so these apply as written in both directions. Local bypass
+//! entries describe outbound traffic. They apply as written to outbound packets, and are mirrored
+//! for inbound packets.
+//!
+//! A packet that matches no entry is then checked against the mirrored group entries. An entry from
+//! A to B thus also protects the replies from B to A, so both directions of a connection are
+//! encrypted.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -34,8 +38,9 @@ pub(crate) const ND_AND_MLD_TYPES: &str = "nd-router-solicit, nd-router-advert, 
      nd-neighbor-advert, mld-listener-query, mld-listener-report, mld-listener-reduction, \
      mld2-listener-report";
 
-/// Maximum number of `(source, destination)` address pairs that nftables records as examples of
-/// packets whose source the access list does not cover.
+/// Maximum number of unmatched packets that nftables keeps as samples. A packet is unmatched if the
+/// access list covers its destination but not its source. Each sample is a `(source, destination)`
+/// address pair.
 const MAX_UNMATCHED_PACKET_SAMPLES: usize = 16;
 
 /// Position of a policy chain relative to NAT.
@@ -74,8 +79,8 @@ impl Firewall {
             text.push_str("\tcounter routing_loop { }\n");
         }
         text.push_str(&plaintext_sources::format_set_declarations(plan));
-        // Omit the NAT chains in fail-close mode. The only plaintext allowed then is a list of
-        // locally configured exceptions, which refer to addresses before NAT.
+        // Fail-close mode needs no NAT chains. It allows plaintext only for locally configured
+        // exceptions, and those match a packet's addresses before NAT.
         let has_nat = self.host_has_nat && !plan.closed;
         if has_nat {
             text.push_str(&nat_forwarding::format_set_declarations());
@@ -203,12 +208,14 @@ impl Firewall {
         }
     }
 
-    /// Returns the rules of the outbound base chain. The chain hooks postrouting, because Service
-    /// DNAT in the output hook can change a packet's destination and route.
+    /// Returns the rules of the outbound base chain.
+    ///
+    /// Service DNAT in the output hook can change a packet's destination and route. The chain uses
+    /// the postrouting hook, so that it sees the packet after that change.
     fn build_output_rules(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
-        // The TUN device is normally exempt from filtering. In fail-close mode, however, blocked
-        // traffic is routed there, so that it cannot leak even without a firewall. Filter the
-        // device in that mode, so that applications get an error and the drops are counted.
+        // The TUN device is normally exempt from filtering. In fail-close mode, blocked traffic is
+        // routed to the device, which prevents leaks even without a firewall. Filter the device in
+        // that mode. Applications then get an error for blocked packets, and the drops are counted.
         let exempt = match (plan.closed, self.interfaces.is_empty()) {
             (false, _) => self.interface_match_expressions().1,
             (true, true) => format_interface_set(&["lo"]),
@@ -235,8 +242,9 @@ impl Firewall {
             rules.extend(host_rules::build_dhcp_request_rules(&self.uplinks));
         }
         if plan.closed {
-            // The member fails closed until it has joined all its groups. Let the traffic of the
-            // groups that it has already joined reach the TUN device for encryption.
+            // A member of several groups stays in fail-close mode until it has joined all of them.
+            // It can already encrypt for the groups that it has joined, so let their traffic reach
+            // the TUN device.
             let encrypted = plan.outbound_rules().filter(|(protect, _)| *protect);
             rules.extend(encrypted.map(|(_, selector)| {
                 let conditions = format_selector_match(selector);

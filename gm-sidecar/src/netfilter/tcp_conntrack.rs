@@ -81,8 +81,8 @@ pub(crate) struct TcpConntrackEntry {
 }
 
 impl TcpConntrackEntry {
-    /// Returns whether netfilter NAT applies to the connection. IPVS rewrites addresses without
-    /// setting the NAT status.
+    /// Returns whether netfilter NAT applies to the connection. Does not detect address translation
+    /// by IPVS, which does not set conntrack's NAT status bits.
     pub(crate) fn has_nat(&self) -> bool {
         self.status.intersects(Status::NatMask)
     }

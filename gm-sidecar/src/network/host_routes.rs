@@ -9,8 +9,8 @@ use super::egress_map::EgressRoute;
 
 pub(super) const MAIN_TABLE_ID: u32 = 254;
 
-/// Maximum number of routes to examine in each third-party rule's table, when checking whether the
-/// rule lets traffic bypass encryption.
+/// Maximum number of routes to examine per third-party routing rule. The member examines these
+/// routes to detect rules that let traffic bypass encryption.
 const MAX_CONFLICT_CHECK_ROUTES: usize = 256;
 
 /// A routing rule of the host that matches only on addresses.
@@ -36,7 +36,8 @@ pub(super) fn overlaps(network: IpNet, range: &AddressRange) -> bool {
     network.contains(&range.start()) || range.contains(network.network())
 }
 
-/// The host's rules in order of preference, and its unicast routes by table.
+/// The host's routing rules (`ip rule`) in priority order, and the unicast routes in each routing
+/// table.
 #[derive(Default)]
 pub(super) struct HostRoutes {
     pub(super) rules: Vec<HostRule>,
@@ -107,9 +108,11 @@ impl HostRoutes {
         })
     }
 
-    /// Returns the host's routing rules that override ours. Such a rule precedes `preference` and
-    /// routes packets through a protected interface. The result has one entry per rule and
-    /// destination.
+    /// Returns the host's routing rules that override getvpn's rules, whose priority is
+    /// `preference`.
+    ///
+    /// A rule overrides them if it is evaluated earlier and routes packets through a protected
+    /// interface. The result has one entry per rule and destination.
     pub(super) fn overriding_rules(&self, preference: u32) -> Vec<HostRule> {
         let earlier = self
             .rules

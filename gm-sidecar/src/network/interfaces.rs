@@ -9,13 +9,18 @@ use super::{
 };
 use crate::firewall::UplinkAddresses;
 
-/// Route MTUs below this value are ignored when computing the TUN device's MTU. They would leave
-/// less than the 1280 bytes that IPv6 needs. Path MTU discovery handles those routes instead.
+/// Smallest route MTU that is considered when computing the TUN device's MTU.
+///
+/// After ESP overhead, a smaller MTU would leave less than the 1280 bytes that IPv6 needs. Path MTU
+/// discovery handles routes with a smaller MTU.
 const MIN_ROUTE_MTU: u32 = 1360;
 
 impl RoutingManager {
-    /// Returns the smallest MTU of the protected interfaces and their default routes. Cilium, for
-    /// example, sets the overlay's MTU only on the route. Fails if an interface no longer exists.
+    /// Returns the smallest MTU of the protected interfaces and their default routes. Fails if an
+    /// interface no longer exists.
+    ///
+    /// A route can have a smaller MTU than its interface. Cilium, for example, sets the overlay's
+    /// MTU on the route but not on the interface.
     pub async fn link_mtu(&self) -> Result<u16, NetworkError> {
         let mut smallest = u16::MAX;
         for interface in &self.params.interfaces {
@@ -104,8 +109,9 @@ impl RoutingManager {
         inputs.is_some_and(|inputs| !inputs.host.forwarding_families.is_empty())
     }
 
-    /// Checks that the host's own routes and rules do not conflict with ours, and that a protected
-    /// interface is in use. Uses the host's state as of the last routing update.
+    /// Checks that the host's own routes and routing rules do not conflict with getvpn's. Also
+    /// checks that at least one protected interface has an address or a route. Both checks use the
+    /// host's state as of the last routing update.
     pub fn check_host_routing(&self) -> Result<(), NetworkError> {
         let Some(RoutingInputs { host, plan, .. }) = &self.applied_inputs else {
             return Ok(());

@@ -21,8 +21,10 @@ impl From<StackedInterface> for NetworkError {
     }
 }
 
-/// Finds protected interfaces that sit below an unprotected device, such as a bridge. Skips an
-/// interface if any of its topmost devices is protected.
+/// Finds protected interfaces that sit below an unprotected device, such as a bridge.
+///
+/// Devices can be stacked several levels deep. An interface is not reported if any device at the
+/// top of its stack is protected.
 ///
 /// `with_addresses` holds the index of each interface that has an IP address.
 pub(super) fn find_stacked_interfaces(

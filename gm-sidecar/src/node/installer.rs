@@ -1,9 +1,10 @@
 //! Installs the CNI plugin's binary and configuration file.
 //!
-//! The file is a copy of the node's primary CNI configuration, with getvpn appended to the plugin
-//! chain. Its name sorts first, so the container runtime uses it. Editing the primary file would
-//! not work, because many CNI plugins rewrite that file at boot. Pods could then start before the
-//! agent restores the getvpn entry.
+//! Our file is a copy of the node's primary CNI configuration, with getvpn appended to the plugin
+//! chain. The container runtime uses the copy because its name sorts first.
+//!
+//! Editing the primary file would not work. Many CNI plugins rewrite it at boot, which would remove
+//! the getvpn entry. Pods could then start before the node agent restores the entry.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -53,8 +54,9 @@ impl CniInstaller {
         let mut legacy_entry = entry.clone();
         legacy_entry["copyOf"] = runtime::tls::fingerprint(&json).into();
         let copy = self.config_directory.join(CONFIG_FILE);
-        // Rewrite our CNI configuration only if it is missing, invalid or outdated. Other software,
-        // such as a service mesh, may have added plugins to it.
+        // Other software, such as a service mesh, may have added plugins to our CNI configuration.
+        // Rewriting the file would remove them, so do that only if it is missing, invalid or
+        // outdated.
         let installed = fs::read(&copy)
             .ok()
             .and_then(|json| parse_cni_config(&json).ok());
@@ -72,7 +74,9 @@ impl CniInstaller {
     }
 
     /// Appends the plugins from the drop-in files `<network name>/*.conf` (CNI 1.1) to `plugins`.
-    /// Otherwise, the container runtime would run those plugins after getvpn.
+    ///
+    /// The container runtime runs drop-in plugins at the end of the chain, after getvpn. Copying
+    /// them into the plugin list makes them run before getvpn.
     fn append_drop_in_plugins(
         &self,
         list: &mut Value,
@@ -111,9 +115,9 @@ impl CniInstaller {
         if types().any(|name| name.starts_with("multus")) {
             return Err(CniConfigError::Multus);
         }
-        // Check that `binary_directory` contains the other CNI plugins. Otherwise it is the wrong
-        // directory: the container runtime would not find our plugin, and no pod could start. Do
-        // not follow symlinks, because their targets may not be mounted in this container.
+        // If `binary_directory` is wrong, the container runtime cannot find our plugin and no pod
+        // can start. The right directory contains the other CNI plugins, so look for them. Do not
+        // follow symlinks, because their targets may not be mounted in this container.
         match types().find(|name| fs::symlink_metadata(self.binary_directory.join(name)).is_err()) {
             Some(name) => Err(CniConfigError::MissingBinary(name.to_owned())),
             None => Ok(()),

@@ -143,8 +143,9 @@ impl Member {
         }
     }
 
-    /// Moves this thread into the pod's network namespace and reduces its privileges to those of a
-    /// sidecar. Child processes inherit both. Returns whether it succeeded.
+    /// Moves this thread into the pod's network namespace, then reduces the thread's privileges to
+    /// those of a sidecar. Child processes inherit the namespace and the privileges. Returns `true`
+    /// if both steps succeed.
     fn enter_sandbox(&self) -> bool {
         let Err(error) = netns::enter(&self.sandbox.netns).and_then(|()| drop_privileges()) else {
             return true;

@@ -1,8 +1,9 @@
-//! Triggers ACKs on idle TCP connections after encryption is turned off, so that the nodes create
-//! conntrack entries.
+//! Triggers ACKs on idle TCP connections after encryption is turned off.
 //!
-//! The nodes have no conntrack entry for a connection that was opened while encrypted. If the
-//! server sent the first plaintext packet, NetworkPolicies would reject it as a new connection.
+//! Nodes cannot see inside ESP, so they have no conntrack entry for a connection that was opened
+//! while encrypted. Its first plaintext packet looks like a new connection. If that packet came
+//! from the server, NetworkPolicies would reject it. The ACKs make the nodes create the missing
+//! entries.
 
 use std::io;
 use std::net::IpAddr;

@@ -1,9 +1,10 @@
 //! Records a pod's plaintext flows in nftables sets. Optionally rejects inbound flows from
 //! non-members.
 //!
-//! Recording happens after the firewall, so it covers only accepted packets. Each combination of
-//! direction and `ExposureReason` has its own set. Flows from non-members therefore cannot crowd
-//! out flows between members.
+//! These rules run after the firewall, so they record only accepted packets.
+//!
+//! A set can fill up, so each combination of direction and `ExposureReason` has its own set. Flows
+//! from non-members then cannot fill the sets that record flows between members.
 
 use std::fmt::Write as _;
 use std::io;
@@ -198,8 +199,8 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
 
 /// Returns whether a bypass selector matches on the source port but not the destination port.
 ///
-/// Such a selector describes a server's replies. It must not apply to the side that opens a
-/// connection, which can pick any source port.
+/// Such a selector is meant to exempt a server's replies from encryption. It must not be applied to
+/// a client's packets, because a client can pick any source port.
 fn restricts_only_source_port(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT && selector.destination_ports == ANY_PORT
 }

@@ -204,8 +204,8 @@ fn build_openraft_config(timing: &RaftTiming) -> Result<Config, ConsensusError> 
         enable_pre_vote: Some(true),
         // Require a new election after the leader restarts, because its applied state may be stale.
         enable_leader_restore: Some(false),
-        // Pause the leader's heartbeats when it loses its quorum. A majority that is still
-        // connected can then elect a new leader.
+        // Pause the leader's heartbeats when it loses its quorum. Its remaining followers then time
+        // out, so a majority that is still connected can elect a new leader.
         quorum_loss_probe_interval: Some(election_maximum.saturating_mul(2)),
         // Tolerate a follower that loses log entries because its disk was restored from a snapshot.
         // The leader resends the entries. The follower's state is not trusted until it has caught

@@ -3,8 +3,9 @@
 //! One surviving key server makes itself the only voter and restarts. Its state may be outdated, so
 //! it replaces all keys (ADR 16). It then adds the other key servers as usual.
 //!
-//! The survivor also raises its Raft term to the current Unix time. If another survivor has a
-//! longer log, the new term lets it detect that the logs conflict.
+//! A second survivor may have a longer log that conflicts with the recovered log. Raft detects
+//! conflicting entries by their terms. The recovering key server therefore also raises its term to
+//! the current Unix time.
 
 use std::collections::{BTreeMap, BTreeSet};
 

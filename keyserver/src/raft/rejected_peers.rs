@@ -1,8 +1,8 @@
 //! Tracks rejected key servers. A key server is rejected if it is missing from the configuration or
 //! belongs to another Raft cluster.
 //!
-//! Starting a key server from another group's volume or from a restored backup puts it in another
-//! cluster. The two clusters then have different rekey signing keys.
+//! A key server belongs to another cluster if it was started from another group's volume or from a
+//! restored backup. Its rekey signing keys then differ from this cluster's keys.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -63,8 +63,8 @@ impl RekeyProgress {
         let Some(rekey) = rekey.filter(|it| it.reason != "Eviction") else {
             return;
         };
-        // Once a rekey is complete, the key server's count also includes members that never send
-        // acknowledgements. Subtract them to get the number of actual acknowledgements.
+        // Some members never send acknowledgements. Once a rekey is complete, the key server counts
+        // them as acknowledged anyway. Subtract them to get the number of actual acknowledgements.
         let assumed = if rekey.complete { self.non_acking } else { 0 };
         let confirmed = rekey.acknowledged.unwrap_or(0).saturating_sub(assumed);
         self.confirmed = self.confirmed.max(confirmed).min(self.expected_acks());

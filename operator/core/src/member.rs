@@ -35,9 +35,9 @@ pub struct MemberEnvironment {
     pub dns_endpoints: Vec<(IpAddr, u16)>,
     /// Addresses and port of the Kubernetes API server.
     pub api_servers: Vec<(IpAddr, u16)>,
-    /// The key servers whose registration traffic this gateway forwards for other members. They may
-    /// be on the gateway's local network or a remote one. Empty unless this member forwards
-    /// traffic.
+    /// The key servers that other members reach through this gateway when they register. A key
+    /// server may be on the gateway's local network or a remote one. Empty unless this member
+    /// forwards traffic.
     pub key_servers: Vec<SocketAddr>,
     /// The NetworkPolicy rules for the pod, or `None` if getvpn does not enforce NetworkPolicies
     /// for this pod.
@@ -69,8 +69,9 @@ pub fn flows_allowed_before_registration(
 /// Expands all of a GroupMember's presets (named encryption exemptions) into flows. A fail-open
 /// member gets every preset.
 ///
-/// In a pod, these flows stay unencrypted even after registration, regardless of the group policy.
-/// The kubelet, DNS servers and the API server are never group members.
+/// The kubelet, DNS servers and the API server are never group members, so they cannot decrypt
+/// traffic. A pod therefore leaves these flows unencrypted even after registration, regardless of
+/// the group policy.
 pub fn expand_all_presets(member: &GroupMember, environment: &MemberEnvironment) -> Vec<Flow> {
     // Sort `failClosed.presets`, so that reordering that list does not change the configuration.
     sorted_unique(member.spec.fail_closed.clone().unwrap_or_default().presets)
@@ -106,8 +107,8 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
         destination_ports: ports(remote_ports),
     };
     match preset {
-        // Flows are written in the outbound direction, and the reverse direction is implied. This
-        // flow therefore describes the pod's responses to the kubelet.
+        // A flow describes outbound packets, and implicitly allows the reverse direction. Kubelet
+        // probes are inbound, so this flow describes the pod's responses to them.
         Preset::KubeletProbes if environment.probe_ports.is_empty() => Vec::new(),
         Preset::KubeletProbes => {
             let nodes = environment.node_addresses.iter().enumerate();

@@ -65,8 +65,9 @@ impl EventPublisher {
             note: Some(truncate_event_note(note)),
             secondary: None,
         };
-        // Add the resource version to the object reference, so that a changed object gets a new
-        // Event. The kube-rs recorder would otherwise merge Events that differ only in their text.
+        // The kube-rs recorder merges Events that differ only in their text. Add the resource
+        // version to the object reference, so that an Event about a changed object is not merged
+        // into an earlier Event.
         let mut reference = object.object_ref(&());
         reference.resource_version = object.meta().resource_version.clone();
         if let Err(error) = self.recorder.publish(&event, &reference).await {

@@ -57,8 +57,9 @@ pub(crate) async fn add_pods_to_groups(
 pub(super) async fn remove_opted_out_pods(context: &Context) -> Result<(), Error> {
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
-        // Wait until the pod's readiness gate condition is true. The operator watches only member
-        // pods, so a pod that left its groups earlier would stay unready forever.
+        // The operator stops watching a pod that leaves its groups, so it can no longer set the
+        // pod's readiness gate condition. Keep the pod in its groups until that condition is true.
+        // Otherwise, the pod would stay unready forever.
         if let Some(patch) = injection::build_group_leave_patch(&pod)
             .filter(|_| !readiness_gate::is_blocking_readiness(&pod))
         {

@@ -68,8 +68,10 @@ impl UncachedNamespaceReader {
 
     /// Fetches a namespace's getvpn resources from the API server.
     ///
-    /// Concurrent callers may share a request, but only one that started after their call.
-    /// `add_shared` adds the groups that the resources reference in other namespaces.
+    /// Reuses the result of a concurrent caller's API request if that request started after this
+    /// call began.
+    ///
+    /// The resources may reference groups in other namespaces. `add_shared` adds those groups.
     pub(super) async fn fetch_resources(
         &self,
         namespace: &str,

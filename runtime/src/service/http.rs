@@ -3,12 +3,13 @@
 //!
 //! Request headers and bodies each have a deadline.
 //!
-//! At the connection limit, the server evicts a connection that has no complete request. It targets
-//! the client address with the most such connections. If all connections are busy, it targets the
-//! address with the most connections overall. That address must have more connections than the new
-//! client.
+//! At the connection limit, the server closes a connection to make room for a new client. It
+//! prefers a connection without a complete request, from the address with the most such
+//! connections. If all connections are busy, it picks the address with the most connections
+//! overall. It does so only if that address has more connections than the new client.
 //!
-//! Buffer memory is also limited. The address with the most buffered bytes is evicted first.
+//! Buffer memory is also limited. At that limit, the server first closes connections from the
+//! address with the most buffered bytes.
 
 mod request_body;
 #[cfg(test)]

@@ -203,8 +203,9 @@ impl AdminRequests {
         };
         let response = match outcome {
             Outcome::Refused(error) => Err(AdminError::Rejected(*error)),
-            // The command was built for a group without keys, but the group got its first keys
-            // before Raft committed it. Return an error, so that the administrator retries.
+            // The group had no keys when the command was built, but got its first keys before Raft
+            // committed the command. The command is now outdated. Return an error, so that the
+            // administrator retries.
             Outcome::Superseded => Err(AdminError::Plan(
                 "the group was modified concurrently; retry the request".to_owned(),
             )),

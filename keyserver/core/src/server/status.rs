@@ -197,7 +197,8 @@ fn build_gdoi_status(group: &Group) -> GdoiStatus {
     }
 }
 
-/// Returns the time until the first active SA runs out of valid traffic keys, in milliseconds.
+/// Returns the shortest remaining lifetime among the group's active SAs, in milliseconds. An SA's
+/// lifetime lasts until its last traffic key expires.
 fn remaining_key_lifetime_ms(group: &Group, time: LogTime) -> Option<u64> {
     let chains = group
         .associations
@@ -210,8 +211,8 @@ fn remaining_key_lifetime_ms(group: &Group, time: LogTime) -> Option<u64> {
 }
 
 fn member_activity(group: &Group, member: &Member) -> MemberActivity {
-    // Expect an acknowledgement only if the last rekey was unicast. The rekey that switches a group
-    // to unicast is itself still multicast.
+    // Members acknowledge unicast rekeys but not multicast ones. The rekey that switches a group to
+    // unicast is itself still multicast. Check the last rekey's transport as well as the policy's.
     let last = group.sent.last().filter(|sent| sent.has_recipient(member));
     let ack_expected = last.is_none_or(|sent| sent.transport == RekeyTransport::Unicast);
     match (

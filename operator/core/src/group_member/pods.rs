@@ -46,8 +46,9 @@ pub struct MemberPod {
 
 /// Returns the GroupMembers that `pod` belongs to.
 ///
-/// These are the GroupMembers that the webhook wrote to the pod's labels at injection. A pod that
-/// is labelled as a member also belongs to every GroupMember that selects it now.
+/// At injection, the webhook records the pod's GroupMembers in the pod's labels. The result
+/// includes those. If the pod has the member role label, the result also includes every GroupMember
+/// whose selector now matches the pod.
 pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
     let mut matched = if labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER) {
         find_members_selecting_pod(&pod.metadata, members)
@@ -305,8 +306,9 @@ impl MemberPod {
     /// Returns whether the pod is ready (has keys) and is registered with a key server.
     ///
     /// `listed` is whether the key servers list the pod as a member, or `None` if that is unknown.
-    /// Pods also report their own state, but may send each report to a different operator replica.
-    /// This replica's copy could be stale, so it is not used.
+    ///
+    /// The pod's own status reports are ignored. Each report may go to any operator replica, so
+    /// this replica may not have the latest one.
     pub fn is_registered(&self, listed: Option<bool>) -> bool {
         self.ready && listed.unwrap_or(true)
     }

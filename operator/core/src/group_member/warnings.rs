@@ -69,9 +69,10 @@ fn contains_any_port(ranges: &[PortRange], ports: &[u16]) -> bool {
     ranges.is_empty() || ranges.iter().any(contains)
 }
 
-/// Warns about `bypass` (unencrypted) flows that are dropped until the member first registers. This
-/// happens in fail-closed mode with `localBypass: Exclude`, unless `allowClear` also lists the
-/// flow.
+/// Warns about `bypass` (unencrypted) flows that are blocked at startup.
+///
+/// With `localBypass: Exclude`, a fail-closed member drops these flows until it first registers.
+/// Flows that are also listed in `allowClear` are not affected.
 fn build_blocked_bypass_warnings(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
     let Some(fail_closed) = &spec.fail_closed else {

@@ -154,8 +154,9 @@ pub(super) fn build_patch(
 /// is ready.
 fn build_wait_init_container(pod: &Value, template: &InjectionTemplate) -> Value {
     let first = &pod["spec"]["containers"][0];
-    // Copy the first container's resources, so that the pod's effective requests, QoS class and
-    // quota usage do not change.
+    // Kubernetes counts an init container's resources only where they exceed those of the main
+    // containers. Copy the first main container's resources, so that the pod keeps its effective
+    // requests, QoS class and quota usage.
     let mut resources = json!({});
     for (kind, name) in ["requests", "limits"]
         .into_iter()

@@ -21,10 +21,11 @@ pub fn default_sidecar_resources() -> Resources {
     }
 }
 
-/// Returns a message if a ResourceQuota rejects pods because the sidecar omits a request or limit.
-/// `specified` is the GroupMember's `sidecar.resources`.
+/// Checks whether a ResourceQuota requires a request or limit that the sidecar omits. Such a quota
+/// rejects pods with the sidecar. Returns a message that describes the conflict.
 ///
-/// Ignores quotas that apply only to some workloads, such as those of one priority class.
+/// `specified` is the GroupMember's `sidecar.resources`. Quotas that apply only to some workloads,
+/// such as those of one priority class, are ignored.
 pub fn find_quota_conflict(
     specified: &Resources,
     quotas: &[impl Borrow<ResourceQuota>],

@@ -95,8 +95,9 @@ pub(super) fn is_getvpn_policy(policy: &NetworkPolicy) -> bool {
 }
 
 fn build_ingress_rules(options: &VpnTrafficPolicyOptions) -> Vec<NetworkPolicyIngressRule> {
-    // Allow ingress from any source, because a NetworkPolicy cannot select gateways by label. Only
-    // getvpn listens on these ports.
+    // Gateways must reach these ports, but a NetworkPolicy cannot select gateways by label. Allow
+    // ingress from any source instead. No application is exposed, because only getvpn listens on
+    // these ports.
     let mut ports = vec![NAT_T_PORT, IKE_PORT];
     ports.extend(
         options

@@ -51,8 +51,8 @@ pub(super) struct SyncOutcome {
     pub(super) policy_rejection: Option<String>,
     /// The registered members, keyed by lowercase host name.
     pub(super) rows: Option<Arc<RegisteredMembersByName>>,
-    /// Users request a rekey by setting the `getvpn.dev/rekey-requested-at` annotation. This field
-    /// holds its value once the rekey was triggered, for the group's status.
+    /// The value of the `getvpn.dev/rekey-requested-at` annotation, with which users request a
+    /// rekey. Set once that rekey has been triggered, so that the group's status can record it.
     pub(super) handled_rekey_request: Option<String>,
     /// Condition reason and message if the signing key could not be imported from its Secret.
     pub(super) signing_key_error: Option<(&'static str, String)>,
@@ -61,8 +61,10 @@ pub(super) struct SyncOutcome {
     pub(super) evicted: Option<EvictedStatus>,
 }
 
-/// Synchronizes a group with the primary key server (Raft leader). Updates `observed` with the
-/// group's new status. Writes the other results to `outcome`, which keeps partial results on error.
+/// Synchronizes a group with the primary key server (Raft leader).
+///
+/// Writes the group's new status to `observed`, and all other results to `outcome`. If a step
+/// fails, `outcome` keeps the results of the earlier steps.
 pub(super) async fn sync_group(
     state: &ControllerState,
     group: &GetVpnGroup,

@@ -28,17 +28,19 @@ impl Membership {
         }
         let replaced = find_changed_sa_numbers(before, &self.policy.rules);
         self.keys.update_sa_numbers(&replaced);
-        // Schedule a delayed switchover only if the member is already registered. The first access
-        // list must apply at once, or protected traffic would leave as plaintext until its key
-        // activates.
+        // A registered member delays the switch to the new access list. An unregistered member must
+        // apply its first list at once. Otherwise, it would send protected traffic as plaintext
+        // until the traffic key activates.
         if self.registered.is_some() {
             self.list.schedule_switchover(at, &replaced);
         }
         true
     }
 
-    /// Blocks the traffic of a policy that this member cannot apply, until the key server sends a
-    /// usable policy. This also affects an unregistered member in fail-open mode.
+    /// Blocks the traffic covered by `rejected`, a policy that this member cannot apply.
+    ///
+    /// The traffic stays blocked until the key server sends a usable policy. It is blocked even if
+    /// the member is unregistered and in fail-open mode.
     pub(super) fn block_rejected_flows(
         &mut self,
         now: Instant,

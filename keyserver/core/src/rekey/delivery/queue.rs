@@ -1,8 +1,9 @@
 //! Queue of the members that a unicast rekey still has to reach, ordered by their next transmission
 //! time.
 //!
-//! Finding the next member takes O(log n) time. This matters because every acknowledgement allows
-//! one more datagram to be sent, and a large group sends thousands of acknowledgements per second.
+//! Each acknowledgement lets the key server send one more datagram, so it looks up the next member.
+//! A large group sends thousands of acknowledgements per second, so the lookup must be fast. It
+//! takes O(log n) time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,10 +11,10 @@ use std::time::{Duration, Instant};
 /// Divisor for the fast retransmission delay: `delay = acknowledgement timeout / divisor`.
 const FAST_RETRANSMIT_DELAY_DIVISOR: u32 = 8;
 
-/// Length above which the queue is no longer scanned for members that have left the group.
+/// Maximum length of a queue that is scanned for members that have left the group.
 ///
-/// The scan only lets a rekey's delivery finish sooner. Without it, such a member is dropped when
-/// its next transmission is due.
+/// The scan is an optimization that lets delivery finish sooner. In a longer queue, a member that
+/// has left is removed when its next transmission is due.
 const MAX_QUEUE_LEN_TO_SCAN: usize = 64;
 
 /// Retransmission state for one member.
@@ -31,8 +32,9 @@ pub(super) struct RetransmitState {
 #[derive(Debug, Default)]
 pub(super) struct RecipientQueue {
     progress: BTreeMap<u64, RetransmitState>,
-    /// Registration IDs, ordered by next transmission time. A time of `None` means not yet sent,
-    /// and sorts first. A member is absent until delivery of its earlier rekeys has finished.
+    /// Entries of `(next transmission time, registration ID)`, earliest first. The time is `None`,
+    /// which sorts first, until the rekey is first sent to the member. A member is added once
+    /// delivery of its earlier rekeys has finished.
     queue: BTreeSet<(Option<Instant>, u64)>,
 }
 
@@ -47,8 +49,8 @@ pub(super) enum DeliveryAction {
 }
 
 impl RecipientQueue {
-    /// Adds a recipient. If `blocked` is true, nothing is sent to it until [`Self::unblock`] is
-    /// called.
+    /// Adds a recipient. If `blocked` is true, the rekey is not sent to this recipient until
+    /// [`Self::unblock`] is called.
     pub(super) fn insert(&mut self, registration_id: u64, blocked: bool) {
         self.progress
             .insert(registration_id, RetransmitState::default());

@@ -54,8 +54,9 @@ pub(super) fn build_groupkey_push(
         // Delete all keys, which makes every GDOI member re-register. This is the only way to lock
         // a GDOI member out.
         //
-        // It is also needed when Sender-ID allocation restarts (`Epoch`). Otherwise, two routers
-        // could use the same Sender-ID with an old TEK.
+        // The keys must also be deleted when Sender-ID allocation restarts (`Epoch`). A router may
+        // then get a Sender-ID that another router still holds, and both could use it with the same
+        // old TEK.
         let all_teks = Delete::Teks(vec![Spi::ZERO]);
         (vec![all_teks, Delete::Keks(vec![RekeySpi::ZERO])], None)
     } else {
@@ -103,8 +104,8 @@ fn may_move_traffic_between_sas(old: &GroupPolicy, new: &GroupPolicy) -> bool {
 
 /// Returns whether the rekey removes a member that might know the GDOI KEK.
 ///
-/// An identity can be evicted while it is not registered (remote port 0). It always counts, because
-/// it may have used GDOI in the past.
+/// A remote port of 0 marks an identity that was evicted while it was not registered. Such an
+/// identity may have used GDOI in the past, so it is assumed to know the KEK.
 fn removes_member_with_gdoi_kek(group: &Group, rekey: &Rekey) -> bool {
     let mut excluded = rekey.excluded_members();
     let may_know_kek = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
@@ -138,8 +139,9 @@ fn build_payloads(
         first_activation_ms = Some(first_activation_ms.unwrap_or(activates).min(activates));
     }
     if let Some(first_activation_ms) = first_activation_ms {
-        // Use the shortest activation delay among the new keys, because GDOI signals one delay for
-        // all of them. This is safe, because receivers accept a key even before it activates.
+        // GDOI signals one activation delay for all new keys, so use the shortest. Members may then
+        // send with some keys early. This is safe, because receivers accept a key even before it
+        // activates.
         let first_activation_ms = u32::try_from(first_activation_ms).unwrap_or(u32::MAX);
         // Keep this delay even if the policy specifies a longer one. After a late rekey, the longer
         // delay would let the old keys expire before the new keys activate.

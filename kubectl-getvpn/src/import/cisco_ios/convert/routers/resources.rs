@@ -122,8 +122,8 @@ fn build_authorization(
     let known: Vec<IpNet> = routers
         .iter()
         .filter(|router| router.is_member_of(plan))
-        // Skip routers whose group membership is uncertain. This is the case if a router has no
-        // configuration file and several groups are possible.
+        // Skip a router if the import lacks its configuration file and it could belong to several
+        // groups. Such a router may not be a member of this group.
         .filter(|router| router.device.is_some() || router.memberships.len() == 1)
         .flat_map(|router| &router.addresses)
         .map(|address| IpNet::V4((*address).into()))
