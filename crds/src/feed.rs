@@ -72,10 +72,11 @@ pub struct SubscriptionSettings {
     pub node: String,
     /// The topology zone of the pod's node.
     pub zone: Option<String>,
-    /// Service addresses that the member does not DNAT. Members normally DNAT Service traffic
-    /// inside the pod, before encrypting it. For these addresses, the node does the DNAT instead.
-    /// An entry has no effect if the Service has an endpoint in the group (see
-    /// [`Frontend::optional`]).
+    /// Service addresses for which the node performs DNAT instead of the member.
+    ///
+    /// A member normally applies DNAT to Service traffic inside the pod, before encrypting it. If a
+    /// Service has an endpoint in the group, the member does so even if the address is listed here
+    /// (see [`Frontend::optional`]).
     pub left_to_node: Vec<IpAddr>,
     /// Whether encryption is being turned on or off for the running pod. Meanwhile, the member
     /// probes its peers and reports to the operator every second.
@@ -103,8 +104,8 @@ pub enum Response {
     Snapshot(FeedState),
     /// An incremental change to the member addresses and Services.
     Update(Update),
-    /// Notice that a new pod has been added to the group's member list and can start. The other
-    /// members acknowledge the pod's addresses one by one, and the notice is resent as they do.
+    /// Notice that a new pod has been added to the group's member list and can start. The operator
+    /// resends this notice as more members acknowledge the new pod's addresses.
     Admitted {
         /// The pod's UID.
         pod: String,
@@ -140,7 +141,8 @@ pub struct JoinRequest {
     /// The pod's IP addresses, which the API server may not know yet. Only a node agent can set
     /// this field; a value from a sidecar is ignored.
     pub addresses: Vec<IpAddr>,
-    /// Whether all other members are already known to have received this pod's addresses. If false,
-    /// the operator sends [`Response::Admitted`] to report which members are still missing them.
+    /// Whether the operator has already confirmed that all other members have this pod's addresses.
+    /// If false, the operator sends [`Response::Admitted`] to report which members still lack the
+    /// addresses.
     pub confirmed: bool,
 }

@@ -70,12 +70,12 @@ pub struct FirewallReport {
     /// Number of packets that the ACL exempted from encryption, by direction.
     #[serde(default)]
     pub bypassed: BTreeMap<String, u64>,
-    /// Number of packets that passed unencrypted because only their destination, not their source,
-    /// matched an encryption (`permit`) rule. Keyed by direction.
+    /// Number of packets that matched the destination of an encryption (`permit`) rule but not its
+    /// source. These packets passed unencrypted. Keyed by direction.
     #[serde(default)]
     pub unmatched: BTreeMap<String, u64>,
-    /// Sample address pairs of packets that passed unencrypted because only their destination, not
-    /// their source, matched an encryption (`permit`) rule.
+    /// Sample address pairs of packets that matched the destination of an encryption (`permit`)
+    /// rule but not its source. These packets passed unencrypted.
     #[serde(default)]
     pub unmatched_examples: Vec<String>,
 }

@@ -123,9 +123,10 @@ impl IkeSockets {
         ports
     }
 
-    /// Binds the configured port, falling back to an ephemeral port if permission is denied. Ports
-    /// below `ip_unprivileged_port_start` require `CAP_NET_BIND_SERVICE`, and key servers respond
-    /// to any source port.
+    /// Binds the configured port, or an ephemeral port if permission is denied.
+    ///
+    /// Binding a port below `ip_unprivileged_port_start` requires `CAP_NET_BIND_SERVICE`. An
+    /// ephemeral port also works, because key servers respond to any source port.
     fn bind_or_use_ephemeral_port(&self, address: IpAddr) -> Result<Arc<UdpSocket>, IkeError> {
         match self.bind_udp_socket(SocketAddr::new(address, self.port)) {
             Err(IkeError::Forbidden { action })

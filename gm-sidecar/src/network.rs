@@ -102,8 +102,11 @@ pub struct RoutingManager {
     update_incomplete: bool,
     /// Number of our rules and routes that the kernel reported after the last update.
     installed_count: Option<usize>,
-    /// Whether the kernel has ever listed as many rules and routes as the member installed. Only
-    /// then is a different count taken to mean that another process removed some.
+    /// Whether the kernel's count of our rules and routes has matched the expected count at least
+    /// once.
+    ///
+    /// If so, a mismatch after an update means that another process removed rules or routes. Before
+    /// the first match, such a mismatch is ignored.
     count_verified: bool,
     /// Whether all rules and routes must be reinstalled, for example because another process
     /// changed them.
@@ -257,9 +260,9 @@ impl RoutingManager {
         };
         let mut desired = compact(plan.clone());
         if desired.rules.len() > MAX_ROUTING_RULES as usize {
-            // There are too many `ip rule` entries, so omit those that match on the source address.
-            // Packets from a source that the policy does not cover are then dropped, which is
-            // better than installing no routes at all.
+            // The plan needs too many `ip rule` entries. Omit the entries that match on the source
+            // address. As a result, the member drops packets whose source is outside the policy.
+            // This is better than installing no routes at all.
             desired = compact(RoutingPlan {
                 by_source: Vec::new(),
                 ..plan.clone()
@@ -309,8 +312,9 @@ impl RoutingManager {
         // Store the new routes first, so that they are recorded even if the cleanup below fails.
         let old_routes = std::mem::replace(&mut self.routes, desired.routes);
         (self.plan, self.table_parity) = (plan, parity);
-        // The old rules may be evaluated before the new ones. Delete them from last to first, so
-        // that a packet whose rule is gone reaches the new rules instead of a later old rule.
+        // Delete the old rules from last to first, because the kernel may evaluate them before the
+        // new rules. Once a rule is deleted, its packets must fall through to the new rules. In any
+        // other order, those packets could match a later old rule instead.
         for index in known_sources::order_rules_for_installation(&old_rules)
             .into_iter()
             .rev()
@@ -342,8 +346,9 @@ impl RoutingManager {
                 .expected_rule_and_route_counts()
                 .contains(&installed_count);
             self.count_verified |= complete;
-            // Request a reinstall if rules or routes are missing, which means that another process
-            // just removed them. The netlink event for that removal starts the next update.
+            // If rules or routes are already missing, another process has just removed them. The
+            // removal causes a netlink event, which triggers another update. Make that update
+            // reinstall all rules and routes.
             self.needs_reinstall = self.count_verified && !complete;
             self.installed_count = (!self.needs_reinstall).then_some(installed_count);
         }
@@ -406,8 +411,8 @@ impl RoutingManager {
         Ok((host, count))
     }
 
-    /// Returns how many rules and routes the kernel should list for this member. The first total
-    /// includes IPv6, and the second counts only IPv4.
+    /// Returns the expected number of this member's rules and routes in the kernel, as
+    /// `[IPv4 and IPv6, IPv4 only]`.
     fn expected_rule_and_route_counts(&self) -> [usize; 2] {
         let rules = self.rules.iter().filter(|rule| rule.family == Family::V4);
         let routes = self.routes.iter();
@@ -434,11 +439,13 @@ impl RoutingManager {
             .await
     }
 
-    /// Installs new routing rules in the `ip rule` preference range that the old rules do not use.
-    /// Returns the old rules and their first preference.
+    /// Installs new routing rules alongside the old rules. Returns the old rules and the preference
+    /// at which they start.
     ///
-    /// Each rule can take effect as soon as it is added. Adding them in order ensures that a packet
-    /// either matches the correct new rule or falls through to the old rules.
+    /// The member has two `ip rule` preference ranges. The new rules go into the unused range.
+    ///
+    /// Each rule can take effect as soon as it is added, so the rules are added in order. A packet
+    /// then either matches the correct new rule or falls through to the old rules.
     async fn add_rules(
         &mut self,
         desired: Vec<RoutingRule>,

@@ -17,7 +17,8 @@ use crate::firewall::{
     read_packet_counts, remove_table,
 };
 
-/// Drop reasons in the status and metrics. They also name the nftables chains and counters.
+/// The reasons that the status and metrics report for packets that a NetworkPolicy drops. The
+/// nftables chains and counters have the same names.
 pub(crate) const DROP_REASONS: [&str; 2] = ["network_policy_ingress", "network_policy_egress"];
 
 /// Returns the number of dropped packets for each of [`DROP_REASONS`].
@@ -58,7 +59,8 @@ fn render_ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) ->
     let mut text = format!("table inet {name}\nflush table inet {name}\ntable inet {name} {{\n");
     let [ingress, egress] = DROP_REASONS;
     for (chain, hook, interface, address, allowed) in [
-        // Filter before DNAT, because a service mesh redirects all ports to its proxy.
+        // A service mesh uses DNAT to redirect all ports to its proxy. Filter before DNAT, so that
+        // the rules see the original destination port.
         (
             ingress,
             "prerouting priority -105",

@@ -165,8 +165,8 @@ impl Sockets {
         if let Some(route) = multicast {
             multicast::set_multicast_options(socket, local.ip(), route)?;
         }
-        // Bypass tokio and send directly on the OS socket. tokio may not know yet that the socket
-        // is writable.
+        // Send directly on the OS socket. tokio's non-blocking send would fail if tokio has not yet
+        // noticed that the socket is writable.
         let socket = SockRef::from(socket.as_ref());
         socket.send_to(&transmit.payload, &transmit.remote.into())?;
         Ok(())

@@ -63,7 +63,8 @@ struct FlowLabel {
     reason: String,
 }
 
-/// Seconds after its last packet for which an unencrypted flow is still counted in the metrics.
+/// Idle timeout of an unencrypted flow, in seconds. The metrics stop counting a flow once it has
+/// carried no packets for this long.
 const FLOW_IDLE_TIMEOUT_SECONDS: i64 = 300;
 
 /// All metrics of the operator. Clones update the same values.

@@ -1,7 +1,8 @@
 //! A tower layer that times out requests to an unresponsive Kubernetes API server.
 //!
-//! A host that loses power, or a load balancer that drops a connection's state, sends no reset.
-//! Without a timeout, the request would hang until TCP gives up after about 15 minutes.
+//! A connection can fail without a TCP reset. This happens if the server loses power or a load
+//! balancer drops the connection's state. Without a timeout, the request would hang until TCP gives
+//! up after about 15 minutes.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

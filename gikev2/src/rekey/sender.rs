@@ -1,13 +1,13 @@
 //! Encoding, signing and encryption of GSA_REKEY messages (RFC 9838 §2.4.1).
 //!
-//! Build each rekey only once. The IV consists of the Message ID and the fragment number, so a
-//! second build would reuse it. The plaintext could differ, because RSA-PSS signatures (unlike
-//! Ed25519) are randomized. The key servers therefore replicate the built rekey, and all retransmit
-//! the same bytes.
+//! An IV must never be reused for a different plaintext. A rekey's IV consists of its Message ID
+//! and fragment number, so it is the same each time the rekey is built. The plaintext can differ,
+//! because RSA-PSS signatures (unlike Ed25519) are randomized. Each rekey must therefore be built
+//! only once. The key servers replicate the built message, and all retransmit the same bytes.
 //!
-//! One rekey is exempt: the one that resets a group after all key servers have restarted
-//! ([`RESET_MESSAGE_ID`]). Every such restart builds it again, so its IV is a hash of the
-//! plaintext.
+//! The exception is the rekey that resets a group after all key servers have restarted. It is
+//! rebuilt after every such restart, always with [`RESET_MESSAGE_ID`]. To avoid IV reuse, its IV is
+//! a hash of the plaintext.
 
 use super::RESET_MESSAGE_ID;
 use crate::Secret;

@@ -255,11 +255,12 @@ impl IkeSa {
     /// Returns the cached response if `datagram` is a retransmission of the last request. The
     /// datagram must be identical to the original or have a valid ICV.
     ///
-    /// Responses are larger than requests and could amplify an attack. They are therefore resent at
-    /// a limited rate, and only to the original IP address.
+    /// Responses are larger than requests, so an attacker could use them for traffic amplification.
+    /// They are therefore resent at a limited rate, and only to the original IP address.
     ///
-    /// Even a peer behind a NAT may not change its address here. A peer could otherwise pretend to
-    /// be behind a NAT, register from an authorized address, and receive the response at another.
+    /// The address restriction also applies to peers behind a NAT, because any peer can pretend to
+    /// be behind one. Such a peer could otherwise register from an authorized address, then have
+    /// the response resent to an unauthorized address.
     pub(super) fn retransmit_response(
         &mut self,
         now: Instant,
@@ -328,8 +329,9 @@ impl IkeSa {
         let datagrams = self.schedule.seal(&header, &chain, fragment_size)?;
         let is_short = |datagram: &Vec<u8>| datagram.len() <= MIN_FRAGMENT_SIZE;
         let small_fragments = if self.peer.fragmentation && !datagrams.iter().all(is_short) {
-            // Also cache a copy in small fragments, in case the path MTU is low. Encrypt that copy
-            // now. By the time it is needed, the plaintext is gone and the keys may have changed.
+            // If the path MTU is low, the response may have to be resent in small fragments.
+            // Encrypt and cache those fragments now. At retransmission time, the plaintext is no
+            // longer available and the keys may have changed.
             self.schedule
                 .seal_small_fragments(&header, &chain, &datagrams)
         } else {

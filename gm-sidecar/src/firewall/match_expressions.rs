@@ -8,8 +8,9 @@ use gm_core::spd::{AddressRange, Selector};
 
 /// Firewall mark for packets to or from the group's member pods.
 ///
-/// It must differ from the mark on the member's own sockets. A constant is safe because it is used
-/// only in pods, where the socket mark always has its default value.
+/// The member's own sockets carry another mark, which is configurable. The two marks must differ.
+/// They cannot collide, because this mark is used only in pods, and pods always use the default
+/// socket mark.
 pub(crate) const MEMBER_TRAFFIC_MARK: u32 = 0x4b;
 
 /// Returns a match expression for non-initial fragments.

@@ -52,9 +52,10 @@ impl EgressMap {
         Self { boundaries }
     }
 
-    /// Determines which parts of `network` are routed through unprotected interfaces. Yields
-    /// `(prefix, is_unprotected)` pairs: first `network`, then each subnet that differs from its
-    /// parent.
+    /// Determines which parts of `network` are routed through unprotected interfaces.
+    ///
+    /// Yields `(prefix, is_unprotected)` pairs, starting with `network` itself. A subnet is
+    /// included only if its flag differs from the flag of the enclosing prefix.
     pub(super) fn classify_subnets(&self, network: IpNet) -> impl Iterator<Item = (IpNet, bool)> {
         let enclosing = |(other, _): &&(IpNet, bool)| other.contains(&network);
         let whole = self.boundaries.iter().rfind(enclosing);

@@ -17,7 +17,8 @@ const NETNS_DIRECTORY: &str = "/run/netns";
 pub(super) struct Netns {
     pub(super) id: String,
     pub(super) path: PathBuf,
-    /// UID of the owning pod; `None` if the pod was created before the plugin was installed.
+    /// UID of the pod that owns this namespace. `None` if the pod was created before getvpn's CNI
+    /// plugin was installed.
     owner: Option<String>,
     addresses: Vec<IpAddr>,
 }

@@ -33,7 +33,8 @@ const MAX_STARTUP_BACKOFF: Duration = Duration::from_secs(2);
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum delay before a changed status report is sent to the operator.
 const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum age at which a certificate is renewed because a key server rejected it.
+/// Minimum certificate age for an early renewal. The member renews its certificate early if a key
+/// server rejects it.
 const MIN_AGE_FOR_EARLY_RENEWAL: Duration = Duration::from_secs(60);
 /// Timeout for the operator to send each group's member addresses and Services. It leaves time for
 /// the operator replicas to elect a leader.

@@ -87,8 +87,8 @@ impl OperatorClient {
         }
     }
 
-    /// Creates a client for the node agent. It uses the CA bundle and server name in `directory`,
-    /// without pinning.
+    /// Creates the client that the node agent uses to reach the operator. The client reads the CA
+    /// bundle and server name from `directory`. It does not pin CA fingerprints.
     pub fn for_agent(directory: &Path) -> Self {
         Self::new(directory, 0, OperatorTrust::default())
     }
@@ -298,8 +298,9 @@ fn bind_source_port(socket: &Socket, remote: SocketAddr) -> io::Result<()> {
             result => return result,
         }
     }
-    // Fall back to an ephemeral port, because all of `OPERATOR_SOURCE_PORTS` are in use. The
-    // connection still works unless the socket's address is translated by NAT.
+    // All of `OPERATOR_SOURCE_PORTS` are in use, so let the kernel pick an ephemeral port. The
+    // firewall must then recognize the connection by the operator's address. This works unless
+    // socket-level NAT rewrites that address.
     Ok(())
 }
 

@@ -22,9 +22,10 @@ use super::transport::{PeerRequest, PeerResponse, TrafficClass};
 use crate::raft_types::{NodeId, StoredMembership, Vote};
 
 impl<A: Application> RaftHandle<A> {
-    /// Returns whether enough up-to-date nodes voted for this node in `term` to prove that it has
-    /// every committed entry. Other voters may have been restored from a disk snapshot. Waits
-    /// briefly for late votes.
+    /// Returns whether the election in `term` proves that this node has every committed entry.
+    ///
+    /// A voter may have lost entries if it was restored from a disk snapshot. The proof therefore
+    /// needs enough votes from nodes that are known to be up to date. Waits briefly for late votes.
     pub(super) async fn is_elected_by_up_to_date_voters(&self, term: u64) -> bool {
         let voters = self.voter_sets();
         let own_id = self.store.node_id();
@@ -49,8 +50,9 @@ impl<A: Application> RaftHandle<A> {
 
     /// Returns whether enough up-to-date voters still accept this node as the leader.
     ///
-    /// While a leader has no quorum, another leader may be elected. Regaining a majority does not
-    /// rule this out, because voters restored from a disk snapshot may have forgotten the election.
+    /// While this node had no quorum, the other nodes may have elected a new leader. Voters that
+    /// were then restored from a disk snapshot may have forgotten that election. An ordinary
+    /// majority therefore does not prove that this node is still the leader.
     pub(super) async fn is_confirmed_by_up_to_date_voters(&self, term: u64) -> bool {
         let own_id = self.store.node_id();
         // Query each peer's current vote by sending a vote request. This has no side effects,

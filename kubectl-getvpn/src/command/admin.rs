@@ -13,8 +13,8 @@ use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
 use crate::cluster::key_servers::KeyServerClients;
 use crate::cluster::object_reference;
 
-/// Maximum time to wait for a Raft leader to be elected, for peers to join it, or for it to create
-/// keys.
+/// Timeout for each wait on the primary (Raft leader). Commands wait until a primary is elected,
+/// its peers have joined, or it has created keys.
 const PRIMARY_WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const RECOVERY_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 

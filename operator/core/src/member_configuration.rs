@@ -155,8 +155,8 @@ pub fn build_pod_config(
         |membership| member_ike_identity(membership.group, pod.name, pod.namespace),
     );
     if identity != host_name {
-        // Use the FQDN as the IKE identity in groups with a pre-shared key. The default identity is
-        // a certificate subject, which requires certificate authentication.
+        // This member's default IKE identity is its certificate subject, which works only with
+        // certificate authentication. Use the FQDN instead in groups that use a pre-shared key.
         for (group, membership) in groups.iter_mut().zip(memberships) {
             let uses_psk =
                 membership.group.spec.authentication.mode == AuthenticationMode::PreSharedKey;
@@ -182,8 +182,9 @@ pub fn build_pod_config(
             listen: SocketAddr::new(unspecified, pod_layout::METRICS_PORT),
         }),
         allow_clear: to_config_entries(&plaintext_flows)?,
-        // `Include` would make the member add its `bypass` flows to `allow_clear`. The operator has
-        // already added them, for each GroupMember that has `localBypass: Include`.
+        // `allow_clear` already contains the `bypass` flows of each GroupMember that has
+        // `localBypass: Include`. Use `Exclude`, so that the member does not also add `bypass`
+        // flows itself.
         local_bypass: LocalBypass::Exclude,
         ike: IkeConfig {
             port: if memberships.iter().any(is_external) {
@@ -200,9 +201,10 @@ pub fn build_pod_config(
     let origins = memberships.iter().filter_map(|membership| {
         let uid_of = |group: &GetVpnGroup| group.metadata.uid.clone();
         let mut origin = vec![uid_of(membership.group), uid_of(membership.host)];
-        // A member discards its saved group state when the `origin` hash changes. It must do so
-        // whenever the key servers lose their Raft state, so the hash covers the number of losses.
-        // Zero is left out to match the hashes of older operator versions.
+        // A member must discard its saved group state when the key servers lose their Raft state.
+        // The member does so whenever the `origin` hash changes, so include the number of state
+        // losses in the hash. Omit a count of zero, so that the hash stays the same as in older
+        // operator versions.
         let key_servers = membership.host.status.as_ref();
         let key_servers = key_servers.and_then(|status| status.key_servers.as_ref());
         let lost = key_servers.map_or(0, |key_servers| key_servers.formations_lost);
@@ -225,11 +227,12 @@ pub fn build_pod_config(
     })
 }
 
-/// Builds the flows that exempt the sidecar's own readiness probe from encryption. Returns nothing
-/// if the `KubeletProbes` preset already exempts all probes.
+/// Builds the flows that exempt the sidecar's own readiness probe from encryption.
 ///
-/// A user can remove that preset while the pod runs, but the pod's HTTP probe cannot change.
-/// Without these flows, the pod would never become ready again.
+/// The `KubeletProbes` preset exempts all probes, so the result is empty if that preset is set.
+/// However, a user can remove the preset while the pod runs. A running pod's probes are immutable,
+/// so the kubelet keeps sending the HTTP probe. Without these flows, the probe would fail and the
+/// pod would never become ready again.
 fn build_sidecar_probe_flows(
     memberships: &[Membership<'_>],
     environment: &MemberEnvironment,

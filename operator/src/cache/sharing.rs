@@ -29,8 +29,8 @@ pub(crate) fn find_group(cache: &ClusterCache, key: GroupKey<'_>) -> Option<Arc<
     group.filter(|group| group.metadata.deletion_timestamp.is_none())
 }
 
-/// Resolves the cross-namespace group references of the given GroupMembers. Omits groups that do
-/// not allow members from `namespace`.
+/// Returns the groups in other namespaces that the given GroupMembers reference. Omits groups that
+/// do not allow members from `namespace`.
 pub(crate) fn resolve_cross_namespace_groups(
     cache: &ClusterCache,
     namespace: &str,

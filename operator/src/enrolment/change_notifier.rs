@@ -436,8 +436,8 @@ fn spawn_namespace_notifier<K: StaticResource>(
     ));
 }
 
-/// Returns the object's namespace, plus every namespace with a GroupMember that references a group
-/// there.
+/// Returns the object's namespace and all namespaces that depend on it. Namespace A depends on
+/// namespace B if a GroupMember in A references a group in B.
 fn list_own_and_dependent_namespaces<K: StaticResource>(
     cache: &ClusterCache,
     object: &K,

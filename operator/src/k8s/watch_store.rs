@@ -102,9 +102,10 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// Counters that let callers detect whether cached objects have changed. There is one per
-/// namespace, and one that counts how often the watch relisted all objects. Status-only updates are
-/// not counted.
+/// Counters that let callers detect whether cached objects have changed.
+///
+/// Each namespace has a counter of object changes, which ignores status-only updates. A separate
+/// counter increases whenever the watch relists all objects.
 #[derive(Default)]
 struct ChangeCounters {
     by_namespace: HashMap<String, u64>,

@@ -49,8 +49,8 @@ pub fn flush_and_shut_down() {
 ///
 /// On failure, tracing stays disabled. The error message gives the cause and a remedy.
 pub(crate) fn init(binary_name: &'static str, endpoint: Option<&str>) -> Result<(), String> {
-    // Append `/v1/traces` to the base URL, but not to `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT`. See
-    // "Endpoint URLs for OTLP/HTTP" in the OpenTelemetry specification.
+    // `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` is a complete URL. `endpoint` is a base URL, so append
+    // `/v1/traces` to it. See "Endpoint URLs for OTLP/HTTP" in the OpenTelemetry specification.
     let traces_url = std::env::var(opentelemetry_otlp::OTEL_EXPORTER_OTLP_TRACES_ENDPOINT).ok();
     let address = traces_url
         .filter(|address| !address.is_empty())

@@ -37,7 +37,7 @@ const MEMBER_DOMAIN: &str = "member.getvpn";
 /// Common Name (CN) in the client certificate for read-only access to the admin API.
 const READER_COMMON_NAME: &str = "reader";
 /// Subdirectory that stores the lab's CAs and pre-shared key, so that members can be added later.
-/// Each node also has a subdirectory, but no node has this name.
+/// It cannot collide with a node's subdirectory, because no node is named `kept`.
 const SAVED_SECRETS_DIRECTORY: &str = "kept";
 
 /// The IKE identity of a node.

@@ -25,12 +25,13 @@ pub struct Relay {
     /// The join request of each pod on this node, keyed by the ID of the pod's connection to this
     /// relay.
     pods: BTreeMap<u64, JoinRequest>,
-    /// The operator's updates that some local member has yet to acknowledge, as sequence numbers
-    /// assigned by this relay. Once all members have acknowledged an update, the relay acknowledges
-    /// it to the operator.
+    /// Sequence numbers of the updates that still await a local member's acknowledgement.
+    ///
+    /// The relay assigns these numbers to the operator's updates. Once all local members have
+    /// acknowledged an update, the relay acknowledges it to the operator.
     unacknowledged: VecDeque<u64>,
-    /// The latest update's sequence number when the heartbeat timer last fired. If it is still the
-    /// latest next time, the stream is idle and needs a keepalive.
+    /// The stream's sequence number at the previous heartbeat tick. If the number has not advanced
+    /// by the next tick, the stream is idle and the relay sends a keepalive.
     heartbeat: u64,
     outputs: Vec<RelayOutput>,
 }
@@ -81,7 +82,7 @@ impl Relay {
     }
 
     /// Handles a new connection to the operator. Resends each local pod's request to join the
-    /// group. Updates from the previous connection are no longer acknowledged.
+    /// group. Discards the acknowledgements that the relay still owed on the previous connection.
     pub fn handle_connect(&mut self) {
         self.unacknowledged.clear();
         let joins = self.pods.values().cloned().map(Request::Join);

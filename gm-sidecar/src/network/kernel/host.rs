@@ -226,7 +226,8 @@ fn classify_route(
     }
     let network = route_destination(route)?;
     let unprotected = !devices.iter().any(|device| protected.contains(device));
-    // For IPv4, the kernel prefers an address in the gateway's subnet.
+    // Predict which source address the kernel selects. For IPv4, the kernel prefers an address in
+    // the gateway's subnet.
     let neighbour = gateway.filter(IpAddr::is_ipv4).unwrap_or(network.addr());
     let on_device = addresses
         .iter()
@@ -247,8 +248,10 @@ fn classify_route(
     })
 }
 
-/// Parses a netlink routing rule. Returns `None` unless the rule selects a table, applies to
-/// packets without an fwmark, and otherwise matches only on addresses.
+/// Parses a netlink routing rule.
+///
+/// Returns `None` if the rule is unsupported. A supported rule looks up a table and applies to
+/// unmarked packets. It has no selectors other than addresses and the fwmark.
 fn parse_rule(message: &RuleMessage) -> Option<HostRule> {
     let header = &message.header;
     let any = default_route_prefix(match header.family {
@@ -274,7 +277,9 @@ fn parse_rule(message: &RuleMessage) -> Option<HostRule> {
             RuleAttribute::Destination(address) => {
                 rule.destination = IpNet::new(address, header.dst_len).ok()?.trunc()
             }
-            // If `suppress_prefixlength` is unset, the kernel reports -1, which wraps to 0 here.
+            // `suppress_prefixlength N` ignores routes with a prefix length of N or less, so the
+            // minimum is N + 1. If the option is unset, the kernel reports -1 and the sum wraps to
+            // 0.
             RuleAttribute::SuppressPrefixLen(length) => {
                 rule.min_prefix_len = length.wrapping_add(1)
             }

@@ -21,8 +21,8 @@ use crate::state::membership::Member;
 use crate::state::sent_rekeys::SentRekey;
 use queue::{DeliveryAction, RecipientQueue};
 
-/// Interval between batches of unicast rekey messages. Each acknowledgement lets one more message
-/// be sent before the next batch.
+/// Interval between batches of unicast rekey messages. Between batches, the key server may send one
+/// extra message for each acknowledgement that it receives.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The destination of a rekey transmission: one member or the multicast group.
@@ -148,8 +148,9 @@ impl RekeyDelivery {
             let DeliveryMode::Unicast(queue) = &mut rekey.mode else {
                 continue;
             };
-            // If this rekey's acknowledgement is overdue, treat the member's later rekeys as missed
-            // too. Rekeys are sent in order, so the member never received them.
+            // The key server sends a member's rekeys one at a time, in order. If one
+            // acknowledgement is overdue, the later rekeys were never sent to that member. Count
+            // them as missed too.
             missed |= queue.is_ack_overdue(registration_id);
             if queue.remove(registration_id) {
                 if missed {
@@ -269,10 +270,11 @@ impl RekeyDelivery {
         removed
     }
 
-    /// Lets a member receive its next rekey, now that `self.rekeys[index]` is no longer pending for
-    /// it.
+    /// Unblocks a member's next rekey. Call this when the delivery of `self.rekeys[index]` to that
+    /// member has finished.
     ///
-    /// Each member receives rekeys in order, so this does nothing while an older rekey is pending.
+    /// Each member must receive rekeys in order. The next rekey therefore stays blocked if an older
+    /// rekey is still pending for the member.
     fn unblock_next_rekey(&mut self, index: usize, registration_id: u64) {
         let mut pending = self
             .rekeys

@@ -308,11 +308,12 @@ impl KeyServer {
             return;
         };
         let response = match outcome {
-            // Queue the key change again. After `Superseded` or `SpiTaken`, the rekey must be
-            // rebuilt from the current state.
+            // Queue the key change again, because it is not complete.
             //
-            // `Registered` is an intermediate result: to evict an unregistered identity, the key
-            // server first registers a placeholder for it.
+            // After `Superseded` or `SpiTaken`, the rekey must be rebuilt from the current state.
+            //
+            // To evict an unregistered identity, the key server first registers a placeholder
+            // member. `Registered` means that the placeholder exists and can now be evicted.
             Outcome::Superseded
             | Outcome::Refused(CommandError::SpiTaken)
             | Outcome::Registered { .. } => {

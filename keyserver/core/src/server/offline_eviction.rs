@@ -37,8 +37,8 @@ impl KeyServer {
     /// Proposes a placeholder registration for `identity`, because only registered members can be
     /// evicted.
     ///
-    /// If a failover interrupts the eviction, the placeholder is later removed as unresponsive,
-    /// because it never acknowledges rekeys.
+    /// A failover can interrupt the eviction and leave the placeholder behind. The placeholder
+    /// never acknowledges rekeys, so the key server eventually removes it as unresponsive.
     pub(super) fn register_placeholder_member(
         &mut self,
         now: Instant,

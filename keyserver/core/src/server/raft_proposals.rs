@@ -143,14 +143,13 @@ impl KeyServer {
         self.proposals.mark_failed(now, proposal);
     }
 
-    /// Returns the next command to propose to Raft. Call this after timeouts as well as after
-    /// events.
+    /// Returns the next command to propose to Raft. Call this after handling an event or a timeout.
     ///
-    /// A secondary holds back commands until its clock is synchronised, because they need a
-    /// timestamp. The primary (Raft leader) synchronises the clocks with its first command, right
-    /// after the election.
+    /// Commands need a timestamp, so a secondary holds them back until it has synchronised its
+    /// clock with the primary (Raft leader). This happens when the primary issues its first
+    /// command, right after the election.
     ///
-    /// During a key reset, all unrelated commands are held back.
+    /// During a key reset, only the reset's own commands are returned.
     pub fn poll_proposal(&mut self) -> Option<Proposal> {
         match (&self.role, &self.reset) {
             (_, Some(reset)) => {
@@ -169,11 +168,11 @@ impl KeyServer {
         }
     }
 
-    /// Proposes a heartbeat (`Tick`) command, so that the secondaries can synchronise their clocks
-    /// with this primary (Raft leader).
+    /// Proposes a heartbeat (`Tick`) command if this primary (Raft leader) has been idle.
     ///
-    /// Does nothing if one of this primary's own commands was applied within
-    /// `TICK_COMMAND_INTERVAL`. Commands from secondaries do not synchronise clocks.
+    /// Secondaries synchronise their clocks from the primary's commands, but not from each other's
+    /// commands. The primary therefore counts as idle if none of its own commands was applied
+    /// within `TICK_COMMAND_INTERVAL`.
     pub(super) fn propose_tick_if_idle(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if now >= self.last_own_command_at + TICK_COMMAND_INTERVAL
             && !self.proposals.has_pending_heartbeat_command()

@@ -32,18 +32,20 @@ use crate::state::command::{Action, CommandKey};
 use crate::state::group::Group;
 use crate::state::sender_id::{MAX_SENDER_IDS_PER_REGISTRATION, SenderIdAllocator};
 
-/// How long the Raft quorum must be lost before members can register without it. The timeout
-/// outlasts a normal failover, which would otherwise make members register twice.
+/// Delay between losing the Raft quorum and accepting registrations without it.
+///
+/// A member that registers without a quorum must register again when the quorum returns. To avoid
+/// this during a normal failover, the delay is longer than a failover takes.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a key server without a Raft quorum remembers that it rejected a member.
 ///
-/// It rejects the first registration attempt, so that the member tries the other key servers. A
-/// retry within this window can succeed. The window is long enough for all those attempts to time
-/// out.
+/// The key server rejects a member's first attempt, so that the member tries the other key servers.
+/// If the member comes back within this window, it may register. The window is long enough for the
+/// member to time out on every other key server.
 const REGISTRATION_RETRY_WINDOW: Duration = Duration::from_secs(600);
-/// Maximum number of IKE SAs kept up per member, so that a crash-looping member cannot crowd out
-/// other members.
+/// Maximum number of open IKE SAs for each member that registered without a quorum. The limit stops
+/// a crash-looping member from crowding out other members.
 const MAX_IKE_SAS_PER_MEMBER: usize = 4;
 
 /// Number of Sender-IDs to reserve per member, for registrations without a Raft quorum. A member
@@ -110,8 +112,10 @@ impl DegradedMode {
         std::mem::take(&mut self.pending_reservations).into_values()
     }
 
-    /// Discards the reservations of a deleted group. A group that is recreated with the same ID
-    /// restarts its Sender-ID counter.
+    /// Discards the reserved Sender-IDs of a deleted group.
+    ///
+    /// If the group is recreated with the same group ID, its Sender-ID counter restarts. The old
+    /// Sender-IDs could then be assigned twice.
     pub(super) fn remove_group(&mut self, group_id: u32) {
         self.blocks.remove(&group_id);
         self.pending_reservations.remove(&group_id);
@@ -188,9 +192,10 @@ impl DegradedMode {
 
     /// Takes `requested` Sender-IDs from the range that this key server reserved for the group.
     ///
-    /// Returns `None` without a reservation, even if `requested` is zero. A reservation proves that
-    /// this key server has had a Raft quorum since startup. Without that proof, its clock may be
-    /// wrong about which keys have expired.
+    /// A key server that has had no Raft quorum since startup may have a wrong clock. It then
+    /// cannot know which keys have expired. A reservation proves that the key server has had a
+    /// quorum. This function therefore returns `None` if there is no reservation, even if
+    /// `requested` is zero.
     fn take_sender_ids(&mut self, group_id: u32, epoch: u64, requested: u32) -> Option<Vec<u32>> {
         let requested = requested.min(MAX_SENDER_IDS_PER_REGISTRATION);
         let block = self.blocks.get_mut(&group_id)?;
@@ -281,8 +286,8 @@ impl KeyServer {
             Outcome::SenderIdsSetAside { first, count } => {
                 (*first..first.saturating_add(*count), false)
             }
-            // Stop reserving Sender-IDs after a failure. Keep previously reserved IDs that are
-            // unused and still valid.
+            // The reservation failed, so do not attempt another in this epoch. Keep the unused
+            // Sender-IDs of the previous reservation, if it is still valid.
             _ => (previous.map_or(0..0, |block| block.remaining), true),
         };
         let block = SenderIdBlock {
@@ -317,8 +322,8 @@ impl KeyServer {
         let lost_at = self.degraded.quorum_lost_at;
         let quorum_lost = lost_at
             .is_some_and(|lost_at| now.saturating_duration_since(lost_at) >= QUORUM_LOSS_TIMEOUT);
-        // Accept at most one registration without a quorum per group and IKE SA. After that, the
-        // member must look for a key server that has a quorum.
+        // While there is no quorum, a member may register for each group only once on the same IKE
+        // SA. To register again, it must look for a key server that has a quorum.
         if !quorum_lost
             || !is_retry
             || group.policy.registration.without_quorum == WithoutQuorum::Refuse

@@ -14,7 +14,8 @@ pub const MAX_SENDER_IDS_PER_REGISTRATION: u32 = 16;
 /// crash-looping key server from reserving them all.
 const TOTAL_RESERVATION_LIMIT_DIVISOR: u64 = 4;
 
-/// A group's Sender-ID allocator. It restarts whenever all members must re-register.
+/// A group's Sender-ID allocator. Allocation restarts from zero whenever the key server makes all
+/// members re-register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SenderIdAllocator {
     next: u64,

@@ -85,8 +85,8 @@ impl ClusterSession {
         ))
     }
 
-    /// Collects a diagnostic snapshot of each selected namespace. Also includes the namespaces that
-    /// use their groups, and the namespaces whose groups they use.
+    /// Collects a diagnostic snapshot of each selected namespace and of its related namespaces. Two
+    /// namespaces are related if one uses a group that is defined in the other.
     async fn collect_related_snapshots(&self) -> Result<SnapshotsByNamespace, ClusterError> {
         let mut snapshots = self.collect_snapshots().await?;
         let objects = snapshots.values().flat_map(|snapshot| &snapshot.resources);

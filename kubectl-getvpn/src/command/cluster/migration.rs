@@ -72,8 +72,9 @@ impl ClusterSession {
         })))
     }
 
-    /// Builds the table row that shows how far a group or GroupMember is in its switch to
-    /// encryption. With `retry`, also requests that the operator retries after a rollback.
+    /// Builds the table row that shows the progress of a group's or GroupMember's migration to
+    /// encryption. If the migration was rolled back and `retry` is set, also requests a new attempt
+    /// from the operator.
     async fn build_migration_row<K: NamespacedResource>(
         &self,
         object: &K,

@@ -83,8 +83,9 @@ impl ClusterSession {
             &plan.group.name.clone(),
         );
         if plan.existing.is_none() {
-            // Create the GetVpnGroup last. If this command is interrupted and rerun, an existing
-            // group is taken to mean that the SecurityAssociation exists too.
+            // This command may be interrupted and rerun. If the rerun finds the GetVpnGroup, it
+            // assumes that the SecurityAssociation exists too. The group must therefore be created
+            // last.
             create_if_missing::<SecurityAssociation>(connection, &association).await?;
             create_if_missing::<GetVpnGroup>(connection, &group).await?;
         } else if migration.is_some() {

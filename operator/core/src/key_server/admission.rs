@@ -29,8 +29,9 @@ pub struct KeyServerRestrictions {
 /// `host` is the group that owns the key servers. `default_image` is the operator's default key
 /// server image. `certificate_names` lists the DNS names in the user-provided certificate, if any.
 ///
-/// Other groups can share these key servers through `keyServersFrom`. They are not checked here,
-/// because they are rejected anyway if they disable `spec.authorization`.
+/// One restriction is that a group with an external CA must not disable `spec.authorization`.
+/// Groups that share these key servers through `keyServersFrom` need no such check here. The
+/// operator always rejects those groups if they disable authorization.
 pub fn find_violations(
     host: &GetVpnGroup,
     inputs: &KeyServerInputs,

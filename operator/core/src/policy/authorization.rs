@@ -29,8 +29,9 @@ pub(super) fn build_authorization(group: &GetVpnGroup) -> Result<Authorization, 
             build_identity_patterns(IdentityKind::FqdnByPreSharedKey, &authorization.hostnames)
         }
     };
-    // Cisco routers (GDOI) use their IP address as IKE identity, with a pre-shared key. Allow every
-    // identity of that type. This does not let in any member that uses a certificate.
+    // Cisco routers (GDOI) authenticate with a pre-shared key and use their IP address as their IKE
+    // identity. Allow all IP address identities. This wildcard never admits a member that
+    // authenticates with a certificate.
     if !identities.is_empty() && group.spec.registration.gdoi.mode != GdoiMode::Disabled {
         identities.extend(build_identity_patterns(
             IdentityKind::Address,
@@ -112,8 +113,8 @@ fn restrict_subject_patterns_to_group(
     build_identity_patterns(IdentityKind::DistinguishedName, &subjects)
 }
 
-/// Intersects a wildcard pattern with `*{suffix}`. Returns a list, because one pattern cannot
-/// always express the intersection.
+/// Narrows a wildcard pattern so that it matches only subjects that end with `suffix`. Returns a
+/// list, because the result may need more than one pattern.
 fn restrict_pattern_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
     let mut found: Vec<String> = pattern
         .char_indices()
@@ -122,15 +123,16 @@ fn restrict_pattern_to_suffix(pattern: &str, suffix: &str) -> Vec<String> {
             build_subject_pattern(rest).matches(IdentityKind::DistinguishedName, suffix)
         })
         .map(|(prefix, rest)| {
-            // Keep the `*` if `rest` starts with one. That wildcard can also match characters
-            // before `suffix`.
+            // `suffix` replaces `rest`, the end of the pattern. If `rest` starts with `*`, keep
+            // that wildcard, because it can also match characters before `suffix`.
             let star = if rest.starts_with('*') { "*" } else { "" };
             format!("{prefix}{star}{suffix}")
         })
         .collect();
     if found.is_empty() {
-        // No subject matches both `pattern` and `suffix`. An empty list would authorize everyone,
-        // so return a pattern that matches none of this group's certificates.
+        // `pattern` matches no subject that ends with `suffix`, so it must authorize no member.
+        // However, an empty list would authorize all members. Instead, return a pattern that
+        // matches none of this group's certificates.
         found.push(format!("{pattern}{suffix}"));
     }
     found

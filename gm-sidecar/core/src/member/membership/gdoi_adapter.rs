@@ -206,9 +206,9 @@ impl Membership {
             teks.retain(|tek| has_key(tek.spi) || !self.is_known_spi(Spi(tek.spi.0)));
             self.inherit_omitted_policy_settings(now, convert::to_gsa(&policy, None), entropy)
         });
-        // When the key server resets the group to reassign Sender-IDs, it also requests the
-        // deletion of all TEKs. This stops routers from using an old TEK with a new Sender-ID. This
-        // member tracks Sender-IDs per key, so it ignores the deletion.
+        // A group reset reassigns the Sender-IDs. A router could then use an old TEK with a new
+        // Sender-ID, so the reset message also deletes all TEKs. This member stores Sender-IDs per
+        // key and cannot mix them up. It therefore ignores the deletion.
         let reset = push.sequence == RESET_MESSAGE_ID && push.deletes.no_kek;
         if reset {
             self.reset_activation = Some(now + COLD_START_ACTIVATION_DELAY);
@@ -256,9 +256,9 @@ impl Membership {
         let field = &mut group_wide.deactivation_delay_seconds;
         *field = field.or(deactivation.and_then(seconds));
         if group_wide.direction == Some(Direction::ReceiveOnly) && !self.policy.receive_only {
-            // Ignore the rekey's receive-only setting, and re-register to get the full policy. The
-            // setting might be meant for only some flows. Applying it to the whole group would
-            // disable encryption for the other flows too.
+            // The rekey turns on receive-only mode, but possibly for just some flows. Applying the
+            // mode to the whole group would stop the encryption of all other flows too. Ignore the
+            // setting, and re-register to get the full policy.
             group_wide.direction = None;
             self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
         }

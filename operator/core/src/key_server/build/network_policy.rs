@@ -36,7 +36,8 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
         build_policy_port("UDP", inputs.nat_traversal_port),
         build_policy_port("TCP", METRICS_PORT),
     ];
-    // Allow egress to all UDP ports, because rekeys must reach members behind NAT.
+    // Allow egress to all UDP ports. Rekeys must reach members behind a NAT, and the NAT can map a
+    // member to any port.
     let mut outbound = vec![build_policy_port("UDP", None)];
     match inputs.traces {
         // Allow all TCP ports for trace export. A NetworkPolicy matches the `targetPort` behind the
