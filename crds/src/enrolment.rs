@@ -22,9 +22,9 @@ pub const WATCH: &str = "/v1/watch";
 /// The list is sent as a header because some operator versions reject unknown body fields.
 pub const NEXT_HOPS: &str = "getvpn-next-hops";
 
-/// Header of enrol and watch requests that advertises support for
-/// [`crate::member_config::network_policies`]. The operator needs it because members without that
-/// support reject a configuration that contains network policies.
+/// HTTP header that a member adds to enrol and watch requests if it supports
+/// [`crate::member_config::network_policies`]. Other members reject a configuration that contains
+/// network policies, so the operator must not send them one.
 pub const ENFORCES_NETWORK_POLICIES: &str = "getvpn-enforces-network-policies";
 
 /// Maximum duration of a watch request, in seconds.
@@ -121,8 +121,8 @@ pub type WatchAnswer = WatchResponse;
 impl WatchResponse {
     /// Returns whether this configuration has the given revision.
     ///
-    /// A revision has the form `<revision of configuration>.<revision of origins>`. Older operators
-    /// sent only the part before the dot, so that part alone also matches.
+    /// A revision has the form `A.B`. `A` identifies the `configuration` field, and `B` identifies
+    /// the `origins` field. Older operators sent just `A`, so that form also matches.
     #[must_use]
     pub fn matches_revision(&self, revision: &str) -> bool {
         let document = self.revision.split_once('.').map(|(document, _)| document);

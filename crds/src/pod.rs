@@ -76,8 +76,8 @@ pub const KEY_FILE: &str = "member.key";
 /// File name of the member's control socket in [`STATE_DIRECTORY`].
 pub const CONTROL_SOCKET_FILE: &str = "control.sock";
 
-/// The `name` in the configuration of every pod's member. A member names its kernel objects after
-/// it. These names cannot collide, because each pod runs only one member.
+/// The value of `name` in the member configuration of every pod. A member derives the names of its
+/// kernel objects from this value. A fixed value is safe, because each pod runs only one member.
 pub const MEMBER_NAME: &str = "pod";
 
 /// Unprivileged local UDP port that the member uses for registration and rekeys.

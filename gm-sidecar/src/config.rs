@@ -150,10 +150,10 @@ impl Config {
         MulticastReplication(copies.collect())
     }
 
-    /// Returns the flows that may pass as plaintext before registration.
+    /// Returns the flows that may pass as plaintext before registration, in this order:
     ///
-    /// These are the flows in the `allowClear` setting. If `localBypass` is `Include`, they are
-    /// preceded by each group's `bypass` list (flows that are never encrypted).
+    /// 1. Each group's `bypass` flows, if `localBypass` is `Include`. These are never encrypted.
+    /// 2. The flows in the `allowClear` setting.
     pub fn flows_allowed_before_registration(&self) -> Vec<Selector> {
         let bypass = match self.local_bypass {
             LocalBypass::Include => self.groups.as_slice(),

@@ -19,7 +19,8 @@ use super::error::LabError;
 /// the gateways.
 pub const BEHIND_GATEWAY_ANNOTATION: &str = "lab.getvpn.dev/behind";
 
-/// Host part of the address of a LAN's single host, as in `10.101.0.10` and `fd00:2:1::10`.
+/// Offset of the host's address within a LAN's subnet. Each LAN has one host, with addresses such
+/// as `10.101.0.10` and `fd00:2:1::10`.
 const HOST_OFFSET_IPV4: u32 = 10;
 const HOST_OFFSET_IPV6: u128 = 0x10;
 /// IPv4 and IPv6 prefix lengths of a node's subnet.
@@ -332,8 +333,8 @@ pub fn compute_site_routes(sites: &[Site]) -> Vec<SiteRoute<'_>> {
     found
 }
 
-/// Adds a route to the LAN `site` on the lab's core router, and on each router between it and
-/// `gateway`.
+/// Adds routes to the LAN `site` through `gateway`. Every router upstream of `gateway` gets a
+/// route, up to and including the lab's core router.
 fn add_upstream_routes<'a>(
     sites: &'a [Site],
     site: &'a Site,

@@ -162,9 +162,10 @@ pub(crate) fn build_offer(
     })
 }
 
-/// Selects the first proposal in `accepted` that the peer also offers with the given authentication
-/// method. Returns the proposal and the response's SA payload, which contains an exact copy of the
-/// peer's transform.
+/// Selects the first proposal in `accepted` that the peer offers with authentication `method`.
+///
+/// Returns that proposal and the SA payload to send in the response. The payload contains an exact
+/// copy of the peer's transform.
 pub(crate) fn select_proposal(
     offer: &Phase1Offer,
     accepted: &[Proposal],

@@ -12,8 +12,10 @@ use crate::crypto::HashAlgorithm;
 use crate::phase1::main_mode::parse_unencrypted_payloads;
 use crate::wire::{ExchangeType, Header, PayloadChain, PayloadType, WireError};
 
-/// Candidate values, in bits, for the length input of the KDF that derives the acknowledgement MAC
-/// key. RFC 8263 §4 can be read as requiring either. This crate sends with 512 and accepts both.
+/// Length parameters, in bits, for deriving the acknowledgement MAC key.
+///
+/// RFC 8263 §4 is ambiguous: the KDF's length input could be 512 or 256. This crate uses 512 when
+/// it sends an acknowledgement, and accepts both values when it verifies one.
 const ACK_KDF_LENGTHS_BITS: [u16; 2] = [512, 256];
 
 /// A received acknowledgement. It is unauthenticated until [`Acknowledgement::verify`] succeeds.

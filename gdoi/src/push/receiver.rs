@@ -27,8 +27,8 @@ pub struct Receiver {
     keks: Vec<KekState>,
     /// Member identity sent in acknowledgements.
     identity: Identification,
-    /// Selectors of the traffic that the last authentic but unusable rekey was meant to encrypt.
-    /// They are kept so that the member does not send that traffic in plaintext.
+    /// Traffic selectors from the last rekey that passed authentication but could not be applied.
+    /// The member must not send matching traffic in plaintext.
     rejected_selectors: Vec<TekSelector>,
 }
 
@@ -108,9 +108,9 @@ impl Receiver {
 
     /// Installs the KEK that the member received by registering.
     ///
-    /// A rekey can arrive during the registration, so the receiver may already have newer state for
-    /// the same KEK. That state wins: a deleted KEK stays deleted, and the sequence number is never
-    /// lowered, which would allow replays.
+    /// A rekey can arrive during the registration. The receiver may then have newer state for the
+    /// same KEK, and keeps that state. A deleted KEK stays deleted. The sequence number never
+    /// decreases, because a lower number would allow replays.
     ///
     /// # Errors
     /// [`PushError::Setup`] if the KEK is unusable. The receiver is then unchanged.
@@ -159,11 +159,13 @@ impl Receiver {
         self.find_matching_kek(registration).is_some()
     }
 
-    /// Returns whether the receiver already has a later rekey or a newer KEK than `registration`.
+    /// Returns whether this receiver already has a later rekey or a newer KEK than `registration`.
     ///
-    /// To find the cause, compare [`Self::latest_rekey_id`] before and after registering. If it
-    /// changed, a newer rekey arrived before the registration response. If not, the key server has
-    /// reverted to older state.
+    /// A registration can be outdated for two reasons. To distinguish them, call
+    /// [`Self::latest_rekey_id`] before and after registering:
+    ///
+    /// * If the ID changed, a newer rekey arrived before the registration response.
+    /// * If the ID is the same, the key server has reverted to older state.
     pub fn is_registration_outdated(&self, registration: &Registration) -> bool {
         let newest = self.keks.last().map(|state| state.kek.spi);
         self.find_matching_kek(registration).is_some_and(|state| {

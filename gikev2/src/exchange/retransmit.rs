@@ -118,11 +118,12 @@ impl OutstandingRequest {
 
     /// Returns the datagrams to send in this attempt, without the non-ESP marker.
     ///
-    /// Repeated timeouts suggest a low path MTU. The list then holds two copies of the request:
+    /// Repeated timeouts suggest a low path MTU. The result then holds two copies of the request:
     ///
     /// * A copy in small fragments comes first. It makes the peer respond in small fragments too.
-    /// * The original follows. The peer may already have processed it and switched to new IKE SA
-    ///   keys. That peer can recognize only a byte-identical retransmission.
+    /// * The original follows, in case the peer has already processed it and switched to new IKE SA
+    ///   keys. After that switch, the peer recognizes a retransmission only if it is
+    ///   byte-identical.
     pub fn datagrams(&self) -> Vec<Vec<u8>> {
         let small_fragments: &[Vec<u8>] = if self.retransmissions < SMALL_FRAGMENTS_RETRY_THRESHOLD
         {

@@ -22,8 +22,8 @@ pub struct Config {
     /// Whether to announce support for getvpn's protocol extensions ([`crate::wire::private`]). If
     /// `false`, the key server treats this member as a third-party implementation.
     pub private_extensions: bool,
-    /// The list of supported transforms (SAg payload) to send if the key server is not getvpn.
-    /// Unless empty, it replaces [`RegistrationParameters::capabilities`] for such key servers.
+    /// The supported transforms to announce to third-party key servers in the SAg payload. If this
+    /// list is empty, they receive [`RegistrationParameters::capabilities`] instead.
     pub third_party_capabilities: Vec<Proposal>,
     /// Whether to offer IKE fragmentation (RFC 7383).
     pub fragmentation: bool,

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::Limits;
 
-/// How long a new half-open IKE SA is protected from being dropped to make room for another request
-/// from the same source address.
+/// Grace period of a new half-open IKE SA. During this time, another request from the same source
+/// address cannot displace the SA.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Half-open IKE SAs and their creation times, grouped by source (an IPv4 address or an IPv6 /64).
@@ -87,11 +87,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
         sas.first_key_value().map(|(oldest, _)| *oldest)
     }
 
-    /// Selects a half-open SA to drop, to make room for `requester`. Returns the oldest SA of the
-    /// busiest source address, and its creation time.
+    /// Selects a half-open SA to drop, to make room for `requester`. Finds the source address with
+    /// the most SAs, and returns its oldest SA with that SA's creation time.
     ///
-    /// If `requester` has `n` SAs, the busiest source must have at least `2 * (n + 1)`. Otherwise
-    /// this returns `None`, so that similarly busy sources do not displace each other's SAs.
+    /// Sources with similar numbers of SAs should not displace each other. This method therefore
+    /// returns `None` if the source has fewer than `2 * (n + 1)` SAs, where `requester` has `n`.
     fn find_sa_to_evict(&self, requester: IpAddr) -> Option<(Name, Instant)> {
         let (prefix, min_count) = (
             source_prefix(requester),
@@ -118,11 +118,11 @@ impl<Name: Ord + Copy> HalfOpenTable<Name> {
     /// Checks whether there is room for another half-open IKE SA from `source`. If not, tries to
     /// select an SA to drop:
     ///
-    /// * If `source` is at its own limit, selects its oldest SA. Refusing the request would let an
-    ///   attacker lock out members that share its address. A recently created SA is never selected,
-    ///   so that those members do not displace each other.
-    /// * If the table is full, selects an SA of the busiest source. This keeps a few addresses from
-    ///   monopolizing the table.
+    /// * If `source` has reached `per_source_limit`, selects its oldest SA. An attacker may share
+    ///   an address with members, and could lock them out if new requests were refused. Recent SAs
+    ///   are exempt, so that members at one address do not displace each other.
+    /// * If the table is full, selects an SA of the source with the most SAs. This keeps a few
+    ///   addresses from monopolizing the table.
     pub fn check_capacity(
         &self,
         now: Instant,

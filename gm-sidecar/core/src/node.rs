@@ -12,5 +12,5 @@ pub use lifecycle::{ProcessLifecycle, StartAction, StopAction};
 pub use rolling_restart::RollingRestart;
 
 /// Maximum time to wait for a new member process to receive its keys. When the node agent restarts
-/// all its member processes, they share one such timeout.
+/// all its member processes, this limits the total wait rather than the wait per process.
 pub const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);

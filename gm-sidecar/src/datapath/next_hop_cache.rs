@@ -143,8 +143,8 @@ impl Sockets {
         // Open a send-only packet socket. With protocol 0, it receives nothing.
         let sender = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
         set_send_buffer(&sender)?;
-        // Do not block when the send buffer is full. The remaining packets then go through the IP
-        // stack, where the packet thread detects congestion.
+        // Do not block when the send buffer is full. Packets that do not fit are sent through the
+        // IP stack instead. The packet thread detects the congestion on that path.
         sender.set_nonblocking(true)?;
         let all = i32::from((libc::ETH_P_ALL as u16).to_be());
         let capture = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(all)))?;

@@ -1,7 +1,7 @@
-//! The packet thread of a queue.
+//! The thread that encrypts and decrypts the packets of one TUN queue.
 //!
-//! One thread serves both directions, so a response is often read without another wakeup. While the
-//! load is high, a second thread takes over sending.
+//! Normally one thread both sends and receives. After forwarding a request, it can often read the
+//! response without another wakeup. Under high load, a second thread takes over sending.
 
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -94,10 +94,10 @@ impl Worker {
         }
     }
 
-    /// Forwards packets until the load changes between low and high.
+    /// Forwards packets until the load changes from low to high, or from high to low.
     ///
-    /// Under low load, `sending` is `Some` and this thread handles both directions. Under high
-    /// load, `sending` is `None` and this thread only receives.
+    /// Under low load, `sending` is `Some` and this thread both sends and receives. Under high
+    /// load, `sending` is `None` and this thread just receives.
     fn forward_packets(
         &self,
         receiving: &mut ReceiveState,

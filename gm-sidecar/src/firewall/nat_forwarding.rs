@@ -1,13 +1,18 @@
 //! Encryption of forwarded packets that match the policy only after source NAT. Masqueraded
 //! container traffic is one example.
 //!
-//! Routing runs before source NAT, so it cannot know that such a packet needs encryption. A
-//! post-NAT rule drops the first packet and records its original and translated source addresses.
-//! Later packets from that source get a firewall mark, which routes them like this host's own
-//! packets. They are source-NATed to the recorded address as they enter the TUN device.
+//! The kernel routes a packet before it applies source NAT. At that point the packet does not match
+//! the policy, so it misses the TUN device. The firewall corrects this in three steps:
 //!
-//! Replies on a DNATed connection, and connections that are already source-NATed, get the firewall
-//! mark immediately. An old connection therefore never records an outdated address.
+//! 1. After NAT, it drops the first packet and records the original and translated source
+//!    addresses.
+//! 2. It sets a firewall mark on later packets from that source. Marked packets are routed like
+//!    this host's own packets.
+//! 3. It source-NATs them to the recorded address as they enter the TUN device.
+//!
+//! Two kinds of packets skip step 1 and get the mark immediately: replies on a DNATed connection,
+//! and packets of a connection that is already source-NATed. An old connection may still use an
+//! outdated translated address. Skipping step 1 keeps that address from being recorded.
 
 use std::collections::BTreeSet;
 
@@ -99,10 +104,13 @@ pub(super) fn build_chains(
 
 /// Returns chains that correct the source address of masqueraded packets that need encryption.
 ///
-/// Packets that match the policy before NAT, for example from Podman's 10.88.0.0/16, are routed to
-/// the TUN device. That device has no address, so masquerading picks the host's first IPv4 address
-/// instead of the uplink's. The chains drop the first such packet and record its source. Later
-/// packets from that source get the uplink's address.
+/// Some packets match the policy before NAT, for example those from Podman's 10.88.0.0/16. They are
+/// routed to the TUN device. Masquerading normally uses the address of the egress device, but the
+/// TUN device has none. The kernel falls back to the host's first IPv4 address, which may not be
+/// the uplink's address.
+///
+/// The chains drop the first such packet and record its source. They source-NAT later packets from
+/// that source to the uplink's address.
 ///
 /// Returns `None` if the host's first address is correct for every destination.
 fn build_masquerade_chains(

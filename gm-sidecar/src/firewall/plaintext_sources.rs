@@ -148,9 +148,9 @@ impl PlaintextSourceTracker {
     /// Updates the list of plaintext senders from the current contents of the nftables sets.
     pub fn update(&mut self, now: Instant, sources: &[PlaintextSource]) {
         let mut before = std::mem::take(&mut self.last_counts);
-        // New packets are counted by comparing with the previous read of the nftables sets. That
-        // read can be old, because this method runs only after new drops. Discard it if the set
-        // elements might have expired since.
+        // The number of new packets is a sender's current count minus its previous count. This
+        // method runs only after new drops, so the previous counts can be old. Discard them if the
+        // nftables set elements might have expired, because expiry resets the kernel's counts.
         let last = self.updated_at.replace(now);
         if last.is_some_and(|last| now.saturating_duration_since(last) > PLAINTEXT_SOURCE_TIMEOUT) {
             before.clear();

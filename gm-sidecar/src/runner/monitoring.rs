@@ -137,8 +137,9 @@ impl Runner {
             if full_check || !self.enforcement.routes_applied {
                 self.check_network().await;
             }
-            // Poll for a change of the local source address. Netlink events would cause false
-            // alarms, because an address disappears briefly during renewal.
+            // Poll for a change of the local source address instead of using netlink events. An
+            // address disappears briefly while it is renewed, and netlink would report that as a
+            // change.
             self.refresh_source_addresses().await;
         }
         self.process_packet_counters();

@@ -61,8 +61,9 @@ fn check_tls_files(config: &Config) -> Result<Option<String>, ProcessError> {
         tls::check_own_certificate(files, extract_host_name(address))
             .map_err(|source| ProcessError::Tls { field, source })
     };
-    // Discard the warning about an untrusted admin API certificate. This key server knows only the
-    // CAs that it trusts for clients, not the CAs that clients trust for servers.
+    // Ignore a warning that the admin API certificate is untrusted. The check uses the CAs with
+    // which this key server verifies clients. Clients may verify the server with other CAs, which
+    // are unknown here.
     verify("admin.tls", &config.admin.tls, &config.admin.address)?;
     let (files, address) = (
         &config.cooperative.tls,

@@ -64,8 +64,8 @@ impl<A: Application> RaftService<A> {
         }
     }
 
-    /// Records that a key server was rejected. Returns `true` if it was not rejected recently or if
-    /// its cluster ID has changed.
+    /// Records that a key server was rejected as a Raft peer. Returns `false` for a repeat, meaning
+    /// that the same server was recently rejected with the same cluster ID.
     fn record_rejected_peer(
         &self,
         foreign: &AdvertisedNodeInfo,
@@ -226,12 +226,12 @@ impl<A: Application> RaftService<A> {
         })
     }
 
-    /// Returns whether the leader is trying to overwrite an entry that this node has committed.
-    /// That is the case if it sends an entry with the same index and a later term. Requests from
-    /// outdated leaders are ignored.
+    /// Returns whether the leader is trying to overwrite an entry that this node has committed. A
+    /// conflicting entry has the same index as a committed entry, but a later term. Returns `false`
+    /// if the request comes from an outdated leader.
     ///
-    /// Raft normally rules this out. It can happen if the leader's voters were restored from disk
-    /// snapshots.
+    /// Raft normally prevents such conflicts. They can occur if the nodes that elected the leader
+    /// were restored from disk snapshots.
     fn conflicts_with_committed_log(&self, request: &AppendEntriesRequest<Types>) -> bool {
         let Some(committed) = self.handle.store.committed_log_id() else {
             return false;

@@ -189,9 +189,9 @@ impl Store {
     ///
     /// Stop Raft before calling this, and reopen the store afterwards.
     pub(crate) async fn discard_log(&self, evictions: &[Eviction]) -> Result<(), StorageError> {
-        // The writer thread holds back the committed log ID until the next write. Flush it now with
-        // an empty write. Otherwise it would be stored with the next transaction, and refer to a
-        // log that no longer exists.
+        // The writer thread buffers the ID of the last committed entry until the next write. Flush
+        // that ID now with an empty write. Otherwise the transaction that discards the log would
+        // also store the ID, which would refer to a discarded entry.
         self.write(Vec::new()).await?;
         let changes = vec![
             StoreChange::DiscardLog,
@@ -231,7 +231,8 @@ impl Store {
         .await
     }
 
-    /// Returns the member bans that [`Self::discard_log`] saved before the store was last opened.
+    /// Returns the member bans saved by [`Self::discard_log`]. They are read once, when the store
+    /// is opened.
     pub(crate) fn saved_evictions(&self) -> &[Eviction] {
         &self.shared.evictions
     }
@@ -362,8 +363,8 @@ impl Store {
 
     /// Reads the log entries with indexes `first..=last`. Indexes outside the log are skipped.
     pub(super) fn read_entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
-        // Read the in-memory entries first, then the file. In this order, an entry that is being
-        // flushed concurrently cannot be missed.
+        // A concurrent flush can move an entry from memory to the file. Read from memory first and
+        // from the file second, so that one of the reads finds the entry.
         let (first, last, mut recent) = {
             let cache = self.lock_cache();
             let Some(newest) = cache.last.map(|id| id.index()) else {

@@ -68,8 +68,10 @@ pub async fn replace_ips_with_pod_names(connection: &Connection, message: &str) 
     parts.join("`")
 }
 
-/// Adds pod and node names to members' status JSON. Each `lastOffenders` entry holds the source
-/// address of dropped packets, and gets the name of that address's owner as `sourceName`.
+/// Adds the names of the senders of dropped packets to each member's status JSON.
+///
+/// Each `lastOffenders` entry holds a source address. This function sets the entry's `sourceName`
+/// to the pod or node that owns the address.
 pub async fn resolve_dropped_packet_sources(
     connection: &Connection,
     states: impl IntoIterator<Item = &mut Value>,

@@ -58,8 +58,9 @@ pub struct PublishedMemberPod {
     /// The pod's groups as `NAMESPACE/NAME`, each with the pod's progress in the migration from
     /// plaintext to encryption.
     ///
-    /// Includes groups that no longer allow the pod's namespace. Their members would otherwise
-    /// treat the pod as a non-member and send it plaintext. The pod loses connectivity instead.
+    /// A group stays in this list even if it no longer allows the pod's namespace. The pod then
+    /// loses connectivity to the group. If the group were omitted, its members would treat the pod
+    /// as a non-member and send it plaintext.
     pub groups: Vec<(String, MigrationStep)>,
     pub host_ports: Vec<(String, PortMapping)>,
 }

@@ -18,8 +18,8 @@ use crate::error::{Error, KubeResultExt as _};
 /// Lifetime of a cached pod list. A change to one group can trigger a thousand GroupMember
 /// reconciles. The cache lets them share one API request.
 const CACHE_TTL: Duration = Duration::from_secs(2);
-/// Longer cache TTL for a namespace with no running or pending non-member pods. It is used only if
-/// a watch clears the cache when a pod is created.
+/// Lifetime of a cached pod list that has no running or pending non-member pods. This longer
+/// lifetime requires a watch that invalidates the list whenever a pod is created.
 const EMPTY_POD_LIST_TTL: Duration = Duration::from_secs(120);
 
 /// Field selector that matches pods that have not finished ([`PodListing::active`]).

@@ -83,9 +83,9 @@ pub(super) async fn reconcile(
         .iter()
         .filter_map(|pod| {
             let mut view = MemberPod::new(pod)?;
-            // If the key servers did not list their members, fall back to the pod's readiness. The
-            // readiness probe covers only the groups that the pod joined at creation, so check the
-            // pod's labels for this GroupMember.
+            // Without a member list from the key servers, a ready pod is assumed to be registered.
+            // However, the readiness probe covers only the groups that the pod joined at creation.
+            // The pod's membership label shows whether this group is one of them.
             view.ready &= registered.is_some() || has_membership_label(pod, &name);
             if view.on_node
                 && view
@@ -158,8 +158,9 @@ pub(super) async fn reconcile(
         Some(accepted) => accepted.compute_migration_status(&without_sidecar).await?,
         None => object.migration().cloned(),
     };
-    // Add running pods to the group only once the key servers can provide keys. If encryption is
-    // being enabled in steps, also wait until the GroupMember's status records the current step.
+    // Do not add running pods to the group until the key servers can provide keys. During a
+    // migration from plaintext to encryption, also wait until the GroupMember's status records the
+    // migration step.
     let has_step = migration.is_none() || object.migration().is_some();
     let is_served = accepted.is_some() && registered.is_some() && has_step;
     if has_node_placement(&object) && is_served && can_inject_pods(&injection) {

@@ -339,9 +339,9 @@ impl FeedServer {
     }
 
     async fn refresh_service_cidrs(&mut self) {
-        // Members drop packets to any IP in a Service CIDR that matches no known Service. With
-        // `watchNamespaces`, some Services are unknown and would become unreachable, so do not send
-        // the CIDRs.
+        // A member drops a packet if its destination is in a Service CIDR but is not a known
+        // Service. With `watchNamespaces`, the operator cannot see all Services. Do not send the
+        // CIDRs in that case, or members would drop traffic to the unseen Services.
         if !self.context.arguments.watch_namespaces.is_empty() {
             return;
         }

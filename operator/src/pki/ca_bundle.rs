@@ -27,8 +27,10 @@ use crate::pki::serving_certificates::ServingTls;
 
 /// Interval at which the CA bundle is reconciled even if nothing changed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Shorter resync interval, used while a namespace's watch cache has not synced, or an unrelated
-/// ConfigMap has the name that the operator needs. No watch event reports when either is resolved.
+/// Shorter resync interval for two problems that can clear without a watch event:
+///
+/// * A namespace's watch cache has not synced.
+/// * An unrelated ConfigMap has the same name as the enrolment ConfigMap.
 const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Field manager for `caBundle`, the only field of the webhook configuration that the operator
 /// writes.
@@ -41,8 +43,9 @@ pub async fn run_ca_bundle_publisher(context: Context, serving: ServingTls, appl
     let backoff = Backoff::default();
     loop {
         let pem = ca_bundle.borrow_and_update().clone();
-        // Publishing skips namespaces whose watch cache has not synced. Check for them first, so
-        // that a namespace that syncs in the meantime is still retried soon.
+        // `publish_ca_bundle` skips namespaces whose watch cache has not synced, so they need an
+        // early retry. Look for them before publishing. A later check would miss a namespace that
+        // synced just after it was skipped.
         let pending = has_unsynced_namespaces(&context);
         let errors = publish_ca_bundle(&context, &applier, &pem).await;
         for error in &errors {
@@ -226,7 +229,8 @@ pub(crate) fn namespaces_needing_config_map(context: &Context) -> Vec<String> {
 
 fn namespaces_with_injection_enabled(context: &Context) -> Vec<String> {
     let Some(namespaces) = &context.cache.namespaces else {
-        // Without access to namespace labels, return every watched namespace that has synced.
+        // The operator cannot read namespace labels, so assume that every watched namespace enables
+        // injection. Skip those whose watch cache has not synced.
         let mut watched = context.arguments.watch_namespaces.clone();
         watched.retain(|namespace| context.cache.is_namespace_synced(namespace));
         return watched;

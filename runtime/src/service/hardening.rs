@@ -32,9 +32,10 @@ pub fn apply() -> HardeningStatus {
 /// Locks all current and future memory mappings, so that keys are never swapped out. Returns
 /// whether locking succeeded.
 ///
-/// Locks memory only if `RLIMIT_MEMLOCK` can be raised to unlimited. With a finite limit, later
-/// allocations could fail, because even untouched pages count. `CAP_IPC_LOCK` would lift the limit,
-/// but a group member drops its capabilities after startup.
+/// Does nothing unless `RLIMIT_MEMLOCK` can be raised to unlimited. Even untouched pages count
+/// towards that limit, so a finite limit could make later allocations fail. A process with
+/// `CAP_IPC_LOCK` is exempt from the limit, but a group member drops its capabilities after
+/// startup.
 fn lock_memory() -> bool {
     // Lock pages on first access (`MCL_ONFAULT`). Otherwise unused stack and heap pages would
     // become resident.

@@ -104,8 +104,8 @@ pub(super) fn build_issuer_error<'a, 'c: 'a>(
 /// Parses a certificate's signature algorithm. `after_tbs` holds the bytes that follow the signed
 /// part of the certificate (tbsCertificate).
 ///
-/// Certificates may use PKCS#1 v1.5 with SHA-2, because CAs sign with it. IKE AUTH payloads may
-/// not.
+/// Accepts PKCS#1 v1.5 with SHA-2, because CAs sign certificates with it. This crate does not
+/// accept that algorithm in IKE AUTH payloads.
 pub(super) fn parse_signature_algorithm(
     key: &PublicKey,
     after_tbs: &[u8],

@@ -1,15 +1,17 @@
 //! Detects when this member's copy of the group's anti-replay clock (pseudotime) is wrong.
 //!
-//! The symptom is authenticated packets that fail the time-based anti-replay check. A few failures
-//! might be replays, or come from one sender with a wrong clock. They only trigger a rate-limited
-//! time query to a key server. If most packets fail for several seconds, the member re-registers to
-//! reset its clock.
+//! With a wrong clock, authentic packets fail the time-based anti-replay check. The member's
+//! reaction depends on how many packets fail:
+//!
+//! * If a few fail, they might be replays, or one sender's clock might be wrong. The member just
+//!   queries a key server for the time. These queries are rate-limited.
+//! * If most fail for several seconds, the member re-registers to reset its clock.
 
 /// Number of one-second samples that must contain anti-replay failures before clock skew is
 /// reported.
 const MIN_SAMPLES_TO_REPORT_SKEW: u8 = 3;
 
-/// Minimum number of seconds between time queries to a key server (one sample per second). Without
+/// Minimum interval between time queries to a key server, counted in one-second samples. Without
 /// this limit, one sender with a wrong clock would make all members query constantly.
 const MIN_TIME_QUERY_INTERVAL_SECS: u8 = 60;
 

@@ -107,7 +107,7 @@ pub(super) struct GsoBatchPool {
     /// Index into `batches` of the most recently used GSO batch. Most packets are added to this
     /// batch.
     recent: usize,
-    /// Index into `batches` of the GSO batch to send next when a free one is needed.
+    /// Index into `batches` of the next GSO batch to flush and reuse when all batches are in use.
     oldest: usize,
     /// Number of packets queued since all GSO batches were last flushed.
     packets_since_flush: usize,

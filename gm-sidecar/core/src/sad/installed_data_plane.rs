@@ -105,9 +105,10 @@ impl InstalledSa {
                 )
             })
             .collect();
-        // Each send queue uses one Sender-ID, from which peers choose their receive queue
-        // ([`QueueCount::queue_for_sender`]). Sort the IDs by the same mapping, so that both
-        // directions of a flow use one queue. The IDs are consecutive, so each queue gets one.
+        // Both directions of a flow should use the same queue. Peers choose the receive queue from
+        // a packet's Sender-ID ([`QueueCount::queue_for_sender`]). Sort the IDs so that each send
+        // queue uses the ID that maps to its own index. The IDs are consecutive, so no two map to
+        // the same queue.
         let count = senders.len() as u32;
         senders.sort_by_key(|(sender, _)| sender.0 % count);
         Ok(Self {
@@ -184,8 +185,8 @@ pub struct InstalledDataPlane {
     by_spi: Vec<InstalledSa>,
     /// Lookup table of the outbound SAs. Each value is an index into `by_spi`.
     ///
-    /// Entries are sorted by group, SA number and address family. Among equal entries, the latest
-    /// activation comes first.
+    /// Entries are sorted by group, SA number and address family. If all three are equal, the SA
+    /// with the latest activation time comes first.
     outbound_sas: Vec<(OutboundSaLookupKey, usize)>,
     link_mtu: u16,
     inner_mtu: u16,
@@ -314,8 +315,8 @@ impl InstalledDataPlane {
         }
     }
 
-    /// Returns whether this flow may use this SA during a policy change. Checks the previous or
-    /// upcoming access list, because peers can switch lists slightly early or late.
+    /// Returns whether the previous or upcoming access list assigns `flow` to `sa`. During a policy
+    /// change, a peer can switch lists slightly earlier or later than this member.
     pub fn is_allowed_during_policy_change(&self, flow: &Flow, sa: &InstalledSa) -> bool {
         let expected = Verdict::Protect {
             group: sa.group,

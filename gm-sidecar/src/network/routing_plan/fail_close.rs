@@ -38,8 +38,8 @@ impl RoutingPlan {
     }
 }
 
-/// Builds the fail-close routing rules, which go last. Traffic in `plan.allow_plaintext` is routed
-/// normally, and other traffic goes into the TUN device.
+/// Builds the fail-close routing rules, which follow the member's other routing rules. Traffic in
+/// `plan.allow_plaintext` is routed normally. Other traffic goes into the TUN device.
 pub(super) fn build_rules(
     plan: &TrafficPlan,
     params: &RoutingParams,
@@ -92,10 +92,11 @@ pub(super) fn add_routes(
     }
 }
 
-/// Returns the networks to block, namely those routed through protected interfaces.
+/// Returns the networks that fail-close routing blocks. These are the networks that the host
+/// reaches through protected interfaces.
 ///
-/// Returns an empty list if third-party routing rules follow ours. The egress interface is then
-/// unknown, because those rules may override the main table.
+/// Returns an empty list if another program has routing rules after the member's rules. Such rules
+/// can override the main routing table, so a network's egress interface is unknown.
 fn networks_to_block(host: &HostNetwork, family: Family) -> Vec<IpNet> {
     if host.has_later_rules {
         return Vec::new();

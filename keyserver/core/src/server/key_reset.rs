@@ -1,12 +1,12 @@
 //! Replaces all keys when the stored state may have been rolled back (ADR 16).
 //!
-//! A key server cannot detect that its disk or virtual machine was restored from a snapshot. After
-//! a restore, the Sender-ID and Message ID counters are too low. Using them would repeat AES-GCM
-//! nonces.
+//! Restoring a key server's disk or virtual machine from a snapshot rolls back its Sender-ID and
+//! Message ID counters. Using the old values would repeat AES-GCM nonces.
 //!
-//! A running key server must therefore confirm that the state is up to date. Without this
-//! confirmation, a new primary (Raft leader) resets the keys before it commits anything else. Every
-//! group gets new random keys, and all members re-register.
+//! A key server cannot detect such a restore by itself. It relies on a key server that kept running
+//! to confirm that the state is up to date. Without this confirmation, a new primary (Raft leader)
+//! resets the keys before it commits anything else. Every group gets new random keys, and all
+//! members re-register.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -33,18 +33,18 @@ pub(super) struct KeyReset {
     caught_up: bool,
     /// IDs of the groups whose keys have been replaced.
     completed_groups: BTreeSet<u32>,
-    /// Whether the key reset has already advanced the SPI counter, which all groups share. This
-    /// skips SPIs that members might still use.
+    /// Whether the key reset has advanced the SPI counter past the SPIs that members might still
+    /// use. All groups share the counter, so this is done once per reset.
     spis_skipped: bool,
     pub(super) retry_at: Option<Instant>,
 }
 
 impl KeyServer {
     /// Schedules the replacement of all keys, in case the state was restored from an old disk or VM
-    /// snapshot. As Raft leader, this key server commits nothing else until that is done.
+    /// snapshot. This key server commits no other Raft commands until the keys are replaced.
     ///
-    /// Call this after winning an election and before [`Self::handle_role_update`], unless enough
-    /// voters had [up-to-date state](Self::is_state_up_to_date).
+    /// Call this after winning a Raft election and before [`Self::handle_role_update`]. Skip the
+    /// call if enough voters had [up-to-date state](Self::is_state_up_to_date).
     pub fn start_key_reset(&mut self) {
         self.state_is_current = false;
         self.reset = Some(KeyReset::default());
@@ -56,9 +56,10 @@ impl KeyServer {
         }
     }
 
-    /// Returns whether the local state is known to be up to date, and not restored from an old disk
-    /// or VM snapshot. This requires a synchronisation with a working primary (Raft leader) since
-    /// startup.
+    /// Returns whether the local state is known to be up to date.
+    ///
+    /// At startup, the state might come from an old disk or VM snapshot. It counts as up to date
+    /// once this key server has synchronised with a working primary (Raft leader).
     pub fn is_state_up_to_date(&self) -> bool {
         self.state_is_current
     }
@@ -75,12 +76,11 @@ impl KeyServer {
         reset.is_some_and(|reset| !reset.completed_groups.contains(&group_id))
     }
 
-    /// Proposes a heartbeat (`Tick`), by which a Raft follower learns that its state is safe to
-    /// use.
+    /// Proposes a heartbeat (`Tick`) to confirm that this Raft follower's state is up to date.
     ///
-    /// If the state may come from an old disk or VM snapshot, the leader rejects all commands until
-    /// it has replaced the keys. A committed heartbeat is therefore proof that the state is up to
-    /// date.
+    /// The cluster's state may come from an old disk or VM snapshot. A leader that cannot rule this
+    /// out rejects all commands until it has replaced the keys. If the leader commits the
+    /// heartbeat, the state is therefore safe to use.
     pub(super) fn request_state_confirmation(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if !self.state_is_current
             && matches!(self.role, Role::Secondary { .. })
@@ -146,10 +146,10 @@ impl KeyServer {
         }
     }
 
-    /// Handles one of this key server's own Raft commands after it was applied.
+    /// Handles an applied Raft command that this key server proposed.
     ///
-    /// On a secondary, a heartbeat (`Tick`) confirms that the local state is up to date. On the
-    /// primary, a command of a key reset advances that reset.
+    /// If a secondary's heartbeat (`Tick`) was applied, marks the local state as up to date. If the
+    /// primary's key reset command was applied, records the progress of the reset.
     pub(super) fn handle_locally_proposed_command(&mut self, command: &Command, outcome: &Outcome) {
         if matches!(self.role, Role::Secondary { .. }) && matches!(command.action, Action::Tick) {
             self.state_is_current = true;
@@ -170,8 +170,9 @@ impl KeyServer {
 
 /// Builds the action that cancels the group's oldest undelivered rekey, if any.
 ///
-/// After a disk or VM snapshot is restored, sending such a rekey could reuse a Message ID. The
-/// rekey may never have been committed, and a different message may have taken its ID.
+/// A restored disk or VM snapshot can contain a rekey that was never committed. The key servers may
+/// since have sent a different message with the same Message ID. Sending the restored rekey would
+/// then reuse that ID.
 fn build_cancel_delivery_action(group_id: u32, group: &Group) -> Option<Action> {
     let sent = group.sent.undelivered_rekeys().next()?;
     let addressed = group

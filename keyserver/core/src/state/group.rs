@@ -50,8 +50,8 @@ pub struct Group {
     /// Whether all members must be forced to re-register (a new epoch), because the Sender-IDs are
     /// exhausted.
     pub epoch_wanted: bool,
-    /// Whether a KEK rekey is needed because a registration found the LKH key tree full. Members
-    /// that left keep their leaves until such a rekey frees them.
+    /// Whether the group needs a KEK rekey to free leaves in the LKH key tree. Members that have
+    /// left occupy their leaves until such a rekey. Set when a registration finds the tree full.
     pub exclusion_wanted: bool,
     /// The cluster-wide time at which the group's pseudotime is zero. `None` until the first member
     /// registers.
@@ -124,8 +124,8 @@ impl Group {
     /// Sets the policy of a group without keys.
     pub(super) fn put_policy(&mut self, policy: &GroupPolicy) -> Outcome {
         if self.rekey_sa.is_some() {
-            // The group got its first keys after this command was proposed. From then on, only a
-            // rekey can change the policy, because members must receive it.
+            // The group had no keys when this command was proposed, but it has keys now. Members
+            // must learn of any further policy change, so the change requires a rekey.
             return if self.policy == *policy {
                 Outcome::Done
             } else {

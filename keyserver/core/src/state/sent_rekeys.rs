@@ -26,10 +26,10 @@ pub struct SentRekey {
     /// The commit time in UNIX milliseconds, for display.
     pub committed_unix_ms: u64,
     /// The group's epoch before this rekey. A new epoch starts whenever all members are forced to
-    /// re-register. Members from other epochs do not receive the rekey.
+    /// re-register. The rekey is sent only to members that registered in this epoch.
     pub epoch: u64,
-    /// Exclusive upper bound on the recipients' registration IDs. Members that registered after the
-    /// rekey already have its keys.
+    /// The cutoff for this rekey's recipients: their registration IDs are below this value. The
+    /// other members registered after the rekey, so they already have its keys.
     pub before_registration: u64,
     /// Number of recipients at the time of the commit.
     pub addressed: u32,

@@ -33,8 +33,11 @@ impl fmt::Display for DataSpi {
 pub struct RekeySaSpi(pub [u8; 16]);
 
 impl RekeySaSpi {
-    /// Generates a random SPI. Both halves are non-zero, so that a rekey is never mistaken for an
-    /// initial IKE_SA_INIT request.
+    /// Generates a random Rekey SA SPI.
+    ///
+    /// Its two halves fill the initiator and responder SPI fields of the IKE header. Both are
+    /// non-zero, because a zero responder SPI would make a rekey look like an initial IKE_SA_INIT
+    /// request.
     pub fn random(entropy: &mut dyn gikev2::Entropy) -> Self {
         let mut bytes = [0; 16];
         entropy.fill(&mut bytes);

@@ -11,8 +11,9 @@ use super::snapshot::NamespaceSnapshot;
 
 /// Reports key server pods that the API server refuses to create.
 ///
-/// Also removes a false alarm from `findings`. A GroupMember may select no pods just because its
-/// workload currently runs none. That is assumed if its selector matches a pod template.
+/// Also removes false "selector matches no pod" entries from `findings`. If a GroupMember's
+/// selector matches a workload's pod template, the selector is assumed to be correct. The workload
+/// just has no pods at the moment.
 pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
     let members = snapshot.resources.iter().filter_map(Resource::as_member);
     for member in members.filter(|member| selects_any_pod_template(snapshot, member)) {

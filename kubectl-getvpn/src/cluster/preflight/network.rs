@@ -72,7 +72,7 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         state.config_map_value("cilium-config", "mtu"),
         state.config_map_value("calico-config", "veth_mtu"),
     ];
-    // Skip an MTU of 0, which makes Cilium and Calico detect the MTU automatically.
+    // Cilium and Calico use 0 to mean "detect the MTU automatically". Skip that value.
     report.cluster.mtu = settings
         .into_iter()
         .filter_map(|text| text?.parse().ok())

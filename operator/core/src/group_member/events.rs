@@ -26,8 +26,8 @@ pub fn build_status_change_events(
         [REASON_NO_SIDECAR, REASON_NODE_AGENT_UNAVAILABLE].contains(&condition.reason.as_str())
     });
     let unencrypted = transition(CONDITION_TRAFFIC_UNENCRYPTED, "True");
-    // Use different `action` values to keep Events with the same reason separate. Events that
-    // differ only in `note` would be merged into one series.
+    // Events that differ only in `note` are merged into one series. Give Events with the same
+    // reason different `action` values to keep them separate.
     [
         (EventReason::ResourceRefused, "Validate", rejected),
         (EventReason::MigrationFailed, "Migrate", failed),

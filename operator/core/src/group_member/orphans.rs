@@ -6,14 +6,17 @@ use std::collections::BTreeMap;
 use crds::admin::status::MemberRow;
 use crds::pod;
 
-/// Finds deleted pods that are still registered. Returns each pod's name and its entry in `rows`,
-/// the key servers' member list keyed by lowercase host name.
+/// Finds deleted pods that are still registered. Returns each pod's name and its entry in `rows`.
 ///
-/// An identity does not show whether a member is a pod, gateway or VM. Pods are recognised by their
-/// source port, [`pod::IKE_PORT`]. NAT changes that port if a pod registers through a Service, so
-/// `seen(name)` can also identify `name` as a pod.
+/// `rows` is the key servers' member list, keyed by lowercase host name. `exists(name)` must return
+/// true if `name` is an existing pod, gateway or VM.
 ///
-/// `exists(name)` must return true if `name` is an existing pod, gateway or VM.
+/// An IKE identity does not show whether a member is a pod, gateway or VM. A member counts as a pod
+/// in either of two cases:
+///
+/// * It registered from the source port [`pod::IKE_PORT`].
+/// * `seen(name)` returns true. This covers pods that register through a Service, where NAT changes
+///   the source port.
 pub fn find_orphaned_members<'a>(
     rows: &'a BTreeMap<String, MemberRow>,
     namespace: &str,

@@ -138,8 +138,9 @@ impl ObservedKeyServers {
     /// Returns the pod ordinal and status of the primary (Raft leader).
     ///
     /// Several key servers can claim to be the leader, for example if one has mounted another
-    /// group's volume. The others refuse such a server as a Raft peer. This method picks the leader
-    /// with the fewest refusals, then the one with the highest Raft term.
+    /// group's volume. The other key servers reject that server as a Raft peer. This method
+    /// therefore picks the leader that the fewest key servers reject. The highest Raft term breaks
+    /// a tie.
     pub fn primary(&self) -> Option<(usize, &ServerStatus)> {
         let rejection_count = |name: &str| {
             let rejects = |status: &&ServerStatus| {

@@ -20,8 +20,8 @@ pub const ALL_NETWORKS: [IpNet; 2] = [
 
 /// Returns the source and destination CIDRs of all traffic rules.
 ///
-/// Members perform DNAT for the Services in these CIDRs. Deny rules count too, because a member
-/// knows which rule matches a packet only after DNAT.
+/// Members perform DNAT for the Services in these CIDRs. A member must translate a packet before it
+/// can determine which rule matches. The result therefore includes the CIDRs of Deny rules.
 pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<IpNet> {
     let networks = associations
         .iter()
@@ -32,8 +32,9 @@ pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<I
 
 /// Returns whether any IP address or endpoint of a Service is in `networks`.
 ///
-/// A Service without endpoints matches any non-empty `networks`. Its first endpoint might need
-/// encryption, and kube-proxy could forward traffic there before members learn of it.
+/// A Service without endpoints also matches, unless `networks` is empty. Such a Service may later
+/// get an endpoint that needs encryption. kube-proxy could then forward traffic to that endpoint
+/// before members learn of it.
 pub(super) fn service_matches_networks(
     networks: &[IpNet],
     addresses: &[IpAddr],
@@ -44,13 +45,13 @@ pub(super) fn service_matches_networks(
         && (endpoints.is_empty() || addresses.iter().chain(endpoints).any(is_covered))
 }
 
-/// Returns the Service addresses that the node translates instead of the member:
+/// Returns the Service addresses for which the member leaves DNAT to the node:
 ///
 /// * the DNS servers and the API server
 /// * /32 and /128 prefixes in the groups' Deny rules
 /// * /32 and /128 destinations in the GroupMembers' `bypass` and `allowClear` lists
 ///
-/// The member still performs DNAT for a Service that is backed by member pods.
+/// If a Service is backed by member pods, the member performs DNAT even for these addresses.
 pub fn dnat_exempt_addresses(
     members: &[&GroupMember],
     associations: &[impl Borrow<SecurityAssociation>],

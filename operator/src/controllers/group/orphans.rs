@@ -70,8 +70,8 @@ impl PrimaryKeyServerSession<'_> {
             members = registration_ids.len(),
             "reported members of terminated pods to the key servers"
         );
-        // Invalidate the cached member list, because a new pod with the same name may have
-        // registered since it was fetched.
+        // Invalidate the cached member list. Since the list was fetched, a new pod may have
+        // registered under the name of a terminated pod.
         self.group_state.last_member_listing = None;
         let mut remaining = Arc::unwrap_or_clone(rows);
         remaining.retain(|_, row| !registration_ids.contains(&row.registration_id));

@@ -40,9 +40,10 @@ impl<'a> Packet<'a> {
     /// field is 0. Oversized GSO packets set that field to 0. AH and ESP headers count as payload.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
         let (ip, _) = LaxIpSlice::from_slice(frame.get(ETHERNET_HEADER_LEN..)?).ok()?;
-        // `start` is the offset of the payload in the IP packet. `skipped` is the offset of what
-        // etherparse considers the payload, and locates the end of the packet. They can differ: for
-        // example, AH is payload here, but a header to etherparse.
+        // This parser and etherparse can disagree on where the IP payload starts. For example, this
+        // parser treats AH as payload, but etherparse treats it as a header. `start` is this
+        // parser's payload offset in the IP packet. `skipped` is etherparse's offset, which is
+        // needed to find the end of the packet.
         let (protocol, later_fragment, start, skipped) =
             match (EtherType(read_be_u16(frame, 12)?), &ip) {
                 (EtherType::IPV4, LaxIpSlice::Ipv4(ip)) => {

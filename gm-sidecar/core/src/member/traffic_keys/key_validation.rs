@@ -24,8 +24,8 @@ const MAX_SOFT_EXPIRY_MARGIN: Duration = Duration::from_secs(90);
 /// key that is too short-lived for this margin has no soft expiry.
 const MIN_SOFT_EXPIRY_MARGIN: Duration = Duration::from_millis(200);
 
-/// Minimum soft volume limit, in thousandths of the hard limit. Each key adds a random amount of up
-/// to `SOFT_VOLUME_JITTER_PERMILLE`.
+/// Lower bound for a key's soft volume limit, in thousandths of its hard limit. The actual soft
+/// limit is this value plus a random jitter of up to `SOFT_VOLUME_JITTER_PERMILLE`.
 const MIN_SOFT_VOLUME_LIMIT_PERMILLE: u64 = 800;
 const SOFT_VOLUME_JITTER_PERMILLE: u64 = 100;
 
@@ -107,8 +107,9 @@ impl CandidateKey {
                 Some(window) => {
                     AntiReplaySettings::time_and_counter_based(Duration::from_millis(window.into()))
                 }
-                // Disable the replay window for third-party SAs. The window relies on increasing
-                // IVs, but other implementations can send IVs in any order (RFC 6054 §3).
+                // The replay window uses each sender's IV as a packet counter. Other
+                // implementations can send IVs in any order (RFC 6054 §3), so disable the window
+                // for third-party SAs.
                 None if policy.association.is_none()
                     && numbering == SequenceNumbering::PerSender =>
                 {
@@ -165,9 +166,11 @@ fn random_soft_limit_permille(entropy: &mut dyn Entropy) -> u64 {
 /// Computes a key's soft expiry. The member re-registers at that time unless a replacement key has
 /// arrived.
 ///
-/// Soft expiry precedes hard expiry by a tenth of the lifetime, up to [`MAX_SOFT_EXPIRY_MARGIN`].
-/// Jitter keeps members from re-registering together. If possible, soft expiry also precedes the
-/// group's key rollover at `expires - handover`.
+/// The margin between soft and hard expiry is a tenth of the key's lifetime, capped at
+/// [`MAX_SOFT_EXPIRY_MARGIN`]. Jitter keeps members from re-registering together.
+///
+/// The group switches to the next key at `expires - handover`. If possible, soft expiry comes
+/// before that switch.
 pub(in crate::member) fn compute_soft_expiry(
     start: Instant,
     expires: Instant,

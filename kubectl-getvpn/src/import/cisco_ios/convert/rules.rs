@@ -24,8 +24,8 @@ impl GroupRule {
         Self { rule, one_way }
     }
 
-    /// Returns the number of one-way policy rules that this expands to: 2 if the reverse direction
-    /// needs its own rule, otherwise 1.
+    /// Returns the number of one-way policy rules needed to express this rule. The result is 2 if
+    /// return traffic needs a separate rule, and 1 otherwise.
     pub(super) fn policy_rule_count(&self) -> usize {
         1 + usize::from(!self.one_way && self.rule.needs_reverse_rule())
     }

@@ -101,9 +101,9 @@ pub fn template_hash(inputs: &KeyServerInputs) -> String {
         match &inputs.certificate {
             None => json!(null),
             Some(IkeCertificateSource::Internal) => json!(""),
-            // The string "trust" exists only to make the hash differ from that of older operator
-            // versions. Their key server pods trust only the user's CAs, not the operator's, and
-            // must be replaced.
+            // Key server pods from older operator versions trust the user's CAs but not the
+            // operator's CAs. The sole purpose of the string "trust" is to change the hash, so that
+            // those pods are replaced.
             Some(IkeCertificateSource::Secret(name)) => json!([name, "trust"]),
         },
         json!(inputs.pre_shared_keys.is_some()),
