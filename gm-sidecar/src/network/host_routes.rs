@@ -108,7 +108,7 @@ impl HostRoutes {
         })
     }
 
-    /// Returns the host's routing rules that override getvpn's rules, whose priority is
+    /// Returns the host's routing rules that override getvpn's rules, whose priorities end at
     /// `preference`.
     ///
     /// A rule overrides them if it is evaluated earlier and routes packets through a protected
