@@ -102,8 +102,9 @@ fn run(arguments: RunArguments) -> Result<(), ExitError> {
         ExitError::usage_error("no configuration; give --config FILE, or see `gm-sidecar --help`")
     })?;
     if std::io::stdin().is_terminal() {
-        // When run from a terminal, validate the configuration before installing firewall rules.
-        // Otherwise a mistake could lock out a remote user, because the member fails closed.
+        // With an invalid configuration, the firewall fails closed and could lock out a user who is
+        // logged in remotely. When run from a terminal, validate the configuration before
+        // installing any firewall rules.
         let config = Config::load(&path).map_err(to_preflight_error)?;
         check::validate_credentials(&config).map_err(to_preflight_error)?;
         let interfaces = build_tokio_runtime()?.block_on(check::validate_interfaces(&config));
@@ -221,8 +222,8 @@ fn run_pod() -> Result<(), ExitError> {
                 other => ExitError::runtime_error(other),
             })
     })?;
-    // If a new member process is replacing this one, let it proceed only now. It binds the same
-    // ports, which were in use until the tokio runtime was dropped.
+    // A replacement member process binds the same ports as this one. Dropping the tokio runtime
+    // above released those ports, so any pending handover can now finish.
     let handed_over = handover.map_or(Ok(()), Handover::finish);
     handed_over.map_err(|error| {
         ExitError::runtime_error(format!(

@@ -94,8 +94,8 @@ pub(crate) fn start_connection_tracking(member: &str) -> io::Result<()> {
 /// an open TCP connection still relies on that DNAT.
 pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError> {
     let is_needed = || {
-        // Delete the conntrack entries of DNATed UDP flows. Without a member, these flows would
-        // stay pinned to their current Service endpoint.
+        // Delete the conntrack entries of DNATed UDP flows. Each entry pins its flow to one Service
+        // endpoint, and no member process will be left to delete stale entries.
         conntrack::delete_matching(|outgoing, reply| {
             outgoing.protocol == Some(Protocol::Udp) && outgoing.destination != reply.source
         })?;
@@ -122,12 +122,14 @@ pub(crate) fn connections_without_nat(
     Ok(found)
 }
 
-/// Moves the DNAT of open Service connections from the node's conntrack table to the pod's, because
-/// the node cannot translate encrypted packets. Must run in the pod's network namespace. Returns
-/// the Service connections for which no NAT entry was found.
+/// Moves the DNAT entries of open Service connections from the node's conntrack table to the pod's.
 ///
-/// Also disables the node's TCP window checks for all of the pod's connections. The node cannot
-/// track encrypted sequence numbers, so a connection that returned to plaintext would look invalid.
+/// The node cannot translate encrypted packets, so the pod must apply DNAT itself. Call this in the
+/// pod's network namespace. Returns the Service connections for which no NAT entry was found.
+///
+/// Also disables the node's TCP window checks for all of the pod's connections. Encryption hides
+/// the TCP sequence numbers from the node. If a connection later returned to plaintext, its packets
+/// would fail those checks.
 pub(crate) fn take_over_node_nat(
     node: &ConntrackTable,
     addresses: &[IpAddr],
@@ -153,8 +155,9 @@ pub(crate) fn take_over_node_nat(
             _ => node.disable_window_check(after_pod_nat)?,
         }
         match on_node.filter(|it| it.original == after_pod_nat && it.has_nat()) {
-            // Leave a masqueraded connection's NAT on the node. The server never sees the pod's
-            // address, so it does not treat the client as a group member.
+            // The node masquerades this connection, so the server never sees the pod's address. The
+            // server therefore does not treat the pod as a group member, and the NAT entry can stay
+            // on the node.
             Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {}
             // Move the NAT entries of both Service and direct pod-to-pod connections. A direct
             // connection has a NAT entry if the node changed its source port to avoid a collision.
@@ -223,7 +226,8 @@ fn move_nat_entries(
                 pod.insert(outgoing, translated)?;
                 node.remove(after_pod_nat)?;
                 // Recreate the node's conntrack entry without NAT. The insert fails if an incoming
-                // packet already recreated the entry. In that case, only disable TCP window checks.
+                // packet already recreated the entry. In that case, keep that entry and disable its
+                // TCP window checks.
                 node.insert(translated, translated)
                     .or_else(|_| node.disable_window_check(translated))?;
             }
@@ -233,11 +237,11 @@ fn move_nat_entries(
     Ok(())
 }
 
-/// Renders the nftables rules that pause connections.
+/// Renders the nftables rules that pause connections while their NAT entries move into the pod.
 ///
-/// Outbound packets of a paused connection are dropped. Inbound packets bypass conntrack, because
-/// the node has already applied NAT. Set elements expire, so connections resume even if the agent
-/// dies.
+/// Outbound packets of a paused connection are dropped. Inbound packets bypass the pod's conntrack,
+/// because the node has already applied NAT. Each pause has a timeout, so connections resume even
+/// if the node agent dies.
 fn render_connection_pause_rules() -> String {
     let mut text = format!(
         "{}table inet {PAUSED_CONNECTIONS_TABLE} {{\n",

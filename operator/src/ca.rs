@@ -3,8 +3,8 @@
 //! The TLS CA certifies key servers and their administrators. The IKE CA certifies members and key
 //! servers.
 //!
-//! Both CA keys are stored in one Secret in the operator's namespace. Users who can read Secrets
-//! only in the group's namespace therefore cannot issue certificates.
+//! Both CA keys are stored in one Secret in the operator's namespace. Permission to read Secrets in
+//! the group's namespace is therefore not enough to obtain the keys and issue certificates.
 
 mod inspect;
 mod issue;

@@ -55,8 +55,9 @@ const MAX_REQUEST_BYTES: usize = 64 << 10;
 const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Long-poll timeout, in seconds, for a member that has no keys yet.
 ///
-/// Each poll request explains why the member's pod is not starting, but only the operator's leader
-/// replica reports this. Frequent polls reach the leader sooner.
+/// In each poll, the member reports why its pod is not starting. Any operator replica may receive
+/// the poll, but only the leader publishes the report. A short timeout causes more polls, so one of
+/// them reaches the leader sooner.
 const POLL_TIMEOUT_SECONDS_WITHOUT_KEYS: u32 = 10;
 
 /// State shared by the enrolment request handlers.
@@ -202,8 +203,10 @@ async fn issue_certificates(
     })
 }
 
-/// Checks that certificates may be issued to a pod. Fails if the pod is terminated or terminating,
-/// or if a gateway has the same name.
+/// Checks that certificates may be issued to a pod.
+///
+/// Fails if the pod is terminated or terminating. Also fails if the pod has the same name as a
+/// gateway's GroupMember, because the two would share a certificate identity.
 fn check_certificate_eligibility(
     pod: &Pod,
     lookup_member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,

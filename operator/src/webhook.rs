@@ -113,10 +113,10 @@ async fn handle_admission_review(
             context, &review, &decision, &resources, started,
         )));
     }
-    // The cache may lack a new GroupMember that selects this pod, and a pod without a sidecar sends
-    // plaintext. Check with the API server before skipping or rejecting the pod.
+    // The cache may be missing a new GroupMember that selects this pod. The pod would then get no
+    // sidecar and send plaintext. Check with the API server before skipping or rejecting the pod.
     //
-    // Drop the parsed request during the wait, to save memory.
+    // To save memory, drop the parsed request while waiting for the API server.
     let namespace = namespace_from_admission_review(&review).to_owned();
     let rejected = matches!(decision, InjectionDecision::Reject(_));
     drop((review, decision, resources));
@@ -128,8 +128,9 @@ async fn handle_admission_review(
         );
         StatusCode::SERVICE_UNAVAILABLE
     };
-    // Trust the cache if the API server reports the same number of GroupMembers. This check runs
-    // for every non-member pod, so listing all resources would be too slow in large namespaces.
+    // This check runs for every non-member pod, and listing all resources each time would be too
+    // slow in large namespaces. Count the GroupMembers instead. Trust the cache if its count
+    // matches the API server's.
     let cached_count = || cache.members.in_namespace(&namespace).len();
     let live_count = webhook.live_namespaces.count_members(&namespace);
     let is_current = !rejected && live_count.await.map_err(unavailable)? == Some(cached_count());
@@ -165,8 +166,8 @@ impl WebhookState {
         })?;
         let namespace = namespace_from_admission_review(&review);
         if !is_valid_pod_name_prefix(namespace) || namespace.contains('.') {
-            // Reject an invalid namespace, because it would become part of the operator's own API
-            // request paths.
+            // The operator puts the namespace into the URLs of its requests to the API server, so
+            // reject an invalid name.
             return Err(StatusCode::BAD_REQUEST);
         }
         let resources = find(namespace).ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
@@ -294,8 +295,8 @@ fn report_injection_failure(
 ) {
     let name = pod_name(pod);
     if !is_valid_pod_name_prefix(name) {
-        // Skip the log line and Event if the pod name is invalid. The API server never creates such
-        // a pod, so the admission request is forged.
+        // The API server never creates a pod with an invalid name, so this admission request is
+        // forged. Do not log it or publish an Event.
         return;
     }
     let reason = notice.reason.as_str();

@@ -35,8 +35,10 @@ impl Kek {
         iv_and_key.constant_time_eq(&own)
     }
 
-    /// Derives the MAC key for rekey acknowledgements. `bits` is the length input of the KDF. It is
-    /// a parameter because RFC 8263 §4 can be read as requiring either 256 or 512.
+    /// Derives the MAC key for rekey acknowledgements.
+    ///
+    /// The KDF input includes a length field. RFC 8263 §4 is ambiguous about whether its value is
+    /// 256 or 512, so the caller passes the value in `bits`.
     pub(super) fn derive_ack_key(&self, bits: u16) -> Secret {
         let parts: [&[u8]; 3] = [ACK_KEY_LABEL, &self.spi.0, &bits.to_be_bytes()];
         HashAlgorithm::Sha256.hmac(self.key.as_bytes(), &parts)

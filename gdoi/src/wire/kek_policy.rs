@@ -37,8 +37,10 @@ const ATTR_ACK_REQUESTED: EnumAttribute<()> = EnumAttribute::new(
     "1 (HMAC-SHA-256 with the KEK)",
     &[(1, ())],
 );
-/// Start of the private-use (vendor-specific) attribute types in an SA KEK payload. Unlike other
-/// unknown attributes, these are safe to ignore, because routers use them only for rekey settings.
+/// First private-use (vendor-specific) attribute type in an SA KEK payload.
+///
+/// Unknown attributes are normally rejected. Private-use attributes are safe to ignore, because
+/// routers use them only for rekey settings.
 const FIRST_PRIVATE_ATTRIBUTE: u16 = 128;
 
 /// Policy of a KEK. Only AES-CBC encryption and RSA PKCS #1 v1.5 signatures are supported.

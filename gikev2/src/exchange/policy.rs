@@ -109,8 +109,8 @@ fn validate_data_sa_policy(
         return Err("a data SA's SPI is in the reserved range (0 to 255)");
     }
     let multicast_rekey = match exchange {
-        // Multicast rekeys need a Rekey SA. A member that is not given one receives its rekeys over
-        // the IKE SA instead.
+        // Multicast rekeys need a Rekey SA. If the registration response has none, the member
+        // receives its rekeys over the IKE SA instead.
         GsaExchangeKind::Registration => with_rekey_sa,
         GsaExchangeKind::Rekey => true,
         GsaExchangeKind::InbandRekey => false,

@@ -101,16 +101,16 @@ impl Receiver {
         })
     }
 
-    /// Returns whether the member has already processed a rekey that is newer than the response in
-    /// `registration`.
+    /// Returns whether a registration response is stale, meaning that the member has already
+    /// processed a newer rekey.
     ///
-    /// This has two possible causes. To distinguish them, compare [`Self::rekey_position`] before
-    /// and after registering:
+    /// A stale response has two possible causes. To distinguish them, compare
+    /// [`Self::rekey_position`] before and after registering:
     ///
-    /// * If it changed, a rekey overtook the response. Applying the response, or a retransmission
-    ///   of it, would restore deleted keys. Register again.
-    /// * If it did not change, the key servers were rolled back, for example to a backup. Create a
-    ///   new receiver with [`Self::from_registration`].
+    /// * If the position changed, a rekey overtook the response. Applying the response, or a
+    ///   retransmission of it, would restore deleted keys. Register again.
+    /// * If the position did not change, the key servers were rolled back, for example to a backup.
+    ///   Create a new receiver with [`Self::from_registration`].
     pub fn is_newer_than(&self, registration: &Registration) -> bool {
         let Some(policy) = registration.gsa.rekey_sa_policy() else {
             return false;

@@ -12,8 +12,8 @@ use crate::ip::virtio;
 
 /// Size of a read buffer in bytes: the virtio header plus the largest GSO packet.
 const READ_BUFFER_LEN: usize = virtio::HEADER_LEN + 65_536;
-/// Size in bytes from which a packet counts as bulk traffic. Such packets are queued, because
-/// encrypting them immediately would delay other flows.
+/// Minimum size of a bulk packet, in bytes. Bulk packets are queued, because encrypting them
+/// immediately would delay other flows.
 const MIN_BULK_PACKET_LEN: usize = 16_384;
 /// Maximum number of queued packets. Further packets stay in the TUN device.
 const MAX_QUEUED_PACKETS: usize = 64;

@@ -27,8 +27,10 @@ pub(crate) fn fast_path_mark(own_mark: u32) -> u32 {
     fragment_mark(fragment_mark(own_mark))
 }
 
-/// Returns whether any encryption rule matches on ports. IP fragments must then be routed by
-/// firewall mark.
+/// Returns whether IP fragments need a firewall mark to be routed for encryption.
+///
+/// Policy routing cannot see a fragment's ports, so the mark is needed if any encryption rule
+/// matches on ports.
 pub(crate) fn needs_fragment_marking(plan: &TrafficPlan) -> bool {
     let mut encrypted = plan.outbound_rules().filter(|(protect, _)| *protect);
     encrypted.any(|(_, selector)| has_ports(selector))
@@ -53,8 +55,8 @@ pub(super) fn build_marking_rules(plan: &TrafficPlan, own_mark: u32) -> Vec<Stri
         let conditions = format_selector_match(&entry.selector);
         let encrypts = matches!(entry.treatment, FlowAction::Protect { outbound: true, .. });
         if !encrypts || !has_ports(&entry.selector) {
-            // Set no firewall mark for this entry's fragments. The entry either does not encrypt or
-            // has no ports, so normal policy routing is enough.
+            // Fragments need a firewall mark only if the access list entry encrypts and matches on
+            // ports. For any other entry, normal policy routing is enough.
             rules.push(format!("{conditions} return"));
             continue;
         }

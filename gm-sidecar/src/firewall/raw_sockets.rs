@@ -14,9 +14,9 @@ use crate::messages;
 
 /// Installs nftables rules that stop containers from bypassing encryption with `AF_PACKET` sockets.
 ///
-/// On the protected interfaces, the rules drop frames that the IP stack did not route. The kernel's
-/// ARP and the member's ESP over IPv4 are also unrouted, so both protocols stay allowed. The rules
-/// remain after the process exits.
+/// Frames from these sockets have no route attached, so the rules drop unrouted frames on the
+/// protected interfaces. ARP and ESP over IPv4 are exempt, because the kernel's ARP frames and the
+/// member's own ESP packets have no route either. The rules remain after the process exits.
 pub(crate) fn block_raw_frames_on_interfaces(firewall: &Firewall) {
     let allowed = ["@ll,96,16 0x0806", "@ll,96,16 0x0800 @ll,184,8 50"];
     install_egress_filter(

@@ -117,8 +117,8 @@ impl Agent {
             })
         });
 
-        // During a rolling update, the old agent runs until this one is ready. Request that it hand
-        // over its member processes.
+        // During a rolling update, the old node agent keeps running until this agent is ready.
+        // Request a handover of the old agent's member processes.
         let has_predecessor =
             agent_api::call_node_agent::<()>(&Request::HandOver, SOCKET_READ_TIMEOUT)
                 .inspect_err(|error| tracing::debug!(%error, "found no previous agent"))

@@ -64,7 +64,9 @@ impl Members {
     }
 
     /// Switches a running pod back to plaintext. Stops the pod's member and removes the firewall
-    /// rules and routes. On failure, [`state::sandboxes`] still lists the pod.
+    /// rules and routes.
+    ///
+    /// If the cleanup fails, the pod's saved state is kept, so [`state::sandboxes`] still lists it.
     pub(super) fn remove_protection(&self, pod: &PodName) -> Result<(), NodeError> {
         for sandbox in state::sandboxes().filter(|sandbox| sandbox.pod == *pod) {
             self.stop(&sandbox.id);

@@ -22,8 +22,8 @@ use crate::metrics::LatestReport;
 use crate::reachability::{ProbeKind, ProbeOutcome, ReachabilityProbe, probe_and_count_plaintext};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay that rate-limits connectivity probes. Each probe runs `nft`, which counts towards the node
-/// agent's CPU usage.
+/// Delay before each connectivity probe. It limits the probe rate, because each probe runs `nft`
+/// and that CPU time is charged to the node agent.
 const PROBE_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) fn router(latest: LatestReport, state_dir: PathBuf) -> Router {

@@ -15,8 +15,9 @@ const HANDOVER_SOCKET_FILE: &str = "successor.sock";
 /// Sets up the handover of a pod's traffic from an old member process to a new one. Requires a
 /// tokio runtime.
 ///
-/// If an older process is running, requests its TUN device and sockets. Then listens for this
-/// process's own replacement, whose connection triggers `shutdown`.
+/// If an older process is running, this function requests its TUN device and sockets. It then
+/// listens on the handover socket, so that a newer process can take over later. When that process
+/// connects, `shutdown` is triggered.
 pub(super) fn set_up_handover(
     pod_env: &PodEnvironment,
     config: &Config,

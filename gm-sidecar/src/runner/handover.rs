@@ -23,10 +23,10 @@ use super::{Runner, sleep_until};
 use crate::datapath::{DatapathFds, Handle};
 use crate::network::RoutingIdsInUse;
 
-/// How long a new member process may spend registering before it replaces the old process, with or
-/// without keys.
+/// Timeout for a new member process to register during a handover. After the timeout, the new
+/// process takes over even if it has no keys.
 ///
-/// The old process forwards packets in the meantime. The wait is bounded because that process no
+/// The old process forwards packets in the meantime. It must not do so indefinitely, because it no
 /// longer receives rekeys or evictions.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Read timeout on the handover socket, for both processes.
@@ -44,11 +44,11 @@ pub struct HandoverState {
 }
 
 impl HandoverState {
-    /// Requests the TUN device and ESP sockets of the member process that this one replaces. `mark`
-    /// is the sockets' fwmark.
+    /// Requests the TUN device and ESP sockets from the old member process. `mark` is the sockets'
+    /// fwmark.
     ///
-    /// If the device's queue count differs from `queues`, it cannot be reused. The function then
-    /// waits for the old process to exit and returns `None`.
+    /// The TUN device can be reused only if its queue count equals `queues`. Otherwise, this
+    /// function waits for the old process to exit and returns `None`.
     pub fn request_from_previous_process(
         socket: &Path,
         mark: u32,

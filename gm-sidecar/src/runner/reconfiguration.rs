@@ -26,8 +26,8 @@ impl Runner {
         for field in changes_needing_restart(&self.config, &config) {
             tracing::warn!(field, "this change takes effect when the member restarts");
         }
-        // Ignore a change to the number of packet queues. The existing queues keep running, and
-        // each needs its own Sender-ID.
+        // The number of packet queues cannot change at run time. Keep the old count in the
+        // settings, so that every running queue still gets its own Sender-ID.
         config.packet_queues = self.config.packet_queues;
         for settings in &mut settings {
             settings.queues = config.queue_count();

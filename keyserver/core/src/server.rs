@@ -1,9 +1,11 @@
-//! The key server state machine, which connects IKE exchanges with members to the Raft log.
+//! The key server state machine. It handles members' IKE exchanges and applies the Raft log.
 //!
 //! The caller passes events to the `handle_*` methods and collects output from the `poll_*`
-//! methods. A message that depends on a key, an SPI, a Sender-ID or a Message ID is only sent after
-//! the command that assigns the value is committed. Registration responses and rekeys are therefore
-//! only produced during or after [`KeyServer::apply_committed_command`].
+//! methods.
+//!
+//! Raft commands assign keys, SPIs, Sender-IDs and Message IDs. A message that uses such a value
+//! must wait until the command is committed. Registration responses and rekeys use these values, so
+//! they are never produced before [`KeyServer::apply_committed_command`] is called.
 
 mod acknowledgements;
 mod admin;
@@ -58,9 +60,9 @@ pub struct Config {
     pub name: String,
     /// Local addresses of this key server.
     ///
-    /// A rekey is sent from the address that received the member's registration. The fallback is
-    /// the first address with the member's IP version. If the address is unspecified, the routing
-    /// table selects the source.
+    /// A rekey is normally sent from the address that received the member's registration. Failing
+    /// that, it is sent from the first listed address with the member's IP version. If the chosen
+    /// address is `0.0.0.0` or `::`, the routing table selects the source.
     pub addresses: Vec<IpAddr>,
     /// UDP port of G-IKEv2, usually 848.
     pub port: u16,
@@ -91,8 +93,10 @@ pub struct KeyServer {
     /// Highest Raft log index that is known to be replicated to all reachable key servers.
     replicated_index: u64,
     applied_at: Instant,
-    /// Creation time of this key server's most recently applied Raft command. Followers set their
-    /// clocks from the leader's commands, so the leader sends a heartbeat when this gets old.
+    /// Creation time of the last applied Raft command that this key server proposed.
+    ///
+    /// Followers set their clocks from the leader's commands. If the leader has proposed nothing
+    /// for `TICK_COMMAND_INTERVAL`, it proposes a heartbeat command.
     last_own_command_at: Instant,
     /// Name of the key server that proposed the last applied Raft command. Not updated during log
     /// replay at startup.

@@ -42,8 +42,9 @@ impl ConfiguredKeyServers {
 
     /// Returns whether a key server with this name and Raft address may join the cluster.
     ///
-    /// It must be listed in the configuration or be a pod of this node's StatefulSet. During a
-    /// scale-up, new pods start before every key server has reloaded its configuration.
+    /// Key servers listed in the configuration may join. So may unlisted pods of this node's
+    /// StatefulSet, because a scale-up starts new pods before every key server has reloaded its
+    /// configuration.
     pub fn allows_peer(&self, name: &str, address: &str) -> bool {
         self.contains(name)
             || name == self.local_node.name

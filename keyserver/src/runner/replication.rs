@@ -33,8 +33,8 @@ pub(super) async fn wait_until_replicated(
 }
 
 fn is_replicated_to_reachable_peers(metrics: &Metrics, index: u64) -> bool {
-    // Only the Raft leader tracks replication progress. Followers can return `false`, because they
-    // have no rekeys waiting for it.
+    // Only the Raft leader has replication metrics. Returning `false` on a follower is harmless,
+    // because a follower has no rekeys that are waiting for replication.
     let (Some(replication), Some(_)) = (&metrics.replication, &metrics.heartbeat) else {
         return false;
     };

@@ -141,10 +141,11 @@ fn effective_policy(
     Some(merged)
 }
 
-/// Returns candidate ports for a connectivity probe: the highest port of each range in which all
-/// ports match the same rules.
+/// Returns candidate ports for a connectivity probe, starting with `PROBE_PORT`.
 ///
-/// High ports come first, because low ports are privileged and often in use.
+/// The policy's rules divide the port numbers into ranges. All ports in a range match the same
+/// rules, so it is enough to try the highest one. These ports follow in descending order, because
+/// low ports are privileged and often in use.
 fn candidate_ports(policy: &GroupPolicy, port_ranges: fn(&Rule) -> &Vec<(u16, u16)>) -> Vec<u16> {
     let mut ports: Vec<u16> = policy
         .rules()

@@ -27,8 +27,8 @@ pub enum AssociationOutcome<'a> {
         warnings: Vec<String>,
     },
     Rejected(&'a Rejection),
-    /// Some members are too old to support the SecurityAssociation's `between: Members` rule, and
-    /// would ignore it. The string is a status message that lists them.
+    /// The SecurityAssociation has a `between: Members` rule, but some members run an old getvpn
+    /// version that would ignore it. The string is a status message that lists those members.
     MembersTooOld(String),
     /// The referenced group was rejected as a whole.
     GroupRejected(&'a Rejection),
@@ -141,8 +141,8 @@ fn add_rejection_conditions(
         reason,
         message.clone(),
     ));
-    // Set the `Stalled` condition only if the SecurityAssociation has an invalid reference. Other
-    // problems can disappear when another object is created or changed.
+    // `Stalled` means that retrying will not help, so set it only for an invalid reference. The
+    // SecurityAssociation's other problems can disappear when another object is created or changed.
     if rejection.is_invalid_reference() {
         updates.push(ConditionUpdate::new(
             CONDITION_STALLED,

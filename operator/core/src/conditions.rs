@@ -122,8 +122,9 @@ pub fn find_condition<'a>(conditions: &'a [Condition], kind: &str) -> Option<&'a
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
-/// Returns the condition of type `kind` if its status or reason differs between `before` and
-/// `after`. Returns `None` unless the new status equals `status`.
+/// Returns the condition of type `kind` from `after`, if it has changed and now has the given
+/// `status`. A condition has changed if it is new, or if its status or reason differs from
+/// `before`.
 pub fn find_transition<'a>(
     before: &[Condition],
     after: &'a [Condition],

@@ -224,9 +224,10 @@ impl InjectionFailureReason {
     }
 }
 
-/// Runs [`decide_injection`] for a namespace labelled `getvpn.dev/injection=protect`. The operator
-/// creates a default GroupMember in such a namespace. Until then, a pod is rejected unless another
-/// GroupMember selects it.
+/// Runs [`decide_injection`] for a namespace labelled `getvpn.dev/injection=protect`.
+///
+/// The operator creates a default GroupMember in such a namespace. Until that GroupMember exists,
+/// this function rejects pods that no other GroupMember selects.
 pub fn decide_injection_in_protected_namespace(
     pod: &Value,
     catalog: &ResourceIndex<'_>,

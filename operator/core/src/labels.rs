@@ -24,8 +24,8 @@ pub const GROUP_LABEL: &str = "getvpn.dev/group";
 /// `member.getvpn.dev/<name>` with an empty value.
 pub const MEMBERSHIP_LABEL_PREFIX: &str = "member.getvpn.dev/";
 
-/// The [`ROLE_LABEL`] value for a selected pod that cannot have a sidecar. The webhook sets it so
-/// that the operator can count such pods.
+/// The [`ROLE_LABEL`] value for a pod that matches a GroupMember but cannot have a sidecar. The
+/// webhook sets the label so that the operator can count such pods.
 pub const ROLE_UNINJECTABLE: &str = "outsider";
 
 /// Namespace label that enables sidecar injection when set to [`INJECTION_ENABLED`].
@@ -69,8 +69,10 @@ pub const RECONCILE_ANNOTATION: &str = "getvpn.dev/reconcile";
 /// The [`RECONCILE_ANNOTATION`] value that pauses reconciliation.
 pub const RECONCILE_PAUSED: &str = "paused";
 
-/// GroupMember annotation that silences one warning when set to [`NO_MANAGEMENT_ACCESS`]: that the
-/// gateway or VM will block SSH and HTTPS until it first registers.
+/// GroupMember annotation that silences the warning about blocked management access.
+///
+/// The operator warns if a gateway or VM will block SSH and HTTPS until its first registration. Set
+/// the annotation to [`NO_MANAGEMENT_ACCESS`] to silence that warning.
 pub const MANAGEMENT_ACCESS_ANNOTATION: &str = "getvpn.dev/management-access";
 
 /// The [`MANAGEMENT_ACCESS_ANNOTATION`] value that suppresses the warning about blocked SSH and

@@ -31,8 +31,8 @@ pub struct ValidationResults<'a> {
 self_cell! {
     /// A cached copy of a namespace's resources and their validation results.
     ///
-    /// The resources' `status` may be stale, because most status updates do not refresh this copy.
-    /// [`ValidationDependencies`] lists the exceptions.
+    /// The resources' `status` may be stale. A status update refreshes this copy only if it changes
+    /// a field listed in [`ValidationDependencies`].
     pub struct ValidatedNamespace {
         owner: NamespaceResources,
         #[covariant]

@@ -126,8 +126,9 @@ pub(super) fn build_config_and_subscribe(
             subscription.subscribe(ChangeScope::Namespace(name.clone()));
         }
     }
-    // Traffic with a node address may be exempt from encryption, but traffic with a member pod must
-    // not be. Watch each address, to rebuild the configuration if a member pod acquires it.
+    // The configuration may exempt node addresses from encryption. If such an address is later
+    // assigned to a member pod, the exemption must be removed. Watch each address, so that the
+    // configuration is rebuilt in that case.
     let shared = RefCell::new(&mut *subscription);
     let is_pod_ip = |address| {
         shared.borrow_mut().subscribe(ChangeScope::Address(address));
@@ -332,8 +333,8 @@ fn resolve_group_and_key_server_owner<'a>(
     let group =
         group.map_err(|conflict| EnrolmentError::service_unavailable(conflict.to_string()))?;
     let mut key = GroupKey::from_group(group);
-    // Reject a sidecar if the group requires node agents. The GroupMember's `placement` may have
-    // changed since the pod was created.
+    // Reject a pod that has a sidecar if the group requires node agents. Check the pod itself,
+    // because its GroupMember's `placement` may have changed since the pod was created.
     if requires_node_agent(group, &pod.namespace().unwrap_or_default()) && !uses_node_agent(pod) {
         return Err(EnrolmentError::service_unavailable(format!(
             "GetVpnGroup `{key}` requires pods in other namespaces to use a node agent, but this pod has a sidecar; recreate the pod"
@@ -376,8 +377,8 @@ fn resolve_group_membership<'a>(
         .services
         .get(namespace, &names::registration_service_name(&host_name))
         .filter(|service| {
-            // Ignore a third-party Service with the same name, so that members register only with
-            // the group's key servers.
+            // Use the registration Service only if the operator created it. An unrelated Service
+            // with the same name might not lead to the group's key servers.
             let uid = host.uid().unwrap_or_default();
             ownership::is_owned_by_operator(
                 &build::build_common_metadata(&host_name, &uid),

@@ -54,8 +54,8 @@ pub(super) async fn long_poll_membership_changes(
 
 /// Computes which pods on `node` must start or stop encrypting.
 ///
-/// `running` is the node agent's pod list. Deleted pods are removed from this list, so that they
-/// are not fetched again.
+/// `running` lists the pods for which the node agent runs a member. This function removes deleted
+/// pods from `running`, so that later calls do not query the API server for them again.
 async fn compute_membership_changes(
     context: &Context,
     node: &str,

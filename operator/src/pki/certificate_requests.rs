@@ -146,8 +146,8 @@ async fn handle_csr(
         .await
     {
         Ok(issued) => {
-            // Record that this GroupMember has a gateway certificate. A pod with the same name is
-            // then unable to enrol under that identity.
+            // Record that a gateway now holds a certificate for this GroupMember. A pod named like
+            // the GroupMember would get the same identity, so this record stops it from enrolling.
             lock(&context.certified_gateways).extend(member.as_ref().and_then(ResourceExt::uid));
             on_issued(&requested.namespace, &requested.member);
             reply

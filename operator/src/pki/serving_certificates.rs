@@ -1,11 +1,12 @@
 //! TLS serving certificates of the webhook and the enrolment endpoint.
 //!
-//! Both endpoints share one CA. A Secret in the operator's namespace stores this CA. Each replica
-//! issues its own certificate, keeps it only in memory, and renews it early.
+//! Both endpoints share one CA, which is stored in a Secret in the operator's namespace. Each
+//! operator replica issues its own certificate, keeps it only in memory, and renews it before it
+//! expires.
 //!
 //! The webhook injects the CA's fingerprint into pods, and members pin that fingerprint. Members
-//! also pin a standby CA, called the next CA. Deleting the current CA's Secret rotates to the next
-//! CA.
+//! also pin a standby CA, called the next CA. If the current CA's Secret is deleted, the operator
+//! switches to the next CA.
 
 mod ca_secrets;
 
@@ -45,7 +46,8 @@ pub struct ServingTls {
     pub ca_bundle: watch::Receiver<Arc<str>>,
     /// The DNS name and CA fingerprints that members use to verify the enrolment endpoint.
     pub identity: watch::Receiver<Arc<OperatorIdentity>>,
-    /// Default value of `--restrict-groups`. It is `false` for installations that predate the flag.
+    /// Whether groups with unsafe key server settings are rejected by default
+    /// (`--restrict-groups`). False for installations that predate the flag.
     pub is_restricted: bool,
 }
 

@@ -29,14 +29,15 @@ pub const HELLO_PORT: u16 = crds::pod::HELLO_PORT;
 /// How long an unknown address is treated as a group member after it sends an authenticated packet.
 pub const LEARNED_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of hello datagrams that a new pod sends, before it starts, to each member that has not
-/// yet learned of it from the operator.
+/// Number of hello datagrams that a new pod sends to each lagging member before the pod starts.
+///
+/// A member is lagging if the operator's update about the new pod has not reached it yet.
 const INITIAL_HELLO_ROUNDS: u8 = 3;
 const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which a running pod announces itself to members that have not yet learned of it from
-/// the operator.
+/// Interval between the hello datagrams that announce a running pod to lagging members.
 ///
-/// Those members forget the pod after [`LEARNED_MEMBER_TIMEOUT`]. The interval is much shorter, to
+/// A lagging member has not yet received the operator's update about the pod. It forgets the pod
+/// [`LEARNED_MEMBER_TIMEOUT`] after a hello. This interval is much shorter than that timeout, to
 /// tolerate packet loss.
 const HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -53,8 +54,8 @@ pub struct GroupReplica {
     /// This pod's last known [`MigrationStep`], by pod IP. The step determines whether the pod
     /// sends and accepts plaintext.
     ///
-    /// The operator's member list normally supplies it. This copy covers startup and shutdown, when
-    /// the pod is not on that list.
+    /// The step normally comes from the operator's member list. During startup and shutdown, the
+    /// pod is not on that list and uses this field instead.
     own: BTreeMap<IpAddr, MigrationStep>,
     /// The members that have not yet acknowledged the update that adds this pod to the group.
     /// `None` until the operator has responded to the pod's join request.
@@ -90,10 +91,10 @@ impl ReplicaChanges {
 }
 
 impl GroupReplica {
-    /// Creates an empty copy of the group state for the pod with these IP addresses.
+    /// Creates an empty copy of the group state. `addresses` are this pod's IP addresses.
     ///
-    /// `step` determines whether the pod sends and accepts plaintext, until the operator assigns it
-    /// a step.
+    /// `step` is the pod's initial migration step, which determines whether the pod sends and
+    /// accepts plaintext. It applies until the operator assigns a step.
     pub fn new(addresses: &[IpAddr], step: MigrationStep) -> Self {
         Self {
             own: addresses.iter().map(|it| (*it, step)).collect(),
@@ -204,10 +205,11 @@ impl GroupReplica {
             .collect()
     }
 
-    /// Returns whether this pod may start, which requires the other members to know of it.
+    /// Returns whether this pod may start.
     ///
-    /// Each member must have acknowledged the operator's update that adds the pod, or have been
-    /// sent `INITIAL_HELLO_ROUNDS` hello datagrams by the pod.
+    /// The other members must first learn that the pod has joined. Normally, each member
+    /// acknowledges an update from the operator. If a member does not, the pod sends it
+    /// `INITIAL_HELLO_ROUNDS` hello datagrams before starting.
     pub fn can_pod_start(&self) -> bool {
         self.rounds >= INITIAL_HELLO_ROUNDS
     }

@@ -86,8 +86,10 @@ pub struct RetryTiming {
     /// Maximum random delay before re-registering. It spreads the load when an event affects all
     /// members at once.
     pub jitter: Duration,
-    /// Minimum interval between registrations triggered by unknown SPIs, which an attacker can
-    /// forge. It doubles while the unknown SPIs persist.
+    /// Minimum interval between registrations that are triggered by packets with an unknown SPI.
+    ///
+    /// The limit is needed because an attacker can forge such packets. The interval keeps doubling
+    /// as long as they arrive.
     pub unknown_spi_interval: Duration,
 }
 
@@ -127,9 +129,9 @@ impl GroupSettings {
                 patterns.any(|pattern| pattern.matches(identity))
             }
             Protocol::Gdoi(names) => {
-                // With a pre-shared key, accept any IP address as the identity, because a key
-                // server behind NAT presents its private address. The pre-shared key already
-                // authenticates the key server.
+                // A key server behind NAT uses its private IP address as its identity, which does
+                // not match `address`. Accept any IP address if a pre-shared key is in use, because
+                // that key already authenticates the key server.
                 (identity.is_ip_address() && self.gdoi_certificate.is_none())
                     || gdoi::phase1::identity_matches_address(identity, address.ip())
                     || names.key_servers.contains(identity)

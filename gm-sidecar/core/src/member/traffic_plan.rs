@@ -12,9 +12,10 @@ pub enum FlowAction {
     Plaintext,
     /// The flow is protected by a group.
     Protect {
-        /// Whether outbound packets are encrypted and outbound plaintext is dropped. False if the
-        /// group or member is receive-only (during migration), in which case the flow is sent as
-        /// plaintext.
+        /// Whether outbound packets must be encrypted. If true, outbound plaintext is dropped.
+        ///
+        /// During a migration, the group or member may be receive-only. This field is then false,
+        /// and the flow is sent as plaintext.
         outbound: bool,
         /// Whether inbound plaintext is dropped.
         inbound: bool,
@@ -53,9 +54,10 @@ pub struct TrafficPlan {
     pub allow_plaintext: Vec<Selector>,
     /// The merged access list: local bypass entries, then each group's list. The first match wins.
     pub entries: Vec<KernelPolicyEntry>,
-    /// Additional flows for which inbound ESP must be accepted. They are not in `entries`, but
-    /// peers might encrypt them while the access list is changing. This field does not affect
-    /// whether plaintext is allowed.
+    /// Flows outside `entries` for which inbound ESP must still be accepted.
+    ///
+    /// Peers might encrypt these flows while the group's access list is changing. Listing a flow
+    /// here does not affect whether its plaintext is allowed.
     pub inbound_only: Vec<Selector>,
 }
 
@@ -88,8 +90,10 @@ impl TrafficPlan {
         })
     }
 
-    /// Returns whether the kernel update from this policy to `next` can safely be postponed. That
-    /// is the case if both drop all traffic (fail-close), with the same exceptions.
+    /// Returns whether it is safe to delay installing the policy `next` in the kernel.
+    ///
+    /// A delay is safe if `self` and `next` both fail closed and allow the same plaintext flows.
+    /// Both policies then drop all other traffic.
     pub fn can_delay_switch_to(&self, next: &Self) -> bool {
         self.closed && next.closed && self.allow_plaintext == next.allow_plaintext
     }

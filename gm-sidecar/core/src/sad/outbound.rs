@@ -36,8 +36,10 @@ pub enum OutboundOutcome {
     /// The packet was encrypted. The value is the number of resulting ESP packets.
     Sealed(usize),
     Dropped(DropReason),
-    /// An IGMP or MLD message that matched no rule. It is discarded without incrementing a drop
-    /// counter, because no multicast router on the TUN link would have received it anyway.
+    /// The packet was discarded because it is an IGMP or MLD message that matches no rule.
+    ///
+    /// This does not count as a drop, because the TUN link has no multicast router to receive the
+    /// message.
     Ignored,
 }
 
@@ -197,8 +199,11 @@ impl Outbound {
         sealed
     }
 
-    /// Checks whether TCP retransmissions suggest that the path silently drops large packets. If
-    /// so, returns the inner packet size into which this packet should be split.
+    /// Detects a path MTU black hole from TCP retransmissions. Such a path silently drops large
+    /// packets.
+    ///
+    /// If a black hole is likely, the caller should split this packet. The result is then the size
+    /// of each piece before encryption.
     #[inline]
     fn detect_pmtu_black_hole(
         &mut self,

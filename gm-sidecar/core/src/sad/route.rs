@@ -32,8 +32,10 @@ pub struct Route {
     /// The outer DF flag. For IPv4 it is copied from the inner packet (RFC 4301 §8.1) and also set
     /// on path MTU probes. Always true for IPv6.
     pub dont_fragment: bool,
-    /// Whether the outer packet exceeds the path MTU and must be fragmented. Set only if the inner
-    /// packet is IPv6 and at most 1280 bytes long.
+    /// Whether the outer packet exceeds the path MTU and must be fragmented.
+    ///
+    /// Set only for inner IPv6 packets of at most 1280 bytes. That is the minimum IPv6 MTU, so an
+    /// ICMP error cannot make the sender use smaller packets.
     pub fragment_outer: bool,
 }
 

@@ -11,8 +11,10 @@ use crate::network::NetworkError;
 use crate::network::routing_plan::{MAIN_TABLE_ID, is_link_local};
 
 impl RtnetlinkClient {
-    /// Returns the distinct next-hop addresses in the main routing table. Omits link-local
-    /// addresses, which routers do not use to open connections.
+    /// Returns the distinct next-hop addresses in the main routing table.
+    ///
+    /// The operator uses them to recognize connections from a pod's node. Link-local addresses are
+    /// omitted, because a router does not open connections from such an address.
     pub(in crate::network) async fn next_hops(&self) -> Result<Vec<IpAddr>, NetworkError> {
         let mut found = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {

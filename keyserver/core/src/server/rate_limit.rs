@@ -1,12 +1,13 @@
 //! Per-member rate limit for registrations.
 //!
 //! Each registration consumes a Raft log entry and some Sender-IDs. Sender-IDs cannot be reused
-//! with the same keys. A member that registers in a loop would exhaust them and force all members
-//! to re-register.
+//! with the same keys. A member that registers in a loop would exhaust the IDs and force all
+//! members to re-register.
 //!
-//! The limiter counts committed registrations, so all key servers share one limit. It uses the
-//! timestamps in the Raft log, even for late or replayed commands. The limiter is not replicated.
-//! It only decides which registrations are proposed.
+//! The limiter is not part of the replicated state. Each key server has its own, and uses it only
+//! to decide whether to propose a registration. Every limiter counts all registrations committed to
+//! the Raft log, so the limit still applies across key servers. A registration is counted at its
+//! log timestamp, even if it is applied late or replayed.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -40,8 +41,10 @@ impl RegistrationRateLimiter {
         })
     }
 
-    /// Records a registration made at `time`. Concurrent registrations can exceed the burst size,
-    /// in which case the member waits longer afterwards.
+    /// Records a registration made at `time`.
+    ///
+    /// Concurrent registrations can take more tokens than the member's bucket holds. The member
+    /// must then wait longer before its next registration.
     pub(super) fn record_registration(
         &mut self,
         time: LogTime,

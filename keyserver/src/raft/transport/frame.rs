@@ -28,8 +28,8 @@ pub(crate) const VERSION: u8 = 3;
 pub(crate) const MAX_FRAME_LEN: usize = 64 << 20;
 /// Initial size of a frame's receive buffer in bytes. The buffer doubles each time it fills.
 const INITIAL_RECEIVE_BUFFER_LEN: usize = 64 << 10;
-/// Maximum time to read or write one frame, from its first byte to its last. Requests time out much
-/// sooner.
+/// Maximum time to read or write one frame, from its first byte to its last. Each request also has
+/// its own, much shorter timeout.
 const FRAME_IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// Wildcard target that addresses whichever node receives the frame.
 pub(crate) const ANY_NODE: NodeId = 0;
@@ -100,8 +100,8 @@ pub(crate) struct SnapshotChunk {
     pub(crate) vote: Vote,
     #[serde(with = "raft_layout")]
     pub(crate) meta: SnapshotMeta,
-    /// Always zero. This byte keeps the wire format's unused name field, where zero encodes an
-    /// empty string.
+    /// Placeholder for an unused name field in the wire format. Always zero, which encodes an empty
+    /// string.
     pub(crate) reserved: u8,
     pub(crate) transfer: u64,
     pub(crate) offset: u64,

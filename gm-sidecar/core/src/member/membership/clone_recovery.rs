@@ -6,10 +6,12 @@ use super::Membership;
 use crate::member::event::RegistrationReason;
 
 impl Membership {
-    /// Discards the traffic keys, the IKE SA and the Rekey SA, and re-registers immediately.
+    /// Recovers after this host was restored from a VM snapshot.
     ///
-    /// This host was restored from a VM snapshot, so the restored counter values might already have
-    /// been used. The policy is kept, so the group's traffic is dropped until new keys arrive.
+    /// The restored counter values might already have been used with the current keys. This method
+    /// therefore discards the traffic keys, the IKE SA and the Rekey SA, and re-registers
+    /// immediately. It keeps the policy, so the group's traffic still requires encryption and is
+    /// dropped until new keys arrive.
     pub(in crate::member) fn handle_vm_clone(&mut self, now: Instant) {
         self.keys.clear();
         self.receiver = None;

@@ -13,8 +13,10 @@ use super::Membership;
 /// Interval between NAT keepalives. NAT mappings last at least 30 s (RFC 3948 §4, RFC 4787 §4.3).
 const NAT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Interval between IKE SA liveness checks (dead peer detection). It is long enough for the key
-/// server to delete an unneeded IKE SA before the first check.
+/// Interval between IKE SA liveness checks (dead peer detection).
+///
+/// The key server deletes an IKE SA that it no longer needs. This interval gives it time to do so
+/// before the member sends the first check.
 pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_secs(20);
 
 const NAT_KEEPALIVE_PAYLOAD: [u8; 1] = [0xff];
@@ -26,10 +28,10 @@ pub(super) struct KeepAlive {
 }
 
 impl Membership {
-    /// Enables NAT keepalives if the registration used the NAT-T port (4500) locally.
+    /// Enables NAT keepalives if the member registered from the NAT-T port (4500).
     ///
-    /// That port is used when NAT is detected. The member's settings or the key server's port
-    /// number can also force it.
+    /// The member uses that port when it detects NAT. It may also use the port without NAT,
+    /// depending on its own settings and the key server's port number.
     pub(super) fn configure_nat_keepalives(&mut self, now: Instant, local: SocketAddr) {
         self.keep_alive = (local.port() == NAT_TRAVERSAL_PORT).then_some(KeepAlive {
             local,

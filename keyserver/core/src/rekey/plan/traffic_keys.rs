@@ -28,15 +28,15 @@ impl RekeyDraft<'_> {
     /// Members may hold keys that are newer than the snapshot. Reusing such a key's SPI would
     /// overwrite a key that is still in use.
     ///
-    /// SPIs are skipped by adding dummy keys that have already expired. In every key server
-    /// release, adding a key is the only way to consume an SPI.
+    /// No key server release can consume an SPI without adding a key. This method therefore adds an
+    /// expired dummy key for each skipped SPI.
     pub(super) fn skip_spis(&mut self) {
         let Some(slot) = self.group.associations.required_key_chains().next() else {
             return;
         };
-        // Each skipped SPI needs an expired dummy key. An SA numbers its IPv4 and IPv6 keys
-        // separately, so prefer an IP version that it does not use. The real keys then keep their
-        // numbers.
+        // Each skipped SPI needs an expired dummy key, which could shift the numbering of the real
+        // keys. An SA numbers its IPv4 and IPv6 keys separately. If the SA uses only one IP
+        // version, add the dummy keys to the other.
         let encrypts_ipv6 = slot.association.chains.contains_key(&6);
         let mut random = [0; 2];
         self.entropy.fill(&mut random);
@@ -57,8 +57,10 @@ impl RekeyDraft<'_> {
             }));
     }
 
-    /// Generates the first traffic key and its pre-staged successors for active SAs. The first key
-    /// activates after `delay_ms`. `is_selected` chooses the SAs by number.
+    /// Generates the initial traffic keys of each active SA whose number passes `is_selected`.
+    ///
+    /// Each SA gets one key that activates after `delay_ms`. It also gets the future keys that
+    /// members receive in advance.
     pub(super) fn generate_initial_traffic_keys(
         &mut self,
         delay_ms: u64,
@@ -125,8 +127,8 @@ impl RekeyDraft<'_> {
             if !is_selected(chain) {
                 continue;
             }
-            // Bring forward the keys that are scheduled after `activation_time`. Leave earlier keys
-            // alone, such as those from a recent rekey.
+            // Reschedule the future keys so that the first one activates at `activation_time`. Skip
+            // keys that already activate by then, such as those from a recent rekey.
             let mut last_expiry = None;
             let mut staged = 0;
             for key in chain

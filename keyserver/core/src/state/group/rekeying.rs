@@ -85,8 +85,9 @@ impl Group {
         self.associations = self.security_associations_after_rekey(rekey);
         if let Some(policy) = &rekey.policy {
             if policy.rekey.transport != self.policy.rekey.transport {
-                // Start over with tracking which members have the next signing key. The tracking
-                // depends on the transport, because members acknowledge only unicast rekeys.
+                // Forget which members have received the next signing key. Delivery is tracked
+                // differently for unicast and multicast rekeys, because members do not acknowledge
+                // multicast rekeys.
                 self.announcement = None;
             }
             self.policy = policy.as_ref().clone();
@@ -109,9 +110,9 @@ impl Group {
             if let Some(evicted) = excluded.next() {
                 self.members.evict(evicted);
             }
-            // Only the first excluded member is banned from registering again. The others just lose
-            // their registration. They cannot use the banned member's certificate until the ban is
-            // lifted.
+            // The first excluded member was banned above. Remove the others without banning them.
+            // They may register again, but not with the banned member's certificate while the ban
+            // lasts.
             for id in excluded {
                 self.members.remove(id);
             }
@@ -167,8 +168,9 @@ impl Group {
 
     /// Returns the members that must receive a new signing key before the key server signs with it.
     ///
-    /// With unicast rekeys, the key server does not wait for members that never send
-    /// acknowledgements. They get the key when it becomes active, as in RFC 9838.
+    /// With unicast rekeys, members confirm receipt of the key by acknowledging the rekey. Members
+    /// that never send acknowledgements are therefore omitted. They get the key when it becomes
+    /// active, as in RFC 9838.
     fn members_awaiting_signing_key(&self) -> BTreeSet<u64> {
         let unicast = self.policy.rekey.transport == RekeyTransport::Unicast;
         self.members_with_valid_registration()

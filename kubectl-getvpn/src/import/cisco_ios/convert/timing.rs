@@ -36,11 +36,11 @@ pub(super) struct TimingSettings {
 }
 
 impl TimingSettings {
-    /// Reduces the rekey lead time if the traffic keys expire too soon for it. The lead time is how
-    /// long before a key expires that its replacement is sent.
+    /// Shortens the rekey lead time, if necessary, to fit within the shortest traffic key lifetime.
     ///
-    /// The lead time plus the key activation and deactivation delays must be less than the shortest
-    /// traffic key lifetime. This applies to groups that do not distribute future keys in advance.
+    /// The lead time is the interval between sending a new key and the expiry of the old key.
+    /// Unless a group distributes future keys in advance, each key lifetime must exceed the sum of
+    /// the lead time, the activation delay and the deactivation delay.
     pub(super) fn fit_lead_time_to_key_lifetime(
         mut self,
         device: &Device,
@@ -136,8 +136,9 @@ pub(super) fn convert(
         .iter()
         .map(|association| resolve_sa_lifetimes(device, association, notes).0)
         .collect();
-    // The KEK lifetime must be at least as long as every TEK lifetime, including the group's
-    // default. If no SA uses that default, lower it instead of raising the KEK lifetime.
+    // The KEK lifetime must be at least as long as every TEK lifetime. That includes the group's
+    // default TEK lifetime, even if every SA overrides it. If an unused default is too long,
+    // shorten the default instead of extending the KEK lifetime.
     let unused = traffic_seconds.is_none()
         && !sa_lifetimes.is_empty()
         && sa_lifetimes.iter().all(Option::is_some);

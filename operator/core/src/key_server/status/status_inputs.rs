@@ -96,8 +96,10 @@ pub struct MemberCounts {
 }
 
 impl MemberCounts {
-    /// Adds a member pod to the counts. `registered` decides whether the pod counts as registered.
-    /// The pod's own status report (`report`) is not used for that, because it may be stale.
+    /// Adds a member pod to the group's member counts.
+    ///
+    /// `report` is the pod's own status report and may be stale. The caller therefore passes the
+    /// pod's registration state separately, in `registered`.
     pub fn add_pod(
         &mut self,
         pod: &MemberPod,
