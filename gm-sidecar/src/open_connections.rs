@@ -217,7 +217,7 @@ fn move_nat_entries(
             resume.add(set.clone(), key.clone(), ElementValue::None);
             resume.delete(set, key);
         }
-        writer.commit(PAUSED_CONNECTIONS_TABLE, pause)?;
+        writer.commit(PAUSED_CONNECTIONS_TABLE, &pause)?;
         for &(outgoing, after_pod_nat) in chunk {
             if let Some(TcpConntrackEntry { translated, .. }) =
                 node.get(after_pod_nat)?.filter(TcpConntrackEntry::is_open)
@@ -232,7 +232,7 @@ fn move_nat_entries(
                     .or_else(|_| node.disable_window_check(translated))?;
             }
         }
-        writer.commit(PAUSED_CONNECTIONS_TABLE, resume)?;
+        writer.commit(PAUSED_CONNECTIONS_TABLE, &resume)?;
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ use anyhow::Result;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 
-use crate::cluster::{Cluster, NODES, Namespace, group_manifest, member_pod};
+use crate::cluster::{Cluster, NODES, Namespace, TOOLS_IMAGE, group_manifest, member_pod};
 use crate::waiting::wait_for;
 
 const TIMEOUT: Duration = Duration::from_secs(280);
@@ -18,6 +18,9 @@ const SINGLE_STARTS: u32 = 7;
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The longest probe period, so that each measurement includes every probe.
 const IDLE_TIME: Duration = Duration::from_secs(30);
+/// The kind of pod whose sidecar does nothing. It shows what Kubernetes itself spends on any
+/// sidecar that delays the application with a startup probe.
+const CONTROL: &str = "control";
 
 /// Runs the measurement with `count` sleeping pods of each kind, and returns a table.
 pub fn run(count: u32) -> Result<String> {
@@ -43,7 +46,7 @@ spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels
     let baseline = measure_cpu()?;
     let mut table =
         format!("member   one pod, s   {count:3} pods, s   idle ms/s per pod   warning Events\n");
-    for kind in ["none", "sidecar", "node"] {
+    for kind in ["none", CONTROL, "sidecar", "node"] {
         namespace.kubectl(&["delete", "--raw", "/api/v1/namespaces/load-pods/events"])?;
         let singles =
             (0..SINGLE_STARTS).map(|number| start_pods(&namespace, kind, number..number + 1));
@@ -75,7 +78,19 @@ fn start_pods(namespace: &Namespace<'_>, kind: &str, numbers: Range<u32>) -> Res
     let started = Instant::now();
     let names = BTreeSet::from_iter(numbers.map(|number| format!("{kind}-{number}")));
     for (name, node) in names.iter().zip(NODES.iter().cycle()) {
-        namespace.apply(&member_pod(name, kind, node, &["sleep", "86400"], ""))?;
+        let mut pod = member_pod(name, kind, node, &["sleep", "86400"], "");
+        if kind == CONTROL {
+            writeln!(
+                pod,
+                "  initContainers:
+  - name: idle
+    image: {TOOLS_IMAGE}
+    command: [sleep, '86400']
+    restartPolicy: Always
+    startupProbe: {{ exec: {{ command: [sleep, '0'] }}, periodSeconds: 1, timeoutSeconds: 70 }}"
+            )?;
+        }
+        namespace.apply(&pod)?;
     }
     for name in &names {
         wait_for(name, TIMEOUT, Duration::from_millis(50), || {

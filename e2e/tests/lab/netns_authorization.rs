@@ -27,7 +27,7 @@ use testbed::state::Node;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const THREAT_MODEL_PAGE: &str = "docs/explanation/threat-model.md";
-const MATRIX_HEADING: &str = "## Which certificate opens what at a key server";
+const MATRIX_HEADING: &str = "## Key server access by certificate";
 
 /// The paths of a certificate and its private key.
 #[derive(Clone)]

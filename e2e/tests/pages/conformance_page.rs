@@ -79,7 +79,7 @@ fn every_named_test_exists() {
     for (heading, columns) in [
         ("Requirements", 4),
         ("Private extensions", 2),
-        ("Refused on purpose", 3),
+        ("Deliberately unsupported", 3),
     ] {
         let table = table_rows(&page, heading);
         assert!(!table.is_empty(), "no rows under '{heading}'");

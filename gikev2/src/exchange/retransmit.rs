@@ -55,7 +55,7 @@ impl RetransmissionPolicy {
 
 /// Number of retransmissions after which a low path MTU is suspected. From then on, the request is
 /// also sent in small fragments.
-const SMALL_FRAGMENTS_RETRY_THRESHOLD: u32 = 2;
+const RETRIES_BEFORE_SMALL_FRAGMENTS: u32 = 2;
 
 /// Retransmission state of a request that is awaiting its response.
 pub struct OutstandingRequest {
@@ -125,8 +125,7 @@ impl OutstandingRequest {
     ///   keys. After that switch, the peer recognizes a retransmission only if it is
     ///   byte-identical.
     pub fn datagrams(&self) -> Vec<Vec<u8>> {
-        let small_fragments: &[Vec<u8>] = if self.retransmissions < SMALL_FRAGMENTS_RETRY_THRESHOLD
-        {
+        let small_fragments: &[Vec<u8>] = if self.retransmissions < RETRIES_BEFORE_SMALL_FRAGMENTS {
             &[]
         } else {
             &self.small_fragments

@@ -55,7 +55,7 @@ pub enum MacMessageError {
     #[error("malformed message")]
     Malformed(#[from] ParseError),
     /// The message is well-formed but not of the expected kind.
-    #[error("unexpected message type: not the expected getvpn extension message")]
+    #[error("the getvpn extension message has an unexpected type")]
     UnexpectedKind,
 }
 

@@ -3,6 +3,7 @@
 //! Small changes go to the kernel directly over netlink. Running `nft` would take milliseconds, and
 //! it gets slower as the table grows.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::io;
 use std::net::IpAddr;
@@ -24,8 +25,12 @@ use crate::netlink;
 /// nfnetlink subsystem ID of nftables. Used in the messages that begin and end a batch.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
+/// Maximum number of set elements in one netlink message. The list of elements is a netlink
+/// attribute, which is limited to 64 KiB.
+const MAX_ELEMENTS_PER_MESSAGE: usize = 256;
+
 /// One component of a concatenated nftables key or value.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ElementField {
     Address(IpAddr),
     Protocol(u8),
@@ -79,6 +84,36 @@ impl SetElementBatch {
         if !present {
             self.delete(set, key);
         }
+    }
+
+    /// Builds the batch's netlink messages, each with its flags. A message either adds or deletes
+    /// elements of one set. Changes to the same element keep their order.
+    fn to_netlink_messages(&self, table: &str) -> Vec<(NfTablesMessage, u16)> {
+        let (mut counts, mut groups) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        for change in &self.0 {
+            let earlier_changes = counts.entry((&change.key, &change.set)).or_insert(0_usize);
+            let group = (*earlier_changes, change.value.is_some(), &change.set);
+            groups.entry(group).or_default().push(change);
+            *earlier_changes += 1;
+        }
+        let mut messages = Vec::new();
+        for ((_, adds, set), changes) in groups {
+            for chunk in changes.chunks(MAX_ELEMENTS_PER_MESSAGE) {
+                let attributes = vec![
+                    SetElementList::Table(table.to_owned()),
+                    SetElementList::Set(set.clone()),
+                    SetElementList::Elements(
+                        chunk.iter().map(|it| it.to_netlink_attribute()).collect(),
+                    ),
+                ];
+                let message = SetElementMessage { attributes };
+                messages.push(match adds {
+                    true => (NfTablesMessage::NewSetElement(message), NLM_F_CREATE),
+                    false => (NfTablesMessage::DeleteSetElement(message), 0),
+                });
+            }
+        }
+        messages
     }
 
     /// Formats the batch as `nft` `add element` commands. Deletions are omitted.
@@ -135,31 +170,18 @@ fn encode_fields(fields: &[ElementField]) -> DataAttribute {
 }
 
 impl ElementChange {
-    fn into_netlink_message(self, table: &str) -> NetfilterMessage {
-        let deletes = self.value.is_none();
-        let data = match self.value {
+    fn to_netlink_attribute(&self) -> ListAttribute<SetElementAttribute> {
+        let data = match &self.value {
             None | Some(ElementValue::None) => None,
-            Some(ElementValue::Fields(fields)) => Some(encode_fields(&fields)),
+            Some(ElementValue::Fields(fields)) => Some(encode_fields(fields)),
             Some(ElementValue::Goto(chain)) => Some(DataAttribute::Verdict(vec![
                 VerdictAttribute::Code(Verdict::Goto),
-                VerdictAttribute::Chain(chain),
+                VerdictAttribute::Chain(chain.clone()),
             ])),
         };
         let mut element = vec![SetElementAttribute::Key(encode_fields(&self.key))];
         element.extend(data.map(SetElementAttribute::Data));
-        let attributes = vec![
-            SetElementList::Table(table.to_owned()),
-            SetElementList::Set(self.set),
-            SetElementList::Elements(vec![ListAttribute::Element(element)]),
-        ];
-        let message = match deletes {
-            true => NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }),
-            false => NfTablesMessage::NewSetElement(SetElementMessage { attributes }),
-        };
-        NetfilterMessage::new(
-            NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0),
-            message,
-        )
+        ListAttribute::Element(element)
     }
 }
 
@@ -170,8 +192,9 @@ pub(crate) struct SetElementClient(Option<Socket>);
 
 impl SetElementClient {
     /// Applies `batch` to `table` atomically. Fails if the batch exceeds the socket buffer.
-    pub(crate) fn commit(&mut self, table: &str, batch: SetElementBatch) -> io::Result<()> {
-        let Some(last) = batch.0.len().checked_sub(1) else {
+    pub(crate) fn commit(&mut self, table: &str, batch: &SetElementBatch) -> io::Result<()> {
+        let messages = batch.to_netlink_messages(table);
+        let Some(last) = messages.len().checked_sub(1) else {
             return Ok(());
         };
         let control = |message| {
@@ -180,18 +203,14 @@ impl SetElementClient {
             netlink::encode(NetfilterMessage::new(header, message), 0)
         };
         let mut bytes = control(ControlMessage::BatchBegin);
-        for (index, operation) in batch.0.into_iter().enumerate() {
-            let create = if operation.value.is_some() {
-                NLM_F_CREATE
-            } else {
-                0
-            };
+        for (index, (message, flags)) in messages.into_iter().enumerate() {
+            let header = NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0);
             // Request an acknowledgement only for the last message. The kernel reports all errors
             // before it sends that acknowledgement.
             let ack = if index == last { NLM_F_ACK } else { 0 };
             bytes.extend(netlink::encode(
-                operation.into_netlink_message(table),
-                create | ack,
+                NetfilterMessage::new(header, message),
+                flags | ack,
             ));
         }
         bytes.extend(control(ControlMessage::BatchEnd));

@@ -103,7 +103,7 @@ impl PolicyEnforcer {
             routes_applied: false,
             device_gone: None,
         };
-        if !enforcement.inspect_firewall() {
+        if !enforcement.is_firewall_intact() {
             // Force the next firewall update to reinstall the rules. The current rules are missing
             // or were installed by a previous process.
             enforcement.installed_plan = None;
@@ -215,7 +215,7 @@ impl PolicyEnforcer {
             Ok(counted) => counted,
             Err(error) => {
                 tracing::debug!(%error, "cannot read the firewall counters over netlink; falling back to `nft`");
-                return self.inspect_firewall();
+                return self.is_firewall_intact();
             }
         };
         if counted.is_empty() {
@@ -229,12 +229,12 @@ impl PolicyEnforcer {
         };
         let has_new_sources = recorded(&counted) != recorded(&self.current_counts);
         self.current_counts = counted;
-        !has_new_sources || self.inspect_firewall()
+        !has_new_sources || self.is_firewall_intact()
     }
 
     /// Lists the installed firewall rules. Returns `false` if they are missing or have been
     /// modified.
-    pub(super) fn inspect_firewall(&mut self) -> bool {
+    pub(super) fn is_firewall_intact(&mut self) -> bool {
         match self.firewall.read_installed_table() {
             Ok(Some(snapshot)) => {
                 self.current_counts = snapshot.counters;
@@ -296,7 +296,7 @@ impl PolicyEnforcer {
             if self.restore_count >= MAX_FIREWALL_RESTORES_PER_INTERVAL {
                 return self.report_verification_failure(&"another program keeps changing them");
             }
-            if change == Some(RulesetChange::Removed) || !self.inspect_firewall() {
+            if change == Some(RulesetChange::Removed) || !self.is_firewall_intact() {
                 self.restore_count += 1;
                 log_event!(&messages::FIREWALL_MODIFIED);
                 self.installed_plan = None;

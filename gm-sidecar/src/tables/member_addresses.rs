@@ -87,7 +87,7 @@ impl MemberAddressTable {
                 }
             }
             update_migration_step_sets(&mut batch, &old_steps, &self.steps);
-            if !is_current || writer.commit(&self.name, batch).is_err() {
+            if !is_current || writer.commit(&self.name, &batch).is_err() {
                 self.install(active)?;
             }
         }

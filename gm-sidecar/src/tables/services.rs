@@ -102,13 +102,9 @@ impl ServiceTable {
         if changes.everything || changes.addresses {
             self.update_address_sets(sources, &mut batch);
         }
-        let mut changed = Vec::new();
-        if changes.everything || !changes.ports.is_empty() {
-            let has_changed = |key: &str| changes.everything || changes.ports.contains(key);
-            changed = self
-                .translations
-                .sync_service_ports(sources, settings, has_changed);
-        }
+        let changed = self
+            .translations
+            .sync_service_ports(sources, settings, changes);
         for DnatChange {
             target,
             before,
@@ -128,7 +124,7 @@ impl ServiceTable {
         }
         let keeps_rules = std::mem::take(&mut self.is_current) && self.rules == before;
         let is_empty = self.rules == ServiceRuleParams::default();
-        if !keeps_rules || (!is_empty && writer.commit(&self.name, batch).is_err()) {
+        if !keeps_rules || (!is_empty && writer.commit(&self.name, &batch).is_err()) {
             self.install()?;
         }
         self.is_current = true;

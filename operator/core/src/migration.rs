@@ -198,7 +198,7 @@ pub fn build_migration_conditions(status: &MigrationStatus) -> Vec<ConditionUpda
 }
 
 /// Formats `problem` followed by a truncated list of `names`. Returns `None` if `names` is empty.
-fn format_problem_with_names(
+fn format_problem_and_affected_objects(
     problem: &str,
     names: impl IntoIterator<Item = String>,
 ) -> Option<String> {

@@ -359,12 +359,13 @@ fn resolve_group_membership<'a>(
     let cache = &enrolment.context.cache;
     let namespace = GroupKey::from_group(group).namespace;
     let host_name = host.name_any();
+    let selector = labels::for_key_server_pods(&host_name);
     let key_servers = cache
         .pods
         .in_namespace(namespace)
         .iter()
         .filter(|pod| pod.metadata.deletion_timestamp.is_none())
-        .filter(|pod| labels::contains_all(pod.labels(), &labels::for_key_server_pods(&host_name)))
+        .filter(|pod| labels::contains_all(pod.labels(), &selector))
         .filter_map(|pod| {
             let addresses = pod_ip_addresses(pod);
             (!addresses.is_empty()).then_some(KeyServerPod {

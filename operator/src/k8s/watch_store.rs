@@ -361,7 +361,12 @@ async fn run_reflector<K: StaticResource>(
         lock(&changes).record_watch_event(&event, before.first().map(AsRef::as_ref));
         // Broadcast the event and ignore send errors. A non-leader replica may have no subscribers.
         match event {
-            Event::Apply(object) => drop(events.send(WatchEvent::Applied(Arc::new(object)))),
+            // Share the store's copy, so that queued events take no extra memory.
+            Event::Apply(object) => {
+                if let Some(stored) = reader.get(&ObjectRef::from_obj(&object)) {
+                    drop(events.send(WatchEvent::Applied(stored)));
+                }
+            }
             Event::Delete(object) => drop(events.send(WatchEvent::Deleted(Arc::new(object)))),
             Event::InitDone => {
                 sync_state

@@ -73,6 +73,8 @@ pub struct ReplicaChanges {
     pub members: BTreeSet<IpAddr>,
     /// The identifiers of the Service ports that changed.
     pub ports: BTreeSet<String>,
+    /// Whether a Service port gained or lost a frontend. If not, only endpoints changed.
+    pub frontends: bool,
     /// Whether any of the following changed:
     ///
     /// * the node addresses,
@@ -136,6 +138,7 @@ impl GroupReplica {
                         && items.service_networks.is_empty()
                         && items.passed.is_empty());
                     changes.members.extend(items.members);
+                    changes.frontends |= items.ports.values().any(|it| !it.frontends.is_empty());
                     changes.ports.extend(items.ports.into_keys());
                 }
                 self.retained.retain(|it, _| !changes.members.contains(it));

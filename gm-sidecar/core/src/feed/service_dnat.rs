@@ -10,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use crds::feed::{FeedState, Frontend, PortMapping, SubscriptionSettings};
 use crds::services::{EndpointState, ServiceProtocol};
 
+use super::ReplicaChanges;
 use crate::ip::Family;
 
 /// A Service address, protocol and port that clients connect to. The pod translates it to one of
@@ -91,32 +92,49 @@ impl DnatTable {
 
     /// Updates the DNAT table to match the Services in `sources`, and returns the changes.
     ///
-    /// `has_changed` takes the identifier of a Service port. If it returns `true`, that port's
-    /// existing entries are recomputed. If several Service ports share an address, protocol and
-    /// port number, the first is used.
+    /// `changed` describes what changed in `sources` since the last call. If several Service ports
+    /// share an address, protocol and port number, the first is used.
     pub fn sync_service_ports(
         &mut self,
         sources: &[&FeedState],
         settings: &SubscriptionSettings,
-        has_changed: impl Fn(&str) -> bool,
+        changed: &ReplicaChanges,
     ) -> Vec<DnatChange> {
-        let mut desired = BTreeMap::new();
-        for (key, port) in sources.iter().flat_map(|items| &items.ports) {
+        let (mut desired, mut changes) = (BTreeMap::new(), Vec::new());
+        let mut add_frontends = |(key, port)| {
             for (target, frontend) in dnat_frontends(port, settings) {
                 desired.entry(target).or_insert((key, port, frontend));
             }
-        }
-        let removed = self
-            .entries
-            .extract_if(.., |it, _| !desired.contains_key(it));
-        let mut changes: Vec<DnatChange> = removed
-            .map(|(target, entry)| DnatChange {
+        };
+        if changed.everything || changed.frontends {
+            sources
+                .iter()
+                .flat_map(|it| &it.ports)
+                .for_each(add_frontends);
+            let removed = self
+                .entries
+                .extract_if(.., |it, _| !desired.contains_key(it));
+            changes.extend(removed.map(|(target, entry)| DnatChange {
                 target,
                 before: Some(entry.slots),
                 after: None,
                 keep_flows: (target.protocol == ServiceProtocol::Udp).then(BTreeSet::new),
-            })
-            .collect();
+            }));
+        } else {
+            // Only endpoints changed, so every entry still belongs to the same Service port. Visit
+            // the changed ports instead of all ports.
+            for source in sources {
+                let ports = changed
+                    .ports
+                    .iter()
+                    .filter_map(|it| source.ports.get_key_value(it));
+                ports.for_each(&mut add_frontends);
+            }
+            desired.retain(|target, (key, ..)| {
+                self.entries.get(target).is_some_and(|it| it.port == **key)
+            });
+        }
+        let has_changed = |key: &str| changed.everything || changed.ports.contains(key);
         for (target, (key, port, frontend)) in desired {
             let old = self.entries.get(&target);
             if old.is_some_and(|old| old.port == *key) && !has_changed(key) {

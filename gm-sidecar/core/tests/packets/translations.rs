@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use crds::feed::{FeedState, Frontend, PortMapping, SubscriptionSettings};
+use crds::feed::{FeedState, Frontend, PortMapping, Response, SubscriptionSettings, Update};
 use crds::services::ServiceProtocol;
-use gm_core::feed::DnatTable;
+use crds::v1alpha1::MigrationStep;
+use gm_core::feed::{DnatTable, GroupReplica, ReplicaChanges};
 
 const CLUSTER_IP: [u8; 4] = [10, 96, 0, 7];
 
@@ -31,7 +32,7 @@ fn select(translations: &mut DnatTable, frontend: &Frontend, ports: &[u16]) -> O
         left_to_node: vec![IpAddr::from(CLUSTER_IP)],
         ..SubscriptionSettings::default()
     };
-    translations.sync_service_ports(&[&items], &settings, |_| true);
+    translations.sync_service_ports(&[&items], &settings, &ReplicaChanges::new_full_resync());
     let (_, endpoints) = translations.iter().next()?;
     Some(endpoints.iter().map(SocketAddr::port).collect())
 }
@@ -85,5 +86,43 @@ fn external_addresses_of_other_namespaces_and_optional_exceptions_are_left_to_th
         (optional, None),
     ] {
         assert_eq!(select(&mut DnatTable::default(), &frontend, &[1]), expected);
+    }
+}
+
+/// Tries every transition between the states of two Service ports that compete for one frontend.
+#[test]
+fn incremental_update_gives_the_same_table_as_a_full_resync() {
+    let state = |bits: u16| {
+        let port = |host: u8, bits: u16| PortMapping {
+            frontends: BTreeSet::from_iter((bits & 1 == 1).then(frontend)),
+            endpoints: [SocketAddr::from(([10, 244, 0, host], 80 + (bits & 2))).into()].into(),
+        };
+        FeedState {
+            ports: [
+                ("a".to_owned(), port(1, bits)),
+                ("b".to_owned(), port(2, bits >> 2)),
+            ]
+            .into(),
+            ..FeedState::default()
+        }
+    };
+    let table_after = |responses: Vec<Response>| {
+        let mut replica = GroupReplica::new(&[], MigrationStep::Bidirectional);
+        let mut table = DnatTable::default();
+        for response in responses {
+            let changes = replica
+                .handle_response(response, std::time::Instant::now())
+                .expect("changes");
+            let sources = Vec::from_iter(replica.group_state());
+            table.sync_service_ports(&sources, &SubscriptionSettings::default(), &changes);
+        }
+        Vec::from_iter(table.iter().map(|(target, slots)| (target, slots.to_vec())))
+    };
+    for (old, new) in (0..256).map(|bits| (state(bits >> 4), state(bits & 15))) {
+        let update = Response::Update(Update::diff(&old, &new));
+        assert_eq!(
+            table_after(vec![Response::Snapshot(old), update]),
+            table_after(vec![Response::Snapshot(new)])
+        );
     }
 }

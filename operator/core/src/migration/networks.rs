@@ -7,7 +7,9 @@ use crds::admin::status::{LastRekeyStatus, MemberRow};
 use crds::policy::{self, ACCEPT_UNENCRYPTED, Action, GroupPolicy, Rule};
 use crds::v1alpha1::{Direction, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep};
 
-use super::{MigrationBlockers, MigrationPlanner, REASON_MIGRATING, format_problem_with_names};
+use super::{
+    MigrationBlockers, MigrationPlanner, REASON_MIGRATING, format_problem_and_affected_objects,
+};
 use crate::conditions::{
     CONDITION_MIGRATED, CONDITION_READY, ConditionStatus, ConditionUpdate, find_condition,
     is_condition_true,
@@ -101,7 +103,7 @@ impl GroupMigrationInputs<'_> {
             };
         };
         let unacknowledged = registered.iter().filter(|(_, it)| it.missed_rekeys > 0);
-        let unacknowledged = format_problem_with_names(
+        let unacknowledged = format_problem_and_affected_objects(
             "members did not acknowledge the last rekey",
             unacknowledged.map(|(name, _)| format!("`{name}`")),
         );
@@ -150,7 +152,7 @@ fn describe_matching_members(
             group_member_name(it)
         )
     });
-    format_problem_with_names(problem, sorted_unique(names))
+    format_problem_and_affected_objects(problem, sorted_unique(names))
 }
 
 /// Builds a group's migration conditions.

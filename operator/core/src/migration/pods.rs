@@ -13,7 +13,7 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{MigrationBlockers, MigrationPlanner, format_problem_with_names, networks};
+use super::{MigrationBlockers, MigrationPlanner, format_problem_and_affected_objects, networks};
 use crate::feed::PodState;
 use crate::group_member::pods::{is_active_and_has_ip, is_finished_or_terminating};
 use crate::list_utils::sorted_unique;
@@ -107,7 +107,7 @@ impl MemberMigrationInputs<'_> {
             .collect();
         let problems = self.collect_connectivity_problems(&uids);
         let describe_pairs = |description, matches: fn(&MigrationProblem) -> bool| {
-            format_problem_with_names(
+            format_problem_and_affected_objects(
                 description,
                 problems
                     .iter()
@@ -142,7 +142,7 @@ impl MemberMigrationInputs<'_> {
                 let is_early = self.controller.seconds_since_step_started(self.status)
                     < MIN_PROBE_ROUNDS.into();
                 let waits = self.controller.spec.open_connections == OpenConnections::Wait;
-                format_problem_with_names(
+                format_problem_and_affected_objects(
                     "pods have no member yet (a sidecar needs a restart)",
                     not_joined,
                 )
@@ -202,7 +202,10 @@ impl MemberMigrationInputs<'_> {
             !pod.report
                 .is_some_and(|(it, age)| age <= MAX_REPORT_AGE && predicate(it))
         });
-        format_problem_with_names(description, unconfirmed.map(|it| self.display_name(it)))
+        format_problem_and_affected_objects(
+            description,
+            unconfirmed.map(|it| self.display_name(it)),
+        )
     }
 
     fn describe_unconfirmed_migration_step(
@@ -226,7 +229,7 @@ impl MemberMigrationInputs<'_> {
         let lagging = self.roster.iter().filter(|it| {
             it.addresses_since <= sequence && it.applied < sequence && !it.is_terminating
         });
-        format_problem_with_names(description, lagging.map(|it| self.display_name(it)))
+        format_problem_and_affected_objects(description, lagging.map(|it| self.display_name(it)))
     }
 
     /// Lists the GroupMembers that are still migrating towards encryption, as
@@ -327,7 +330,7 @@ impl MemberMigrationInputs<'_> {
             ready.is_some_and(|it| it.status == "False" && it.last_transition_time.as_ref() > since)
         });
         let names = lost.filter_map(|it| Some(format!("`{}`", it.metadata.name.as_ref()?)));
-        format_problem_with_names("pods are no longer ready", sorted_unique(names))
+        format_problem_and_affected_objects("pods are no longer ready", sorted_unique(names))
     }
 
     /// Returns why it is not yet safe to block connections from non-members (`outsiders: Deny`), or
@@ -345,7 +348,7 @@ impl MemberMigrationInputs<'_> {
             .map(|it| it.observed_seconds)
             .max()
             .is_some_and(|it| it < hold);
-        format_problem_with_names(
+        format_problem_and_affected_objects(
             "outsiders still connect; see `kubectl getvpn exposure --if-strict`",
             peers,
         )

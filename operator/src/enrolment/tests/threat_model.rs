@@ -18,7 +18,7 @@ use crate::metrics::Metrics;
 use crate::test_support::fake_api_server::FakeApiServer;
 use crate::test_support::threat_model;
 
-const THREAT_MODEL_SECTION: &str = "## Who gets a member's certificate from the operator";
+const THREAT_MODEL_SECTION: &str = "## Access to member certificates";
 const CORE_API_PATH: &str = "/api/v1/namespaces/wan";
 const GETVPN_API_PATH: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
 

@@ -16,7 +16,7 @@ use super::*;
 use crate::test_support::fake_api_server::FakeApiServer;
 use crate::test_support::threat_model;
 
-const THREAT_MODEL_SECTION: &str = "## Whom the webhook answers";
+const THREAT_MODEL_SECTION: &str = "## Webhook access";
 
 /// A client certificate and key, with the CA that issued them.
 struct ClientCredentials {
