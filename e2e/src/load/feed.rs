@@ -58,7 +58,10 @@ pub fn run(plan: FeedPlan) -> Result<String> {
     );
     let cluster = Cluster::connect()?;
     let networks = start_members(&cluster, plan.members)?;
-    let members = networks
+    // Observing a member's nftables makes its kernel build a notification for each change. So
+    // measure the delay on one half of the members, and the resource usage on the other half.
+    let (observed, unobserved) = networks.split_at(networks.len() / 2);
+    let members = unobserved
         .iter()
         .map(find_member_pid)
         .collect::<Result<Vec<_>>>()?;
@@ -66,7 +69,7 @@ pub fn run(plan: FeedPlan) -> Result<String> {
     let population = cluster
         .with_client(async |client| SimulatedCluster::create(client, plan.namespaces).await)?;
     let agents = agent::start(&cluster, &population)?;
-    let rosters = networks
+    let rosters = observed
         .iter()
         .map(watch_roster)
         .collect::<Result<Vec<_>>>()?;
@@ -130,12 +133,13 @@ pub fn run(plan: FeedPlan) -> Result<String> {
     };
     let (megabytes, count) = (
         |usage: &ResourceUsage| usage.rss_bytes as f64 / 1e6,
-        f64::from(plan.members),
+        members.len() as f64,
     );
     let mut report = format!(
-        "{} pods, {} agents, {count} real members: {} changes in {elapsed:.1} s, {reviews} TokenReviews\n",
+        "{} pods, {} agents, {} real members: {} changes in {elapsed:.1} s, {reviews} TokenReviews\n",
         plan.namespaces * PODS_PER_NAMESPACE,
         population.tokens.len(),
+        plan.members,
         changes.len()
     );
     for (before, after) in before.1.iter().zip(&after.1) {

@@ -25,6 +25,9 @@ use crate::netlink;
 /// nfnetlink subsystem ID of nftables. Used in the messages that begin and end a batch.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
+/// Size of the longest key: an IPv6 address, a protocol, a port and an index.
+const MAX_KEY_BYTES: usize = 28;
+
 /// Maximum number of set elements in one netlink message. The list of elements is a netlink
 /// attribute, which is limited to 64 KiB.
 const MAX_ELEMENTS_PER_MESSAGE: usize = 256;
@@ -75,14 +78,12 @@ impl SetElementBatch {
     /// Adds `address` to an nftables set if `present` is true, and removes it otherwise. The set is
     /// `<name>_ipv4` or `<name>_ipv6`. Idempotent.
     pub(crate) fn add_or_remove_address(&mut self, name: &str, address: IpAddr, present: bool) {
-        let version = if address.is_ipv4() { 4 } else { 6 };
-        let (set, key) = (
-            format!("{name}_ipv{version}"),
-            vec![ElementField::Address(address)],
-        );
-        self.add(set.clone(), key.clone(), ElementValue::None);
+        let suffix = if address.is_ipv4() { "_ipv4" } else { "_ipv6" };
+        let set = || [name, suffix].concat();
+        let key = || vec![ElementField::Address(address)];
+        self.add(set(), key(), ElementValue::None);
         if !present {
-            self.delete(set, key);
+            self.delete(set(), key());
         }
     }
 
@@ -155,7 +156,7 @@ fn format_fields(fields: &[ElementField]) -> String {
 
 /// Encodes fields in the nftables register layout, where each field is aligned to four bytes.
 fn encode_fields(fields: &[ElementField]) -> DataAttribute {
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(MAX_KEY_BYTES);
     for field in fields {
         match *field {
             ElementField::Address(IpAddr::V4(address)) => bytes.extend(address.octets()),
@@ -179,9 +180,11 @@ impl ElementChange {
                 VerdictAttribute::Chain(chain.clone()),
             ])),
         };
-        let mut element = vec![SetElementAttribute::Key(encode_fields(&self.key))];
-        element.extend(data.map(SetElementAttribute::Data));
-        ListAttribute::Element(element)
+        let key = SetElementAttribute::Key(encode_fields(&self.key));
+        ListAttribute::Element(match data {
+            Some(data) => vec![key, SetElementAttribute::Data(data)],
+            None => vec![key],
+        })
     }
 }
 

@@ -266,9 +266,13 @@ fn frontend_kind(target: ServiceFrontend) -> ServiceFrontendKind {
 }
 
 /// Returns the prefix for nftables map and chain names, such as `service_ipv4`.
-fn nftables_name_prefix((family, is_node_port): ServiceFrontendKind) -> String {
-    let scope = if is_node_port { "node" } else { "service" };
-    format!("{scope}_{}", family_keywords(family).1)
+fn nftables_name_prefix(kind: ServiceFrontendKind) -> &'static str {
+    match kind {
+        (Family::V4, false) => "service_ipv4",
+        (Family::V6, false) => "service_ipv6",
+        (Family::V4, true) => "node_ipv4",
+        (Family::V6, true) => "node_ipv6",
+    }
 }
 
 fn endpoint_capacity_log2(endpoints: &[SocketAddr]) -> u32 {
@@ -295,16 +299,18 @@ fn replace_endpoints(
             .chain(index.map(ElementField::Index))
             .collect()
     };
-    let chain = |endpoints: &[SocketAddr]| match endpoints {
-        [] => "refuse".to_owned(),
-        _ => format!("{kind}_pick_{}", endpoint_capacity_log2(endpoints)),
+    let level = |endpoints: &[SocketAddr]| {
+        (!endpoints.is_empty()).then(|| endpoint_capacity_log2(endpoints))
     };
-    let (old_chain, new_chain) = (before.map(chain), after.map(chain));
-    if old_chain != new_chain {
-        if old_chain.is_some() {
+    if before.map(level) != after.map(level) {
+        if before.is_some() {
             batch.delete(format!("{kind}_targets"), key(None));
         }
-        if let Some(chain) = new_chain {
+        if let Some(endpoints) = after {
+            let chain = match level(endpoints) {
+                Some(level) => format!("{kind}_pick_{level}"),
+                None => "refuse".to_owned(),
+            };
             batch.add(
                 format!("{kind}_targets"),
                 key(None),
@@ -312,6 +318,7 @@ fn replace_endpoints(
             );
         }
     }
+    let endpoint_map = || [kind, "_endpoints"].concat();
     let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
     for (index, number) in (0..before.len().max(after.len())).zip(0..) {
         let (old, new) = (before.get(index), after.get(index));
@@ -319,14 +326,14 @@ fn replace_endpoints(
             continue;
         }
         if old.is_some() {
-            batch.delete(format!("{kind}_endpoints"), key(Some(number)));
+            batch.delete(endpoint_map(), key(Some(number)));
         }
         if let Some(new) = new {
             let value = ElementValue::Fields(vec![
                 ElementField::Address(new.ip()),
                 ElementField::Port(new.port()),
             ]);
-            batch.add(format!("{kind}_endpoints"), key(Some(number)), value);
+            batch.add(endpoint_map(), key(Some(number)), value);
         }
     }
 }

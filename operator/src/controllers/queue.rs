@@ -70,6 +70,9 @@ const MIN_RECOUNT_DELAY: Duration = Duration::from_millis(500);
 /// every pod, so larger clusters wait longer: 20 seconds with 5,000 pods.
 const RECOUNT_DELAY_PER_POD: Duration = Duration::from_millis(4);
 
+/// Maximum pause between the pod count updates of two GroupMembers.
+const MAX_RECOUNT_SPACING: Duration = Duration::from_millis(150);
+
 /// The namespaces and names of objects.
 type NamespacedNames = BTreeSet<(String, String)>;
 
@@ -108,13 +111,20 @@ impl WorkQueues {
         loop {
             self.recounts.notify.notified().await;
             let pod_count = u32::try_from(pod_count()).unwrap_or(u32::MAX);
-            tokio::time::sleep(MIN_RECOUNT_DELAY.max(RECOUNT_DELAY_PER_POD * pod_count)).await;
+            let delay = MIN_RECOUNT_DELAY.max(RECOUNT_DELAY_PER_POD * pod_count);
+            tokio::time::sleep(delay).await;
             let (members, groups) = std::mem::take(&mut *lock(&self.recounts.pending));
-            for (namespace, member) in members {
-                self.members.push(&namespace, &member);
-            }
             for (namespace, group) in groups {
                 self.groups.push(&namespace, &group);
+            }
+            // In a large cluster, spread the status updates over time. A burst of them would slow
+            // down the API server.
+            let count = u32::try_from(members.len()).unwrap_or(u32::MAX);
+            for (namespace, member) in members {
+                self.members.push(&namespace, &member);
+                if delay > MIN_RECOUNT_DELAY {
+                    tokio::time::sleep(MAX_RECOUNT_SPACING.min(delay / count)).await;
+                }
             }
         }
     }

@@ -344,7 +344,9 @@ fn scopes_affected_by_pod(pod: &Pod) -> Vec<ChangeScope> {
     if labels::role(&pod.metadata) == Some(labels::ROLE_KEY_SERVER) {
         return settings_scope_for_object(pod);
     }
-    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+    // A finished pod cannot join or leave a group, so its node agent needs no update.
+    let spec = pod.spec.as_ref().filter(|_| !is_finished(pod));
+    let node = spec.and_then(|spec| spec.node_name.clone());
     let addresses = pod_ip_addresses(pod).into_iter().map(ChangeScope::Address);
     addresses
         .chain(pod.metadata.uid.clone().map(ChangeScope::Pod))
