@@ -173,6 +173,22 @@ impl TrafficKeys {
         })
     }
 
+    /// Prevents sending with staged keys that a rekey no longer lists. Affects only SAs for which
+    /// the rekey lists another key.
+    pub(super) fn retire_staged_keys_not_in(&mut self, listed: &[Spi], now: Instant) {
+        let listed_keys = self.keys.iter().filter(|key| listed.contains(&key.spi));
+        let listed_sas = Vec::from_iter(listed_keys.map(TrafficKey::sa_number_and_family));
+        for key in &mut self.keys {
+            if key.deleted.is_none()
+                && key.effective_activation_time() > now
+                && !listed.contains(&key.spi)
+                && listed_sas.contains(&key.sa_number_and_family())
+            {
+                key.retired = Some(now);
+            }
+        }
+    }
+
     pub(super) fn contains(&self, spi: Spi) -> bool {
         self.keys.iter().any(|key| key.spi == spi)
     }

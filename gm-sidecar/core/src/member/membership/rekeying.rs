@@ -122,9 +122,11 @@ impl Membership {
                     // This member may still be sending with a key that the group no longer uses. If
                     // so, re-register.
                     //
-                    // There are two causes. The member may have missed the one rekey that deleted
-                    // the key. Or the key server's clock may have jumped past the key's expiry, in
-                    // which case the key server sends no deletion.
+                    // There are three causes. The member may have missed the one rekey that deleted
+                    // the key. The key server's clock may have jumped past the key's expiry, in
+                    // which case the key server sends no deletion. Or the member may have discarded
+                    // the group's current key too early.
+                    let lacks_key = listed.iter().any(|spi| !self.keys.contains(*spi));
                     let clock_jumped =
                         self.pseudotime
                             .get()
@@ -132,10 +134,12 @@ impl Membership {
                             .is_some_and(|(new, old)| {
                                 new.milliseconds_at(now).saturating_sub(old) > MIN_CLOCK_JUMP_MS
                             });
-                    if (skipped || clock_jumped)
+                    if (skipped || clock_jumped || lacks_key)
                         && self.policy.revision.is_some()
                         && self.keys.has_outbound_key_not_in(&listed, now)
                     {
+                        self.keys.retire_staged_keys_not_in(&listed, now);
+                        self.refresh_keys_and_rules(now);
                         self.register_with_jitter(
                             now,
                             RegistrationReason::RegistrationLost,

@@ -73,6 +73,7 @@ impl TrafficKeys {
                 let known = self.keys.iter_mut().find(|key| key.spi == later.spi());
                 if let Some(known) = known.filter(|_| later.activation_time() > now) {
                     known.activate_at = later.activation_time();
+                    known.expires = later.0.expires;
                 }
             }
         }
