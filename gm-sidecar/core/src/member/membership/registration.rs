@@ -80,7 +80,7 @@ impl Membership {
         let grace = (!std::mem::take(&mut self.group_recreated)).then_some(grace);
         self.keys
             .retire_keys_not_in(&candidates, now, switchover, grace);
-        self.keys.postpone_newer_keys(&candidates, now);
+        self.keys.postpone_newer_keys(&candidates);
         let ids = registration.sender_ids().iter().copied();
         let senders = AssignedSenderIds {
             ids: ids.map(SenderId).collect(),

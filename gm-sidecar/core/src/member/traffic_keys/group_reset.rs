@@ -54,15 +54,11 @@ impl TrafficKeys {
 
     /// Postpones the activation of installed keys when the key server goes back to an older key.
     ///
-    /// After resuming from suspend, a key server can send an older key as the active one. If the
+    /// After resuming from suspend, a key server can send a key that has expired here. If the
     /// installed keys kept their activation times, the member would treat that older key as the
     /// latest. It would then delete the newer keys before the group uses them.
-    pub(in crate::member) fn postpone_newer_keys(
-        &mut self,
-        candidates: &[CandidateKey],
-        now: Instant,
-    ) {
-        for earlier in candidates.iter().filter(|it| it.activation_time() <= now) {
+    pub(in crate::member) fn postpone_newer_keys(&mut self, candidates: &[CandidateKey]) {
+        for earlier in candidates {
             if self.contains(earlier.spi()) {
                 continue;
             }
@@ -71,7 +67,9 @@ impl TrafficKeys {
                 .filter(|it| it.0.sa_number_and_family() == earlier.0.sa_number_and_family())
             {
                 let known = self.keys.iter_mut().find(|key| key.spi == later.spi());
-                if let Some(known) = known.filter(|_| later.activation_time() > now) {
+                if let Some(known) =
+                    known.filter(|_| later.activation_time() > earlier.activation_time())
+                {
                     known.activate_at = later.activation_time();
                     known.expires = later.0.expires;
                 }
