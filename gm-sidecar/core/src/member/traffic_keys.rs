@@ -218,15 +218,19 @@ impl TrafficKeys {
             None => {
                 new.senders = self.senders.clone();
                 // Keys are sorted by `activate_at`. If this member started using an older key ahead
-                // of schedule, that key could sort after the new one. Prevent this by storing the
-                // older key's actual activation time.
+                // of schedule, that key could sort after the new one. Move it just before the new
+                // key. An earlier time would also delete its predecessor early, which other members
+                // still use.
+                let just_before = new.activate_at.checked_sub(Duration::from_millis(1));
                 for old in &mut self.keys {
                     if old.sa_number_and_family() == new.sa_number_and_family()
                         && old.is_active(now)
                         && old.expires < new.expires
                         && old.activate_at > new.activate_at
                     {
-                        old.activate_at = old.effective_activation_time();
+                        old.activate_at = old
+                            .effective_activation_time()
+                            .max(just_before.unwrap_or(now));
                     }
                 }
                 self.keys.push(new);
