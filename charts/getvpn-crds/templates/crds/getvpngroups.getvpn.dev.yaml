@@ -127,9 +127,9 @@ spec:
                   placement:
                     default: Sidecar
                     description: |-
-                      Restriction on where the member process runs for pods in other namespaces. `Node`: the node
-                      agent must run it (`placement: Node`), which keeps the keys out of the pod's containers.
-                      `Sidecar`: sidecars are also allowed. After a change to `Node`, existing sidecars remain
+                      Where pods from other namespaces may run their member process, which holds the group's keys.
+                      `Node`: only under the node agent (`placement: Node`), so the keys stay out of the pod's
+                      containers. `Sidecar`: also in a sidecar. After a change to `Node`, existing sidecars remain
                       members until their certificates expire.
                     enum:
                     - Sidecar
@@ -224,10 +224,9 @@ spec:
                         type: integer
                       expiredMembers:
                         description: |-
-                          Handling of a member whose certificate has expired. Applies unless the member has
-                          re-registered with a new certificate. `Exclude`: the group is rekeyed without the member,
-                          which can rejoin with a valid certificate. `Keep`: the member stays in the group as long as
-                          it acknowledges rekeys.
+                          What happens when a member's certificate expires before the member has re-registered with a
+                          new one. `Exclude`: the group is rekeyed without the member, which can rejoin with a valid
+                          certificate. `Keep`: the member stays in the group as long as it acknowledges rekeys.
                         enum:
                         - Exclude
                         - Keep
@@ -303,9 +302,9 @@ spec:
                     type: string
                   preSharedKeySecretRef:
                     description: |-
-                      Secret that holds the pre-shared keys. Pods use the Secret's `key` entry. For other members,
-                      the entry name is the member's host name or IPv4 address. This field must be set if and only
-                      if `mode` is 'PreSharedKey'.
+                      Secret that holds the pre-shared keys. All pods use the entry named `key`. Any other member
+                      uses the entry named after its host name or IPv4 address. Must be set if and only if `mode`
+                      is 'PreSharedKey'.
                     properties:
                       name:
                         description: Name of the Secret, in the same namespace.
@@ -501,16 +500,16 @@ spec:
                       retryLimit: 5
                       retryPeriodSeconds: 2
                     description: |-
-                      Dead peer detection between key servers. This field is ignored. It exists only for importing
-                      router configurations. Key servers always check each other's liveness several times a
-                      second. They never probe members.
+                      Ignored; accepted only so that router configurations can be imported. On a router, this
+                      configures dead peer detection between key servers. getvpn key servers always check each
+                      other several times a second, and never probe members.
                     properties:
                       mode:
                         default: Periodic
                         description: |-
-                          DPD mode. `Periodic`: check at a fixed interval. `OnDemand`: check only when a peer seems
-                          unresponsive. `Disabled`: do not check. Key servers always behave as in `Periodic`. If you
-                          set another mode, a status condition reports that it has no effect.
+                          DPD mode. Key servers always use `Periodic`, which checks at a fixed interval. `OnDemand`
+                          (check only an unresponsive peer) and `Disabled` are accepted, but a status condition
+                          reports that they have no effect.
                         enum:
                         - Periodic
                         - OnDemand
@@ -716,8 +715,9 @@ spec:
                           rule: self.all(item, self.exists_one(other, other == item))
                       interfaceName:
                         description: |-
-                          Network interface for registrations; empty for any. This field is ignored. It exists only
-                          for importing router configurations. Key servers listen on all interfaces.
+                          Ignored; accepted only so that router configurations can be imported. On a router, this is
+                          the network interface for registrations, or empty for any. getvpn key servers listen on all
+                          interfaces.
                         maxLength: 15
                         type: string
                       selection:
@@ -859,8 +859,9 @@ spec:
                   rule: "!has(self.registration) || !has(self.registration.defaultOrder) || self.registration.defaultOrder.all(ordinal, ordinal < self.replicas)"
               keyServersFrom:
                 description: |-
-                  Another group that provides the key servers for this group. Each group must then authorize
-                  its own members. An existing group cannot switch between `keyServers` and `keyServersFrom`.
+                  Another group whose key servers this group shares. Groups that share key servers must each
+                  authorize their own members. An existing group cannot switch between `keyServers` and
+                  `keyServersFrom`.
                 properties:
                   groupRef:
                     description: >-
@@ -896,9 +897,9 @@ spec:
                   rule: "!has(self.groupRef.__namespace__)"
               migration:
                 description: |-
-                  Settings for turning encryption on or off gradually, without packet loss. If set, the
-                  operator rolls out changes to `direction` in steps. This applies to both the group and its
-                  GroupMembers. Existing traffic stays unencrypted until the affected members are ready.
+                  Settings for turning encryption on or off without packet loss. If set, the operator rolls
+                  out a change of `direction` in steps, whether it is made here or in a GroupMember. Existing
+                  traffic stays unencrypted until the affected members are ready.
                 properties:
                   holdSeconds:
                     default: 30
@@ -931,9 +932,10 @@ spec:
                   openConnections:
                     default: Wait
                     description: |-
-                      Action to take if a migration step would break an open Service connection. A migration moves
-                      Service DNAT from the node to the member. A connection breaks if its DNAT cannot be moved.
-                      `Wait`: wait until the connection closes. `Reset`: proceed and break the connection.
+                      Action to take if a migration step would break an open connection to a Service. A node
+                      cannot DNAT encrypted packets, so the migration moves each connection's DNAT into the client
+                      pod. Where that is not possible, `Wait` waits until the connection closes, and `Reset`
+                      proceeds and breaks it.
                     enum:
                     - Wait
                     - Reset
@@ -1042,9 +1044,9 @@ spec:
                   keyServerLifetimeSeconds:
                     default: 86400
                     description: |-
-                      Lifetime of the registration IKE SA on the key server, in seconds. This field is ignored. It
-                      exists only for importing router configurations. Key servers close an IKE SA after ten idle
-                      seconds.
+                      Ignored; accepted only so that router configurations can be imported. On a router, this is
+                      the lifetime of the key server's registration IKE SA, in seconds. getvpn key servers close
+                      an IKE SA after ten idle seconds.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1052,8 +1054,8 @@ spec:
                   memberLifetimeSeconds:
                     default: 3600
                     description: |-
-                      Lifetime of the registration IKE SA on the member, in seconds. This field is ignored. It
-                      exists only for importing router configurations.
+                      Ignored; accepted only so that router configurations can be imported. On a router, this is
+                      the lifetime of the member's registration IKE SA, in seconds.
                     format: int32
                     maximum: 86400
                     minimum: 1
@@ -1119,9 +1121,9 @@ spec:
                   resourceThresholdPercent:
                     default: 75
                     description: |-
-                      Admission limit, as a percentage of a key server's IKE SA capacity. At this limit, the key
-                      server rejects new members until usage drops. The capacity is 32,768 IKE SAs, of which 4,096
-                      can be unauthenticated. If several groups share the key servers, the lowest limit applies.
+                      Load at which a key server starts to reject new members, as a percentage of its capacity. It
+                      accepts them again when the load drops. The capacity is 32,768 IKE SAs, of which 4,096 can
+                      be unauthenticated. If several groups share the key servers, the lowest value applies.
                     format: int32
                     maximum: 100
                     minimum: 1
@@ -1180,8 +1182,8 @@ spec:
                     properties:
                       address:
                         description: |-
-                          Multicast address the rekeys are sent to. A rule that leaves this address unencrypted is
-                          added automatically.
+                          Multicast address the rekeys are sent to. An automatic rule exempts traffic to this address
+                          from ESP.
                         maxLength: 45
                         minLength: 2
                         type: string
@@ -1327,9 +1329,9 @@ spec:
                         type: integer
                       evictionThreshold:
                         default: 3
-                        description: |-
-                          Limit on consecutive unacknowledged rekeys. A member that reaches the limit must
-                          re-register.
+                        description: >-
+                          Number of consecutive unacknowledged rekeys after which a member must register
+                          again.
                         format: int32
                         maximum: 10
                         minimum: 1
@@ -1391,8 +1393,8 @@ spec:
                     default: 1
                     description: |-
                       Number of future traffic keys that members receive in advance. If all key servers are down,
-                      each future key keeps traffic flowing for about one more key lifetime. Evicting a member
-                      also replaces the future keys.
+                      each future key keeps traffic flowing for about one more key lifetime. When a member is
+                      evicted (banned), the future keys are replaced too.
                     format: int32
                     maximum: 3
                     minimum: 0
@@ -1400,9 +1402,9 @@ spec:
                   senderIDBits:
                     default: 24
                     description: |-
-                      Width of the Sender-ID within the 64-bit IV, in bits. More bits allow more registrations
-                      before the IDs are exhausted and all members must re-register. Fewer bits allow more packets
-                      per sender: 2^(64 - `senderIDBits`).
+                      Size of the Sender-ID in bits. Each registration takes a new Sender-ID, which prefixes the
+                      64-bit IV to keep it unique. When the IDs run out, all members must re-register. More bits
+                      delay that, but allow fewer packets per sender: 2^(64 - `senderIDBits`).
                     enum:
                     - 8
                     - 12
@@ -1544,23 +1546,23 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               evicted:
-                description: >-
-                  Evicted members. The operator reapplies these evictions if the key servers lose
-                  their state.
+                description: |-
+                  Backup of the list of evicted members, which are banned from registering again. The operator
+                  restores the bans if the key servers lose their state.
                 properties:
                   epoch:
                     description: |-
-                      The count of forced re-registrations (`status.keys.epoch`) when the operator last read the
-                      eviction list. The operator uses it to detect a restore from snapshots. A restore changes
-                      this count or lowers `keyGeneration`.
+                      Value of `status.keys.epoch` when the operator copied the evicted identities from the key
+                      servers. The epoch counts forced re-registrations. If the key servers later report another
+                      epoch, they may have been restored from a snapshot.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
                     type: integer
                   formation:
                     description: |-
-                      ID of the key servers' Raft cluster at the time it reported these evictions. The current ID
-                      is in `status.keyServers.formation`.
+                      ID of the Raft cluster from which the operator copied the evicted identities. The key
+                      servers' current cluster ID is in `status.keyServers.formation`.
                     maxLength: 64
                     type: string
                   identities:
@@ -1574,9 +1576,10 @@ spec:
                     type: array
                     x-kubernetes-list-type: atomic
                   keyGeneration:
-                    description: >-
-                      Generation number of the group's keys when the operator last read the eviction
-                      list.
+                    description: |-
+                      Key generation number when the operator copied the evicted identities from the key servers.
+                      Every key change increments the number. If the key servers later report a lower one, they
+                      may have been restored from a snapshot.
                     format: int64
                     maximum: 9007199254740991
                     minimum: 0
@@ -1745,8 +1748,8 @@ spec:
                 type: object
               migration:
                 description: |-
-                  Progress of the migration to encryption. Covers traffic that rules select by CIDR. All
-                  members take each step together. Present only if `spec.migration` is set.
+                  Progress of the step-by-step rollout of encryption for rules that match by CIDR. For these
+                  rules, all members take each step together. Present only if `spec.migration` is set.
                 properties:
                   failure:
                     description: The failure that is blocking the migration or that caused a rollback.
@@ -1754,8 +1757,8 @@ spec:
                     type: string
                   from:
                     description: |-
-                      A step in the migration from plaintext to encryption. If two pods are at different steps, the
-                      earlier step applies to the traffic between them.
+                      A step in the rollout of encryption, in order from plaintext to fully encrypted. Two pods at
+                      different steps communicate as if both were at the earlier step.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1764,8 +1767,9 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      Hash of the `getvpn.dev/retry-requested-at` annotation at the time of the rollback. The
-                      operator retries the migration when the annotation changes.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration was
+                      rolled back. Users request a retry by changing the annotation, which the operator detects by
+                      comparing it with this hash.
                     maxLength: 64
                     type: string
                   sinceTime:
@@ -1833,9 +1837,9 @@ spec:
                   type: array
                   x-kubernetes-list-type: atomic
                 description: |-
-                  Pod selectors of the group's GroupMembers. The API server rejects a pod that matches a
-                  selector but lacks a sidecar. Each selector is indexed by one of its labels, such as
-                  `app=web`. A selector that matches all pods is indexed by the empty string.
+                  Pod selectors of the group's GroupMembers. An admission policy reads this field and rejects
+                  pods that match a selector but have no sidecar. Each selector is indexed by one of its
+                  labels, such as `app=web`. Selectors that match all pods are indexed by the empty string.
                 maxProperties: 5000
                 type: object
               policy:
@@ -1882,7 +1886,9 @@ spec:
                     minimum: 0
                     type: integer
                   used:
-                    description: Number of Sender-IDs assigned so far. Resets when all members must re-register.
+                    description: |-
+                      Number of Sender-IDs (per-sender IV prefixes) assigned so far. The count restarts whenever
+                      all members are forced to re-register.
                     format: int64
                     maximum: 4294967296
                     minimum: 0

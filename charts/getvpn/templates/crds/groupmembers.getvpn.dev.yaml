@@ -106,9 +106,9 @@ spec:
                     also matches.
                   properties:
                     action:
-                      description: >-
-                        Optional action. The only supported value is `Deny`, which leaves the flow
-                        unencrypted.
+                      description: |-
+                        Optional action. The only supported value is `Deny`. As in a crypto ACL, it means "do not
+                        encrypt", not "drop".
                       enum:
                       - Deny
                       - Permit
@@ -223,9 +223,9 @@ spec:
                   rule: self.all(flow, self.exists_one(other, other.name == flow.name))
               bypassPods:
                 description: |-
-                  Flows with non-member pods, such as an ingress controller, that stay unencrypted. You select
-                  the pods by label, and the operator resolves their addresses. These flows are evaluated
-                  after the `bypass` list. Not supported for gateways and VMs.
+                  Unencrypted flows to and from non-member pods, such as an ingress controller. You select the
+                  pods by label, and the operator resolves their addresses. These flows are evaluated after
+                  the `bypass` list. Not supported for gateways and VMs.
                 items:
                   description: |-
                     A flow that stays unencrypted between the member and a set of non-member pods. The operator
@@ -458,9 +458,9 @@ spec:
                         also matches.
                       properties:
                         action:
-                          description: >-
-                            Optional action. The only supported value is `Deny`, which leaves the flow
-                            unencrypted.
+                          description: |-
+                            Optional action. The only supported value is `Deny`. As in a crypto ACL, it means "do not
+                            encrypt", not "drop".
                           enum:
                           - Deny
                           - Permit
@@ -707,10 +707,9 @@ spec:
                 default: Allow
                 description: |-
                   Whether pods accept inbound connections from non-members. `Allow`: pods accept them
-                  unencrypted. `Deny`: pods reject them. This works only if the group has a `between: Members`
-                  rule. Pods still accept connections that are exempt from encryption through
-                  `failClosed.presets`, `bypass`, `bypassPods` or a rule with `action: Deny`. Outbound
-                  connections are not restricted.
+                  unencrypted. `Deny`: pods reject them, provided that the group has a `between: Members`
+                  rule. This field never restricts outbound connections, or traffic that is exempt from
+                  encryption (`failClosed.presets`, `bypass`, `bypassPods` or a rule with `action: Deny`).
                 enum:
                 - Allow
                 - Deny
@@ -928,7 +927,7 @@ spec:
                 properties:
                   flows:
                     description: |-
-                      The unencrypted flows. If there are too many to list, connections from non-members are kept
+                      The unencrypted flows. If the list must be truncated, connections from non-members are kept
                       first.
                     items:
                       description: >-
@@ -1006,9 +1005,7 @@ spec:
                     format: date-time
                     type: string
                   sinceTime:
-                    description: |-
-                      Start of the reporting period. All workloads have been recording their unencrypted flows
-                      since this time.
+                    description: Start of the period that this report covers for every workload.
                     format: date-time
                     type: string
                   unobservedPods:
@@ -1036,8 +1033,8 @@ spec:
                     type: string
                   from:
                     description: |-
-                      A step in the migration from plaintext to encryption. If two pods are at different steps, the
-                      earlier step applies to the traffic between them.
+                      A step in the rollout of encryption, in order from plaintext to fully encrypted. Two pods at
+                      different steps communicate as if both were at the earlier step.
                     enum:
                     - InboundOnly
                     - InboundOptional
@@ -1046,8 +1043,9 @@ spec:
                     type: string
                   lastHandledRetry:
                     description: |-
-                      Hash of the `getvpn.dev/retry-requested-at` annotation at the time of the rollback. The
-                      operator retries the migration when the annotation changes.
+                      Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration was
+                      rolled back. Users request a retry by changing the annotation, which the operator detects by
+                      comparing it with this hash.
                     maxLength: 64
                     type: string
                   sinceTime:

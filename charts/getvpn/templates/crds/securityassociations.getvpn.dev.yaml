@@ -93,11 +93,11 @@ spec:
                   mode:
                     default: TimeBased
                     description: |-
-                      Anti-replay mode. `TimeBased`: each packet carries a timestamp from the group clock
-                      (pseudotime). Receivers drop packets that are older than the time window. A per-sender
-                      packet counter detects duplicates. `Counter`: only the packet counter is checked. A
-                      restarted member forgets the counters, so an old packet can be replayed to it once while the
-                      key is valid. `Disabled`: replays are not detected.
+                      Anti-replay mode. `TimeBased`: packets carry a timestamp from the group's shared clock
+                      (pseudotime) and a per-sender counter. Receivers drop duplicates and packets older than the
+                      time window. `Counter`: receivers check only the counter. They forget the counters when they
+                      restart, so an attacker can then replay each old packet once while its key is valid.
+                      `Disabled`: replays are not detected.
                     enum:
                     - TimeBased
                     - Counter
