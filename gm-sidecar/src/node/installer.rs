@@ -292,7 +292,7 @@ mod tests {
             .install()
             .expect_err("no plugin yet")
             .to_string();
-        assert!(error.contains("no network plugin"), "{error}");
+        assert!(error.contains("primary CNI configuration"), "{error}");
         node.write("10-pods.conf", &json!({ "type": "bridge" }));
         node.installer.install().expect("installed");
         for (name, content, cause) in [
