@@ -296,7 +296,7 @@ mod tests {
         node.write("10-pods.conf", &json!({ "type": "bridge" }));
         node.installer.install().expect("installed");
         for (name, content, cause) in [
-            ("05-empty.conflist", json!([]), "neither"),
+            ("05-empty.conflist", json!([]), "`type` or `plugins`"),
             (
                 "04-elsewhere.conf",
                 json!({ "type": "cilium" }),
