@@ -160,6 +160,7 @@ pub struct GroupWideParams<'a> {
     pub transport: &'a RekeyTransport,
     pub associations: &'a GroupSaTable,
     pub pseudotime_ms: u64,
+    pub deactivation_delay_ms: u32,
     /// Whether the recipient is assigned Sender-IDs. True only when a sender registers.
     pub assigns_sender_ids: bool,
     /// Whether the GSA payload includes the access list and the traffic direction.
@@ -175,7 +176,7 @@ pub fn build_group_wide_policy(params: &GroupWideParams<'_>) -> GroupWidePolicy 
     let span_ms = wire_policy::max_rekey_age_ms(&policy.rekey, params.transport);
     GroupWidePolicy {
         activation_delay_seconds: Some(ceil_seconds_u16(policy.activation_delay_ms)),
-        deactivation_delay_seconds: Some(ceil_seconds_u16(policy.deactivation_delay_ms)),
+        deactivation_delay_seconds: Some(ceil_seconds_u16(params.deactivation_delay_ms)),
         sender_id_bits: params
             .assigns_sender_ids
             .then(|| u16::from(policy.sender_id_bits)),

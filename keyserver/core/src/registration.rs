@@ -249,6 +249,7 @@ pub(crate) fn build_response_without_rekey_sa(
         transport: &group.policy.rekey.transport,
         associations: &group.associations,
         pseudotime_ms: group.pseudotime_ms(time),
+        deactivation_delay_ms: group.policy.deactivation_delay_ms,
         assigns_sender_ids: !sender_ids.is_empty(),
         include_access_list: true,
         next_signing_key: group.announced_signing_key(),

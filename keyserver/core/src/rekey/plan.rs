@@ -36,6 +36,10 @@ use crate::state::traffic_key::TrafficKey;
 /// evicted member can still decrypt traffic.
 const EVICTION_ACTIVATION_DELAY_MS: u64 = 1_000;
 
+/// Maximum time by which the deactivation delay of an eviction exceeds the group's activation
+/// delay. Until members delete the old keys, they still accept packets from the evicted member.
+const EVICTION_KEY_OVERLAP_MS: u32 = 3_000;
+
 /// Activation delay for new traffic keys when all members must re-register. It covers registration
 /// jitter and one retry. Members use the old keys in the meantime.
 const REREGISTRATION_ACTIVATION_DELAY_MS: u64 = 10_000;
@@ -434,7 +438,7 @@ impl RekeyDraft<'_> {
     /// Schedules `keys` for deletion after the deactivation delay. Skips keys that are already
     /// retired.
     fn retire_keys<'k>(&mut self, keys: impl Iterator<Item = &'k TrafficKey>) {
-        let deletion = self.time_after_delay(self.policy.deactivation_delay_ms);
+        let deletion = self.time_after_delay(deactivation_delay_ms(self.policy, self.rekey.reason));
         for key in keys.filter(|key| key.retired.is_none()) {
             self.rekey.retired.push((key.spi, deletion));
         }
@@ -443,6 +447,19 @@ impl RekeyDraft<'_> {
     fn time_after_delay(&self, delay_ms: u32) -> LogTime {
         self.time.plus_millis(delay_ms.into())
     }
+}
+
+/// Returns the time for which members keep the traffic keys that a rekey deletes.
+///
+/// An eviction shortens it, except in a group with GDOI routers, which may switch keys late.
+fn deactivation_delay_ms(policy: &GroupPolicy, reason: RekeyReason) -> u32 {
+    if reason == RekeyReason::EvictionTrafficKeys && policy.registration.gdoi.is_none() {
+        let limit = policy
+            .activation_delay_ms
+            .saturating_add(EVICTION_KEY_OVERLAP_MS);
+        return policy.deactivation_delay_ms.min(limit);
+    }
+    policy.deactivation_delay_ms
 }
 
 /// Computes the LKH key tree update that locks members out of future rekeys. Returns `None` if

@@ -46,6 +46,29 @@ fn eviction_locks_out_member_without_traffic_loss() {
 }
 
 #[test]
+fn eviction_shortens_the_deactivation_delay_until_the_next_rekey() {
+    let mut world = World::new(3, 40);
+    let mut policy = policy();
+    policy.deactivation_delay_ms = 7_000;
+    world.put_policy(&policy).expect("accepted");
+    world.join(3);
+    world.expects_traffic = true;
+    let now = world.now;
+    let old = world.member(3).outbound_spi(now, 1).expect("a key");
+    let accepts_old_key = |world: &mut World| {
+        let now = world.now;
+        world.member(1).can_decrypt(now, old)
+    };
+    evict(&mut world, "m-3.member.getvpn").expect("evicted");
+    world.advance(Duration::from_secs(3));
+    assert!(accepts_old_key(&mut world));
+    world.advance(Duration::from_secs(2));
+    assert!(!accepts_old_key(&mut world));
+    world.advance(Duration::from_secs(60));
+    assert_eq!(world.member(1).deactivation_delay, Duration::from_secs(7));
+}
+
+#[test]
 fn an_evicted_member_stays_out_until_it_is_admitted() {
     let mut world = World::new(1, 41);
     world.put_policy(&policy()).expect("accepted");

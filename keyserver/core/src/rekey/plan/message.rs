@@ -5,7 +5,7 @@ use gikev2::rekey::key_tree::KeyTreeError;
 use gikev2::rekey::sender::{self, KeyUpdate, NewRekeySaKey, RekeyMessage};
 use gikev2::wire::{Delete, ProtocolId, Spi, WrappedKey};
 
-use super::RekeyPlanner;
+use super::{RekeyPlanner, deactivation_delay_ms};
 use crate::error::PlanError;
 use crate::group_policy::{self, GroupWideParams};
 use crate::keying_material;
@@ -73,6 +73,7 @@ pub(super) fn build_gsa_rekey(
         transport: &group.policy.rekey.transport,
         associations,
         pseudotime_ms: group.pseudotime_ms(time),
+        deactivation_delay_ms: deactivation_delay_ms(policy, rekey.reason),
         assigns_sender_ids: false,
         // Include the access list only if some member may lack it. The list makes up most of the
         // rekey message.
