@@ -36,7 +36,7 @@ use operator_core::injection::OperatorIdentity;
 use operator_core::pod_selection::is_gateway;
 use runtime::log_limiter::LogRateLimiter;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::ca::CaError;
 use crate::context::Context;
@@ -51,6 +51,8 @@ pub use pod_events::PodEventPublisher;
 pub use tokens::{TokenReviewCache, TokenReviewLimiter};
 
 const MAX_REQUEST_BYTES: usize = 64 << 10;
+/// Maximum time that an enrolment request waits for the pod's IP. Members give up after 15 s.
+const POD_IP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Re-enrolment interval for a member that uses only pre-shared keys.
 const DEFAULT_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Long-poll timeout, in seconds, for a member that has no keys yet.
@@ -155,12 +157,16 @@ async fn enrol(
     Json(request): Json<EnrolRequest>,
 ) -> Result<Json<EnrolResponse>, EnrolmentError> {
     let caller = AuthenticatedPod::authenticate(&enrolment, &headers).await;
-    let caller = caller.inspect_err(|rejection| {
+    let mut caller = caller.inspect_err(|rejection| {
         log_and_count_request(&enrolment, "enrol", None, Some(rejection))
     })?;
+    let has_address = timeout(POD_IP_TIMEOUT, caller.wait_for_pod_ip(&enrolment))
+        .await
+        .is_ok();
     let response = issue_certificates(&enrolment, &caller, &request).await;
     log_and_count_request(&enrolment, "enrol", Some(&caller), response.as_ref().err());
-    if let Err(rejection) = &response {
+    // A busy kubelet is slow to report the IP. That is not a problem of the pod.
+    if has_address && let Err(rejection) = &response {
         let events = &enrolment.context.events;
         enrolment
             .pod_events

@@ -153,7 +153,7 @@ impl Metrics {
         );
         registry.register(
             "certificates_issued",
-            "Certificates issued for key servers and administrators",
+            "Certificates issued for members, key servers and administrators",
             metrics.certificates.clone(),
         );
         registry.register(

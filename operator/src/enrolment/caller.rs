@@ -11,9 +11,10 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInf
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
 use kube::api::PostParams;
 use kube::{Api, Client};
-use operator_core::group_member::pods::{has_sidecar, uses_node_agent};
+use operator_core::group_member::pods::{has_sidecar, pod_ip_addresses, uses_node_agent};
 use operator_core::node_context::parse_next_hops;
 
+use super::change_notifier::ChangeScope;
 use super::tokens::{self, TokenReviewLimiter};
 use super::{EnrolmentError, EnrolmentState};
 use crate::context::Context;
@@ -80,6 +81,22 @@ impl AuthenticatedPod {
             enforces_network_policies: headers.contains_key(ENFORCES_NETWORK_POLICIES),
             follows_feed: headers.contains_key(crds::feed::UPGRADE_PROTOCOL),
         })
+    }
+
+    /// Waits until the Pod status has an IP address.
+    ///
+    /// The kubelet reports the address only after it has started the sidecar. Rejecting the
+    /// sidecar's first requests would cost a TLS handshake and a TokenReview for each retry.
+    pub(super) async fn wait_for_pod_ip(&mut self, enrolment: &EnrolmentState) {
+        let mut subscription = enrolment.changes.new_subscription();
+        subscription.subscribe(ChangeScope::Pod(self.key.uid.clone()));
+        loop {
+            self.reload_pod(&enrolment.context);
+            if !pod_ip_addresses(&self.pod).is_empty() {
+                return;
+            }
+            subscription.changed().await;
+        }
     }
 
     /// Reloads the pod from the watch cache, because its labels determine its groups and
@@ -366,7 +383,7 @@ mod tests {
     #[test]
     fn uses_reported_addresses_until_pod_status_has_ip() {
         let pod = fill_missing_pod_ips(Arc::default(), "10.1.0.3,fd00::3,nonsense");
-        let addresses = operator_core::group_member::pods::pod_ip_addresses(&pod);
+        let addresses = pod_ip_addresses(&pod);
         assert_eq!(
             addresses,
             ["10.1.0.3", "fd00::3"].map(|it| it.parse::<IpAddr>().expect("an IP address"))

@@ -12,11 +12,14 @@ use axum::{Json, Router};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use kube::Client;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 /// A fake API server that stores objects and records requests. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct FakeApiServer {
     state: Arc<Mutex<ServerState>>,
+    /// The path and content of the object that [`Self::update`] changed last.
+    last_update: watch::Sender<(String, Value)>,
 }
 
 #[derive(Default)]
@@ -43,7 +46,10 @@ impl FakeApiServer {
             let server = server.clone();
             async move {
                 if query.get("watch").is_some_and(|watch| watch == "true") {
-                    std::future::pending::<()>().await;
+                    let event = server
+                        .next_event(uri.path(), &query["resourceVersion"])
+                        .await;
+                    return (StatusCode::OK, Json(event));
                 }
                 let is_merge_patch = headers
                     .get("content-type")
@@ -80,6 +86,21 @@ impl FakeApiServer {
     /// Creates or recreates an object with a new UID, simulating another client.
     pub(crate) fn put(&self, path: &str, object: Value) -> Value {
         self.state().store(path, object, None)
+    }
+
+    /// Changes an existing object, simulating another client. Watches see only these changes.
+    pub(crate) fn update(&self, path: &str, object: Value) {
+        let uid = object["metadata"]["uid"].clone();
+        let object = self.state().store(path, object, Some(uid));
+        self.last_update.send_replace((path.to_owned(), object));
+    }
+
+    async fn next_event(&self, collection: &str, known_version: &str) -> Value {
+        let mut updates = self.last_update.subscribe();
+        let update = updates.wait_for(|(path, object)| {
+            path.starts_with(collection) && object["metadata"]["resourceVersion"] != known_version
+        });
+        json!({ "type": "MODIFIED", "object": update.await.expect("`self` has the sender").1 })
     }
 
     /// Deletes an object, simulating another client.

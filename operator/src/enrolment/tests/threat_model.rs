@@ -161,9 +161,8 @@ fn credentials_for(caller: &str) -> (Option<String>, &'static str) {
     }
 }
 
-#[tokio::test]
-async fn certificate_issuance_matches_threat_model() {
-    let (server, node_pod) = set_up_cluster();
+/// Starts the enrolment endpoint, which runs until the returned tasks are dropped.
+async fn start_endpoint(server: &FakeApiServer) -> (Client, JoinSet<()>) {
     let arguments = "operator --webhook disabled --watch-namespace wan";
     let arguments = Arguments::parse_from(arguments.split(' '));
     let (metrics, _) = Metrics::new(|_| {});
@@ -186,9 +185,9 @@ async fn certificate_issuance_matches_threat_model() {
         ca_fingerprints: Vec::new(),
     };
     let endpoint = router(EnrolmentState {
+        changes: start_change_notifier(&context.cache, &mut tasks),
         context,
         identity: watch::channel(Arc::new(identity)).1,
-        changes: ChangeNotifier::default(),
         feeds: crate::enrolment::FeedHandle::default(),
         bypass_pods: BypassPodWatches::default(),
         pod_events: PodEventPublisher::default(),
@@ -196,7 +195,50 @@ async fn certificate_issuance_matches_threat_model() {
         agent_reviews: TokenReviewCache::default(),
         rejection_log_limiter: Arc::default(),
     });
-    let client = Client::new(endpoint, "wan");
+    (Client::new(endpoint, "wan"), tasks)
+}
+
+fn request_body(name: &str) -> Body {
+    let identity = pod::identity(name, "wan");
+    let key = KeyPair::generate().expect("a key");
+    let parameters = CertificateParams::new(vec![identity]).expect("a name");
+    let request = parameters.serialize_request(&key).expect("a request");
+    let request = EnrolRequest {
+        version: "0.1.0".to_owned(),
+        certificate_request: request.pem().expect("PEM"),
+        group_ids: Vec::new(),
+    };
+    Body::from(serde_json::to_vec(&request).expect("JSON"))
+}
+
+#[tokio::test]
+async fn first_request_of_a_sidecar_waits_for_the_pod_ip() {
+    let (server, _) = set_up_cluster();
+    let path = format!("{CORE_API_PATH}/pods/web-0");
+    let running = server.get(&path).expect("a pod");
+    let mut pending = running.clone();
+    pending["status"] = json!({ "phase": "Pending" });
+    server.update(&path, pending);
+    let (client, _tasks) = start_endpoint(&server).await;
+    let token = token("web-0", pod::TOKEN_AUDIENCE);
+    let request = Request::post(ENROL)
+        .header("content-type", "application/json")
+        .header("authorization", format!("Bearer {token}"))
+        .body(request_body("web-0"));
+    let report_ip = async {
+        while !server.take_requests().iter().any(|it| it.contains(&path)) {
+            tokio::task::yield_now().await;
+        }
+        server.update(&path, running);
+    };
+    let (response, ()) = tokio::join!(client.send(request.expect("a request")), report_ip);
+    assert_eq!(response.expect("a response").status(), StatusCode::OK);
+}
+
+#[tokio::test]
+async fn certificate_issuance_matches_threat_model() {
+    let (server, node_pod) = set_up_cluster();
+    let (client, _tasks) = start_endpoint(&server).await;
     let rows = threat_model::parse_table(THREAT_MODEL_SECTION);
     assert!(rows.len() >= 12, "{} rows", rows.len());
     for (caller, is_allowed) in rows {
@@ -204,15 +246,6 @@ async fn certificate_issuance_matches_threat_model() {
             panic!("{caller}: expected exactly one result column");
         };
         let (token, name) = credentials_for(&caller);
-        let identity = pod::identity(name, "wan");
-        let key = KeyPair::generate().expect("a key");
-        let parameters = CertificateParams::new(vec![identity]).expect("a name");
-        let request = parameters.serialize_request(&key).expect("a request");
-        let request = EnrolRequest {
-            version: "0.1.0".to_owned(),
-            certificate_request: request.pem().expect("PEM"),
-            group_ids: Vec::new(),
-        };
         let mut http_request = Request::post(ENROL).header("content-type", "application/json");
         if let Some(token) = token {
             http_request = http_request.header("authorization", format!("Bearer {token}"));
@@ -222,8 +255,7 @@ async fn certificate_issuance_matches_threat_model() {
                 .header(FOR_POD, &node_pod)
                 .header(POD_ADDRESSES, "10.0.0.8");
         }
-        let body = serde_json::to_vec(&request).expect("JSON");
-        let http_request = http_request.body(Body::from(body)).expect("a request");
+        let http_request = http_request.body(request_body(name)).expect("a request");
         let response = client.send(http_request).await.expect("a response");
         let status = response.status();
         // Require a definite rejection. A 503 would not show whether the caller is authorized.
