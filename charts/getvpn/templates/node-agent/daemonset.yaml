@@ -79,13 +79,25 @@ spec:
             - --network-configurations=/host/cni/net.d
             - --network-plugins=/host/cni/bin
             - --log-format=json
+          # Probe often only at startup, because each exec probe costs the container runtime about 50 ms of CPU time.
+          startupProbe:
+            exec:
+              command:
+                - /gm-sidecar
+                - node-agent
+                - --check
+            periodSeconds: 1
+            timeoutSeconds: 5
+            # The agent may be waiting for the network plugin, so restarting it would not help.
+            failureThreshold: 86400
           readinessProbe:
             exec:
               command:
                 - /gm-sidecar
                 - node-agent
                 - --check
-            periodSeconds: 2
+            periodSeconds: 15
+            failureThreshold: 2
             timeoutSeconds: 5
           {{- with .Values.nodeAgent.resources }}
           resources:
