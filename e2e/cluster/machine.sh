@@ -10,6 +10,11 @@ shift 2
 # Drop the inherited netns mounts, so that this machine does not keep the host's named namespaces alive.
 umount -R -l /run/netns 2>/dev/null || true
 
+# crun does not support hosts that mount cgroup v2 beside v1.
+if grep -qs 'BinaryName = .*/crun"' "$own/etc/containerd.toml"; then
+    umount /sys/fs/cgroup/unified 2>/dev/null || true
+fi
+
 # Bind-mount the directories to keep under /mnt before their parents are mounted over.
 mount -t tmpfs -o size=1m stash /mnt
 number=0

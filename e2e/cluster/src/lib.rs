@@ -14,6 +14,7 @@ pub const CHART_VALUES: &str = "global.imagesOnNodes=true,nodeAgent.enabled=true
 pub mod binaries;
 pub mod conda;
 mod control_plane;
+mod crun;
 pub mod down;
 pub mod files;
 pub mod flavor;

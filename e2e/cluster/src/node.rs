@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::component::Component;
+use crate::crun;
 use crate::files;
 use crate::flavor::ClusterFlavor;
 use crate::host::{CNI_PLUGIN_DIR, node_cgroup};
@@ -42,7 +43,7 @@ pub(crate) fn write_config_files(
                 .with_context(|| format!("cannot create {}", link.display()))?;
         }
     }
-    files::write(&directory.join("containerd.toml"), containerd_config())?;
+    files::write(&directory.join("containerd.toml"), containerd_config(paths))?;
     let write = |file: PathBuf, settings: Value| files::write(&file, format!("{settings:#}"));
     write(networks.join("10-pods.conflist"), cni_config(node, flavor))?;
     let kubelet = kubelet_config(paths, node);
@@ -77,7 +78,8 @@ fn config_dir(paths: &ClusterPaths, node: &Node) -> PathBuf {
     paths.machine_dir(&node.name).join("etc")
 }
 
-fn containerd_config() -> String {
+fn containerd_config(paths: &ClusterPaths) -> String {
+    let runtime = json!(crun::path(paths).unwrap_or_else(|| "runc".into()));
     // Set `restrict_oom_score_adj`: lowering an OOM score needs `CAP_SYS_RESOURCE`, and without it
     // every pod sandbox would fail to start.
     format!(
@@ -102,6 +104,8 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
 
   [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
     runtime_type = "io.containerd.runc.v2"
+  [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
+    BinaryName = {runtime}
 "#
     )
 }

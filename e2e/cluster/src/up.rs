@@ -18,8 +18,8 @@ use crate::paths::ClusterPaths;
 use crate::record::{Process, ProcessTable};
 use crate::topology::ClusterTopology;
 use crate::{
-    certificates, control_plane, down, forward, host, kube_router, load, netns, node, socket_lb,
-    standard_images, volumes,
+    certificates, control_plane, crun, down, forward, host, kube_router, load, netns, node,
+    socket_lb, standard_images, volumes,
 };
 use processes::{run, run_with_input, tail_file};
 
@@ -90,6 +90,9 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
             if options.versions == Versions::Oldest && old.versions != Versions::Oldest {
                 return reject("of a newer version".to_owned());
             }
+            if options.socket_lb && crun::path(paths).is_some() {
+                return reject("that was created without `--socket-lb`".to_owned());
+            }
             (topology.pods, topology.like, topology.versions) = (old.pods, old.like, old.versions);
         } else {
             println!("removing the leftovers of a stopped cluster");
@@ -103,7 +106,7 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
     let start = Instant::now();
     let mut records = ProcessTable::read(&paths.state)?;
     if Machine::find(&records, control_plane::MACHINE_NAME).is_none() {
-        prepare(paths, topology)?;
+        prepare(paths, topology, options.socket_lb)?;
         start_machines(paths, &mut records, topology)?;
         print_progress(start, "created machines and certificates");
     }
@@ -165,7 +168,7 @@ fn lock_state_dir(paths: &ClusterPaths) -> Result<FileLock> {
     FileLock::for_cluster(state)
 }
 
-fn prepare(paths: &ClusterPaths, topology: ClusterTopology) -> Result<()> {
+fn prepare(paths: &ClusterPaths, topology: ClusterTopology, socket_lb: bool) -> Result<()> {
     host::check_port(paths.port)?;
     netns::ensure_available(paths, &topology.machine_names())?;
     paths.write_metadata(&topology)?;
@@ -174,6 +177,10 @@ fn prepare(paths: &ClusterPaths, topology: ClusterTopology) -> Result<()> {
     write_resolv_conf(&paths.state)?;
     certificates::generate(paths, &topology.nodes())?;
     control_plane::write_config_files(paths)?;
+    // Socket load balancing needs the cgroup v2 mount, which `machine.sh` may remove for crun.
+    if topology.like == ClusterFlavor::Plain && !socket_lb {
+        crun::enable(paths)?;
+    }
     for node in topology.nodes() {
         node::write_config_files(paths, &node, topology.pods, topology.like)?;
         host::create_cgroup(paths, &node.name)?;
