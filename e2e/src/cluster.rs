@@ -13,10 +13,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use e2e_cluster::kubectl;
 use e2e_cluster::paths::ClusterPaths;
+use e2e_cluster::record::{Process, ProcessTable};
 use processes::{run, run_with_input};
 use serde_json::Value;
 
 use api::{ApiClient, kind_of};
+pub(crate) use fixtures::find_node;
 pub use fixtures::{
     CLUSTER_CONFIG, NODES, Namespace, delete_default_group, delete_test_namespaces, group_manifest,
     member_pod, pod_network,
@@ -177,6 +179,13 @@ impl Cluster {
             sum += values.sum::<f64>();
         }
         Ok(sum)
+    }
+
+    /// Returns a process of the cluster, such as the `kubelet` of a node.
+    pub fn find_process(&self, name: &str, machine: &str) -> Result<Process> {
+        let records = ProcessTable::read(&self.paths.state)?;
+        let process = records.find(name, Some(machine)).cloned();
+        process.with_context(|| format!("no {name} on {machine}: {:?}", records.all()))
     }
 
     /// Waits for the rollout of `workload` to complete.

@@ -18,6 +18,7 @@ mod ports;
 pub mod process;
 pub mod registrations;
 pub mod rekey;
+pub mod roster;
 pub mod servers;
 pub mod stats;
 

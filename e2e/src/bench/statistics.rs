@@ -127,8 +127,10 @@ impl Rounds {
     }
 }
 
-/// Returns the median of `sorted`, averaging the two middle values if the length is even.
-fn median(sorted: &[f64]) -> Option<f64> {
+/// Returns the median of `values`, averaging the two middle values if the length is even.
+pub(crate) fn median(values: &[f64]) -> Option<f64> {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
     let middle = sorted.len() / 2;
     let upper = *sorted.get(middle)?;
     if sorted.len().is_multiple_of(2) {
@@ -175,7 +177,7 @@ pub(super) mod tests {
         assert_eq!(median(&[]), None);
         assert_eq!(median(&[3.0]), Some(3.0));
         assert_eq!(median(&[1.0, 3.0]), Some(2.0));
-        assert_eq!(median(&[1.0, 2.0, 9.0]), Some(2.0));
+        assert_eq!(median(&[9.0, 1.0, 2.0]), Some(2.0));
         let rounds = rounds(&[(9.0, 1.0), (1.0, 1.0), (2.0, 1.0)], &[]);
         let spread = rounds.summary(DataPath::Getvpn, BenchMetric::TcpOneStream);
         let expected = MetricSummary {

@@ -18,7 +18,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use e2e::load::credentials::{self, MemberAuthMethod};
 use e2e::load::registrations::ExternalServers;
 use e2e::load::servers::GroupOptions;
-use e2e::load::{feed, growth, pods, registrations, rekey};
+use e2e::load::{feed, growth, pods, registrations, rekey, roster};
 use e2e::program;
 use gikev2::exchange::proposal::KeyExchangeChoice;
 use runtime::shutdown::Shutdown;
@@ -26,7 +26,7 @@ use runtime::shutdown::Shutdown;
 /// Measures key servers under the load of simulated members.
 #[derive(Parser)]
 #[command(
-    after_help = "Members and key servers share this machine's CPUs, so each rate includes the cost of both sides.\n\nExit codes: 0 every member registered and was rekeyed, 1 error, 2 usage, 3 some members failed to register or rekey."
+    after_help = "Members and key servers share this machine's CPUs, so each rate includes the cost of both sides.\n\nExit codes: 0 every member registered and was rekeyed, 1 error, 2 usage, 3 some members failed to register or rekey, or a roster scenario failed."
 )]
 struct Arguments {
     #[command(subcommand)]
@@ -86,6 +86,15 @@ enum Command {
     Pods {
         /// Number of pods that start at once
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=200))]
+        count: u32,
+    },
+    /// Measure the rule `between: Members` while pods start, addresses are reused and the operator
+    /// fails. Requires root and a cluster
+    Roster {
+        /// Scenarios to run; defaults to all
+        scenarios: Vec<roster::Scenario>,
+        /// Number of pods that `pod-starts` and `address-reuse` start
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
         count: u32,
     },
 }
@@ -220,6 +229,10 @@ async fn run(command: &Command) -> Result<bool> {
                 tokio::task::spawn_blocking(move || pods::run(count)).await??
             );
             Ok(true)
+        }
+        Command::Roster { scenarios, count } => {
+            let (scenarios, count) = (scenarios.clone(), *count);
+            tokio::task::spawn_blocking(move || roster::run(&scenarios, count)).await?
         }
         &Command::Feed(plan) => {
             print!(

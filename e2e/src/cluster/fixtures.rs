@@ -9,6 +9,9 @@ use anyhow::{Context, Result};
 use e2e_cluster::network::Node;
 use e2e_cluster::paths::ClusterPaths;
 use e2e_cluster::topology::ClusterTopology;
+use k8s_openapi::api::core::v1::Pod;
+use kube::Api;
+use kube::runtime::wait::await_condition;
 use processes::last_lines;
 use serde_json::{Value, json};
 
@@ -102,12 +105,26 @@ impl<'a> Namespace<'a> {
 
     /// Waits until a pod is ready and returns its IP address.
     pub fn wait_for_pod_ready(&self, pod: &str, timeout: Duration) -> Result<IpAddr> {
+        let is_ready = |pod: Option<&Pod>| {
+            let conditions = pod.and_then(|pod| pod.status.as_ref()?.conditions.as_ref());
+            conditions
+                .into_iter()
+                .flatten()
+                .any(|it| it.type_ == "Ready" && it.status == "True")
+        };
+        // Retry, because the watch fails if a test restarts the API server.
         Cluster::wait_for(&format!("pod {pod} to be Ready"), timeout, || {
-            let pod = self.json(&["pod", pod])?;
-            let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
-            let ready = conditions.any(|it| it["type"] == "Ready" && it["status"] == "True");
-            ready.then(|| parse_pod_ip(&pod)).transpose()
+            let ready = self.with_pods(async |pods| {
+                tokio::time::timeout(timeout, await_condition(pods, pod, is_ready)).await
+            })??;
+            parse_pod_ip(&json!(ready)).map(Some)
         })
+    }
+
+    /// Runs `request` with a client for the pods of this namespace.
+    pub(crate) fn with_pods<T>(&self, request: impl AsyncFnOnce(Api<Pod>) -> T) -> T {
+        self.cluster
+            .with_client(async |client| request(Api::namespaced(client.clone(), &self.name)).await)
     }
 
     /// Returns how many times the member in `pod` has registered since it started, according to its
@@ -256,13 +273,18 @@ pub static CLUSTER_CONFIG: LazyLock<ClusterTopology> = LazyLock::new(|| {
 });
 
 /// Names of the first two nodes.
-pub static NODES: LazyLock<[&str; 2]> = LazyLock::new(|| {
-    [1, 2].map(|from_number| {
-        &*Node::from_number(from_number, CLUSTER_CONFIG.pods, CLUSTER_CONFIG.like)
-            .name
-            .leak()
-    })
-});
+pub static NODES: LazyLock<[&str; 2]> =
+    LazyLock::new(|| first_nodes().map(|node| &*node.name.leak()));
+
+fn first_nodes() -> [Node; 2] {
+    [1, 2].map(|number| Node::from_number(number, CLUSTER_CONFIG.pods, CLUSTER_CONFIG.like))
+}
+
+/// Returns the addresses of one of the [`NODES`].
+pub(crate) fn find_node(name: &str) -> Result<Node> {
+    let node = first_nodes().into_iter().find(|node| node.name == name);
+    node.with_context(|| format!("no node is named {name}"))
+}
 
 pub fn pod_network() -> String {
     CLUSTER_CONFIG.pods.to_string()

@@ -33,7 +33,7 @@ pub struct PacketCounts {
 #[derive(Default)]
 struct PacketClassifier {
     members: BTreeSet<IpAddr>,
-    /// A destination port whose traffic must always be encrypted.
+    /// A port whose traffic must always be encrypted.
     protected_port: Option<u16>,
     ignored_sources: BTreeSet<IpAddr>,
     counts: PacketCounts,
@@ -74,13 +74,13 @@ impl ClusterCapture {
         lock(&self.classifier).members.extend(addresses);
     }
 
-    /// Expects all further traffic to `port` to be encrypted, including traffic from pods whose
+    /// Expects all further traffic from and to `port` to be encrypted, including traffic from pods whose
     /// addresses are not known yet.
     pub fn expect_encrypted_port(&self, port: u16) {
         lock(&self.classifier).protected_port = Some(port);
     }
 
-    /// Stops counting packets from these addresses.
+    /// Stops counting packets from these addresses, and the responses to them.
     pub fn ignore_sources(&self, addresses: impl IntoIterator<Item = IpAddr>) {
         lock(&self.classifier).ignored_sources.extend(addresses);
     }
@@ -114,7 +114,13 @@ impl PacketClassifier {
         let has_udp_port = |port| udp_ports.is_some_and(|(from, to)| from == port || to == port);
         let esp = packet.protocol == protocol::ESP || has_udp_port(NAT_T_PORT);
         let between_members = self.members.contains(&source) && self.members.contains(&destination);
-        if !between_members && ports.is_none_or(|(_, to)| self.protected_port != Some(to)) {
+        let uses_protected_port =
+            ports
+                .zip(self.protected_port)
+                .is_some_and(|((from, to), port)| {
+                    to == port || (from == port && !self.ignored_sources.contains(&destination))
+                });
+        if !between_members && !uses_protected_port {
             return;
         }
         if esp {

@@ -6,11 +6,9 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use k8s_openapi::api::core::v1::Pod;
-use kube::Api;
 
+use crate::bench::statistics::median;
 use crate::cluster::{Cluster, NODES, Namespace, TOOLS_IMAGE, group_manifest, member_pod};
-use crate::waiting::wait_for;
 
 const TIMEOUT: Duration = Duration::from_secs(280);
 const SINGLE_STARTS: u32 = 7;
@@ -50,9 +48,7 @@ spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels
         namespace.kubectl(&["delete", "--raw", "/api/v1/namespaces/load-pods/events"])?;
         let singles =
             (0..SINGLE_STARTS).map(|number| start_pods(&namespace, kind, number..number + 1));
-        let mut singles = singles.collect::<Result<Vec<f64>>>()?;
-        singles.sort_by(f64::total_cmp);
-        let median = singles[singles.len() / 2];
+        let median = median(&singles.collect::<Result<Vec<f64>>>()?).unwrap_or(f64::NAN);
         let all = start_pods(&namespace, kind, SINGLE_STARTS..SINGLE_STARTS + count)?;
         let idle = (measure_cpu()? - baseline) / f64::from(SINGLE_STARTS + count);
         let events = cluster.items(&[
@@ -93,17 +89,7 @@ fn start_pods(namespace: &Namespace<'_>, kind: &str, numbers: Range<u32>) -> Res
         namespace.apply(&pod)?;
     }
     for name in &names {
-        wait_for(name, TIMEOUT, Duration::from_millis(50), || {
-            let pod = namespace.cluster.with_client(async |client| {
-                Api::<Pod>::namespaced(client.clone(), &namespace.name)
-                    .get(name)
-                    .await
-            })?;
-            let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
-            Ok(conditions
-                .any(|it| it.type_ == "Ready" && it.status == "True")
-                .then_some(()))
-        })?;
+        namespace.wait_for_pod_ready(name, TIMEOUT)?;
     }
     Ok(started.elapsed().as_secs_f64())
 }

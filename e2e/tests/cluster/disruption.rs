@@ -9,7 +9,6 @@ use e2e::cluster::{
     member_pod,
 };
 use e2e::traffic::{Traffic, TrafficConfig, TrafficReport};
-use e2e_cluster::record::{Process, ProcessTable};
 use serde_json::Value;
 
 use crate::NODES;
@@ -109,15 +108,6 @@ fn restart_count(pod: &Value) -> Option<u64> {
     counts.sum()
 }
 
-/// Looks up the cluster process called `name` on `machine`.
-pub(crate) fn find_process(cluster: &Cluster, name: &str, machine: &str) -> Process {
-    let records = ProcessTable::read(&cluster.paths.state).expect("records");
-    let process = records.find(name, Some(machine));
-    process
-        .unwrap_or_else(|| panic!("no {name} on {machine}: {:?}", records.all()))
-        .clone()
-}
-
 /// Restarts the cluster processes that are not running, as a service manager would.
 pub(crate) fn restart_missing_processes() {
     // Run the xtask binary directly, because `cargo xtask` would wait for the lints that run
@@ -192,14 +182,19 @@ fn traffic_survives_killed_components_and_all_recover() {
     let report = pair.measure_during("a kubelet killed and started again", || {
         // `kill` waits for the exit. A process that is still exiting counts as running and would
         // not be restarted.
-        let kubelet = find_process(&cluster, "kubelet", NODES[0]);
+        let kubelet = cluster
+            .find_process("kubelet", NODES[0])
+            .expect("a process");
         kubelet.kill().expect("the kubelet exits");
         restart_missing_processes();
         pair.wait_until_recovered();
     });
     assert_eq!(report.lost(), 0, "{report:?}");
 
-    let server = find_process(&cluster, "kube-apiserver", "control").pid;
+    let server = cluster
+        .find_process("kube-apiserver", "control")
+        .expect("a process")
+        .pid;
     let report = pair.measure_during("API server outage", || {
         send_signal(server, "-STOP");
         std::thread::sleep(api_server_outage());

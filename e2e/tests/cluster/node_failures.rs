@@ -16,7 +16,7 @@ use e2e::traffic::{Traffic, TrafficConfig, TrafficReport};
 use serde_json::{Value, json};
 
 use crate::command_line::Plugin;
-use crate::disruption::{find_process, restart_missing_processes, resume_process, send_signal};
+use crate::disruption::{restart_missing_processes, resume_process, send_signal};
 use crate::node_members::{
     enforce_restricted, ping, pod_manifest, restricted_pod_spec, wait_for_node_labels,
     wait_for_registered_pods,
@@ -249,7 +249,10 @@ fn unprivileged_workloads_leak_no_plaintext_during_node_failures() {
     protect();
 
     // Simulate a new agent that requests a handover and is removed before it becomes ready.
-    let node = find_process(&cluster, "init", NODES[1]).pid;
+    let node = cluster
+        .find_process("init", NODES[1])
+        .expect("a process")
+        .pid;
     let socket = format!("/proc/{node}/root/run/getvpn/node/agent.sock");
     let mut successor = UnixStream::connect(&socket).expect("the agent");
     writeln!(successor, "\"HandOver\"").expect("the handover request is sent");
@@ -269,7 +272,10 @@ fn unprivileged_workloads_leak_no_plaintext_during_node_failures() {
         "{reports:?}"
     );
 
-    let server = find_process(&cluster, "kube-apiserver", "control").pid;
+    let server = cluster
+        .find_process("kube-apiserver", "control")
+        .expect("a process")
+        .pid;
     let reports = fixture.measure_during("API server outage", || {
         let before = watch.counts().esp;
         send_signal(server, "-STOP");
@@ -287,7 +293,9 @@ fn unprivileged_workloads_leak_no_plaintext_during_node_failures() {
     fixture.measure_during("the agent killed", || fixture.kill_agent());
     fixture.measure_during("kubelet, containerd and agent killed", || {
         for name in ["kubelet", "containerd"] {
-            find_process(&cluster, name, NODES[1])
+            cluster
+                .find_process(name, NODES[1])
+                .expect("a process")
                 .kill()
                 .expect("the process exits");
         }

@@ -14,7 +14,6 @@ use e2e::cluster::{
 use e2e::traffic::{Traffic, TrafficConfig};
 
 use crate::NODES;
-use crate::disruption::find_process;
 use crate::node_members::{
     add_node_group_member, group_label_for_node, ping, wait_for_registered_pods,
 };
@@ -73,7 +72,7 @@ fn node_leftovers(cluster: &Cluster) -> Vec<String> {
     for node in *NODES {
         let root = PathBuf::from(format!(
             "/proc/{}/root",
-            find_process(cluster, "init", node).pid
+            cluster.find_process("init", node).expect("a process").pid
         ));
         for directory in ["var/lib/cni/net.d", "run/getvpn/node"] {
             let entries = std::fs::read_dir(root.join(directory)).expect("a directory");

@@ -1,0 +1,88 @@
+//! Measures the rule `between: Members` on the running cluster while pods start, addresses are
+//! reused and the operator fails.
+//!
+//! Each scenario prints its figures, and fails if members lose a packet or exchange one
+//! unencrypted. It never fails because of a duration.
+
+mod application;
+mod pod_starts;
+mod service;
+mod withdrawal;
+
+use anyhow::{Context, Result};
+use clap::ValueEnum;
+use serde_json::Value;
+
+use crate::bench::statistics::median;
+use crate::cluster::{Cluster, NODES};
+use application::{Application, PodKind, TestPod};
+
+const THROUGHPUT_ROUNDS: usize = 15;
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Scenario {
+    /// Connections to a Service with two members and two outsiders as endpoints
+    MixedService,
+    /// New members that send from their first instruction
+    PodStarts,
+    /// Members and outsiders that get the same address in turn
+    AddressReuse,
+    /// No operator for 90 s, and then one node that cannot reach it
+    OperatorOutage,
+    /// A namespace that the group first does not allow, then allows, and then withdraws
+    Withdrawal,
+    /// One TCP stream, compared with a CIDR rule
+    Throughput,
+}
+
+/// Runs `scenarios`, or all scenarios if it is empty. Returns whether all of them passed.
+pub fn run(scenarios: &[Scenario], pod_starts: u32) -> Result<bool> {
+    let cluster = Cluster::connect()?;
+    let application = Application::create(&cluster)?;
+    let scenarios = match scenarios {
+        [] => Scenario::value_variants(),
+        selected => selected,
+    };
+    let mut passed = true;
+    for scenario in scenarios {
+        println!("{scenario:?}");
+        let result = match scenario {
+            Scenario::MixedService => service::run(&application),
+            Scenario::PodStarts => pod_starts::compare_rules(&application, pod_starts),
+            Scenario::AddressReuse => pod_starts::reuse_address(&application, pod_starts),
+            Scenario::OperatorOutage => pod_starts::interrupt_operator(&application),
+            Scenario::Withdrawal => withdrawal::run(&application),
+            Scenario::Throughput => compare_throughput(&application),
+        };
+        if let Err(error) = result {
+            println!("  failed: {error:#}");
+            passed = false;
+        }
+    }
+    Ok(passed)
+}
+
+fn compare_throughput(application: &Application<'_>) -> Result<()> {
+    let start_pair = |kind| -> Result<_> {
+        let server = TestPod::start(&application.web, kind, NODES[1], "iperf3 -s")?;
+        let client = TestPod::start(&application.web, kind, NODES[0], "true")?;
+        Ok((client, server))
+    };
+    let measure = |(client, server): &(TestPod<'_>, TestPod<'_>)| -> Result<f64> {
+        let report = client.exec(&["iperf3", "-J", "-t", "2", "-c", &server.ip.to_string()])?;
+        let report: Value = serde_json::from_str(&report)?;
+        let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
+        Ok(bits.with_context(|| format!("iperf3: {}", report["error"]))? / 1e9)
+    };
+    let pairs = [start_pair(PodKind::Node)?, start_pair(PodKind::Cidr)?];
+    let mut rates = [Vec::new(), Vec::new()];
+    for _ in 0..THROUGHPUT_ROUNDS {
+        for (pair, rates) in pairs.iter().zip(&mut rates) {
+            rates.push(measure(pair)?);
+        }
+    }
+    let [members, cidr] = rates.map(|rates| median(&rates).unwrap_or(f64::NAN));
+    let ratio = members / cidr;
+    println!("  {members:.2} Gbit/s; with a CIDR rule {cidr:.2} Gbit/s; ratio {ratio:.3}");
+    Ok(())
+}
