@@ -29,7 +29,7 @@ pub mod requests;
 mod round_trip;
 pub mod rounds;
 mod search;
-pub(crate) mod statistics;
+mod statistics;
 mod stream;
 pub mod table;
 mod tunnel;

@@ -2,6 +2,7 @@
 
 use super::measure::{BenchMetric, Sample};
 use super::tunnel::DataPath;
+use crate::load::stats::median;
 
 /// The results of one data path in one round.
 #[derive(Debug, Clone)]
@@ -125,18 +126,6 @@ impl Rounds {
             samples().filter(|sample| sample.background_cpu > super::quiet::MAX_BACKGROUND_CPU);
         (largest, noisy.count(), samples().count())
     }
-}
-
-/// Returns the median of `values`, averaging the two middle values if the length is even.
-pub(crate) fn median(values: &[f64]) -> Option<f64> {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    let middle = sorted.len() / 2;
-    let upper = *sorted.get(middle)?;
-    if sorted.len().is_multiple_of(2) {
-        return Some(f64::midpoint(*sorted.get(middle.checked_sub(1)?)?, upper));
-    }
-    Some(upper)
 }
 
 #[cfg(test)]

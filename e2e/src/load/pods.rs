@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use crate::bench::statistics::median;
 use crate::cluster::{Cluster, NODES, Namespace, TOOLS_IMAGE, group_manifest, member_pod};
+use crate::load::stats::median;
 
 const TIMEOUT: Duration = Duration::from_secs(280);
 const SINGLE_STARTS: u32 = 7;

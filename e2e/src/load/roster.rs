@@ -13,8 +13,8 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde_json::Value;
 
-use crate::bench::statistics::median;
 use crate::cluster::{Cluster, NODES};
+use crate::load::stats::median;
 use application::{Application, PodKind, TestPod};
 
 const THROUGHPUT_ROUNDS: usize = 15;

@@ -26,7 +26,7 @@ impl Latencies {
         self.sorted.is_empty()
     }
 
-    /// Returns the time by which `chance_per_mille` thousandths of `total` expected events had
+    /// Returns the time by which `per_mille` thousandths of `total` expected events had
     /// completed (nearest rank), or `None` if too few completed.
     pub fn percentile_of_total(&self, per_mille: usize, total: usize) -> Option<Duration> {
         let rank = total.saturating_mul(per_mille).div_ceil(1000).max(1);
@@ -41,6 +41,18 @@ impl Latencies {
     pub fn max_latency(&self) -> Option<Duration> {
         self.sorted.last().copied()
     }
+}
+
+/// Returns the median of `values`, averaging the two middle values if the length is even.
+pub(crate) fn median(values: &[f64]) -> Option<f64> {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    let middle = sorted.len() / 2;
+    let upper = *sorted.get(middle)?;
+    if sorted.len().is_multiple_of(2) {
+        return Some(f64::midpoint(*sorted.get(middle.checked_sub(1)?)?, upper));
+    }
+    Some(upper)
 }
 
 /// Failure counts by reason.

@@ -14,8 +14,8 @@ use tempfile::TempPath;
 use super::application::{
     Application, MEMBERS_PORT, PUBLIC_PORT, PodKind, TIMEOUT, TestPod, ensure_encrypted,
 };
-use crate::bench::statistics::median;
 use crate::cluster::{Cluster, NODES, OPERATOR_NAMESPACE, find_node};
+use crate::load::stats::median;
 
 const OUTAGE: Duration = Duration::from_secs(90);
 const OPERATOR: &str = "deployment/getvpn-operator";
