@@ -17,7 +17,10 @@ use crate::cluster::{Cluster, NODES};
 use crate::load::stats::median;
 use application::{Application, PodKind, TestPod};
 
-const THROUGHPUT_ROUNDS: usize = 15;
+/// The number of times that the throughput scenario starts new pods, so that the result does not
+/// depend on one set of processes.
+const THROUGHPUT_POD_SETS: usize = 6;
+const THROUGHPUT_ROUNDS: usize = 5;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Scenario {
@@ -69,17 +72,22 @@ fn compare_throughput(application: &Application<'_>) -> Result<()> {
         Ok((client, server))
     };
     let measure = |(client, server): &(TestPod<'_>, TestPod<'_>)| -> Result<f64> {
-        let report = client.exec(&["iperf3", "-J", "-t", "2", "-c", &server.ip.to_string()])?;
+        let report = client.exec(&["iperf3", "-J", "-t", "1", "-c", &server.ip.to_string()])?;
         let report: Value = serde_json::from_str(&report)?;
         let bits = report["end"]["sum_received"]["bits_per_second"].as_f64();
         Ok(bits.with_context(|| format!("iperf3: {}", report["error"]))? / 1e9)
     };
-    let pairs = [start_pair(PodKind::Node)?, start_pair(PodKind::Cidr)?];
     let mut rates = [Vec::new(), Vec::new()];
-    for _ in 0..THROUGHPUT_ROUNDS {
-        for (pair, rates) in pairs.iter().zip(&mut rates) {
-            rates.push(measure(pair)?);
+    for _ in 0..THROUGHPUT_POD_SETS {
+        let pairs = [start_pair(PodKind::Node)?, start_pair(PodKind::Cidr)?];
+        let mut totals = [0.0; 2];
+        // Each rule goes first equally often.
+        for rule in [0, 1, 1, 0].repeat(THROUGHPUT_ROUNDS) {
+            let rate = measure(&pairs[rule])?;
+            rates[rule].push(rate);
+            totals[rule] += rate;
         }
+        println!("  one set of pods: ratio {:.3}", totals[0] / totals[1]);
     }
     let [members, cidr] = rates.map(|rates| median(&rates).unwrap_or(f64::NAN));
     let ratio = members / cidr;
