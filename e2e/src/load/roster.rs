@@ -34,8 +34,10 @@ pub enum Scenario {
     OperatorOutage,
     /// A namespace that the group first does not allow, then allows, and then withdraws
     Withdrawal,
-    /// One TCP stream, compared with a CIDR rule
+    /// One TCP stream between pods of an application with a Service, compared with a CIDR rule
     Throughput,
+    /// The same without a Service, so that the CIDR rule needs no connection tracking
+    ThroughputWithoutService,
 }
 
 /// Runs `scenarios`, or all scenarios if it is empty. Returns whether all of them passed.
@@ -55,7 +57,8 @@ pub fn run(scenarios: &[Scenario], pod_starts: u32) -> Result<bool> {
             Scenario::AddressReuse => pod_starts::reuse_address(&application, pod_starts),
             Scenario::OperatorOutage => pod_starts::interrupt_operator(&application),
             Scenario::Withdrawal => withdrawal::run(&application),
-            Scenario::Throughput => compare_throughput(&application),
+            Scenario::Throughput => compare_throughput(&application, true),
+            Scenario::ThroughputWithoutService => compare_throughput(&application, false),
         };
         if let Err(error) = result {
             println!("  failed: {error:#}");
@@ -65,9 +68,14 @@ pub fn run(scenarios: &[Scenario], pod_starts: u32) -> Result<bool> {
     Ok(passed)
 }
 
-fn compare_throughput(application: &Application<'_>) -> Result<()> {
+fn compare_throughput(application: &Application<'_>, has_service: bool) -> Result<()> {
     let start_pair = |kind| -> Result<_> {
         let server = TestPod::start(&application.web, kind, NODES[1], "iperf3 -s")?;
+        if has_service {
+            application
+                .web
+                .kubectl(&["expose", "pod", &server.name, "--port=5201"])?;
+        }
         let client = TestPod::start(&application.web, kind, NODES[0], "true")?;
         Ok((client, server))
     };
@@ -88,6 +96,11 @@ fn compare_throughput(application: &Application<'_>) -> Result<()> {
             totals[rule] += rate;
         }
         println!("  one set of pods: ratio {:.3}", totals[0] / totals[1]);
+        for (_, server) in pairs.iter().filter(|_| has_service) {
+            application
+                .web
+                .kubectl(&["delete", "service", &server.name])?;
+        }
     }
     let [members, cidr] = rates.map(|rates| median(&rates).unwrap_or(f64::NAN));
     let ratio = members / cidr;
