@@ -12,6 +12,7 @@ use e2e_cluster::topology::ClusterTopology;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::runtime::wait::await_condition;
+use operator_core::group_member::pods::is_ready;
 use processes::last_lines;
 use serde_json::{Value, json};
 
@@ -105,17 +106,11 @@ impl<'a> Namespace<'a> {
 
     /// Waits until a pod is ready and returns its IP address.
     pub fn wait_for_pod_ready(&self, pod: &str, timeout: Duration) -> Result<IpAddr> {
-        let is_ready = |pod: Option<&Pod>| {
-            let conditions = pod.and_then(|pod| pod.status.as_ref()?.conditions.as_ref());
-            conditions
-                .into_iter()
-                .flatten()
-                .any(|it| it.type_ == "Ready" && it.status == "True")
-        };
+        let condition = |pod: Option<&Pod>| pod.is_some_and(is_ready);
         // Retry, because the watch fails if a test restarts the API server.
         Cluster::wait_for(&format!("pod {pod} to be Ready"), timeout, || {
             let ready = self.with_pods(async |pods| {
-                tokio::time::timeout(timeout, await_condition(pods, pod, is_ready)).await
+                tokio::time::timeout(timeout, await_condition(pods, pod, condition)).await
             })??;
             parse_pod_ip(&json!(ready)).map(Some)
         })
