@@ -73,7 +73,7 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
                 "the path exists but is not a socket; remove the file or choose another path",
             )));
         }
-        if std::os::unix::net::UnixStream::connect(path).is_ok() {
+        if client::describe_listener(path).is_some() {
             return Err(with_path(io::Error::other(
                 "another process is listening on this socket; is this member running already?",
             )));

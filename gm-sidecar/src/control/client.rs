@@ -1,13 +1,18 @@
 //! Blocking client for a member's control socket.
 
-use std::io;
+use std::io::{self, Read};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::Duration;
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use runtime::unix_http;
 
 use super::report::Report;
+
+/// How long to wait for a listener to accept a connection. After this time it counts as running.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Error from a control socket request.
 #[derive(Debug, thiserror::Error)]
@@ -34,8 +39,20 @@ pub fn reregister(socket: &Path, fresh: bool) -> Result<(), ClientError> {
 
 /// Describes the process that listens on `socket`, for use in messages. Returns `None` if there is
 /// no listener.
+///
+/// A successful `connect` does not prove that a member is running. If a member is killed while it
+/// starts `nft`, the child keeps the socket open until it has called `exec`. The kernel then resets
+/// the pending connections, whereas a running member accepts and closes them.
 pub fn describe_listener(socket: &Path) -> Option<String> {
-    Some(match listener_pid(socket)? {
+    let mut stream = UnixStream::connect(socket).ok()?;
+    let result = stream
+        .set_read_timeout(Some(ACCEPT_TIMEOUT))
+        .and_then(|()| stream.shutdown(Shutdown::Write))
+        .and_then(|()| stream.read(&mut [0]));
+    if result.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset) {
+        return None;
+    }
+    Some(match peer_pid(&stream) {
         0 => "a process".to_owned(),
         pid => format!("process {pid}"),
     })
@@ -44,8 +61,11 @@ pub fn describe_listener(socket: &Path) -> Option<String> {
 /// Returns the PID of the socket's listener. The PID is 0 if the listener runs in another
 /// container.
 pub(crate) fn listener_pid(socket: &Path) -> Option<i32> {
-    let stream = UnixStream::connect(socket).ok()?;
-    Some(getsockopt(&stream, PeerCredentials).map_or(0, |peer| peer.pid()))
+    Some(peer_pid(&UnixStream::connect(socket).ok()?))
+}
+
+fn peer_pid(stream: &UnixStream) -> i32 {
+    getsockopt(stream, PeerCredentials).map_or(0, |peer| peer.pid())
 }
 
 /// Sends a request and returns the body of a successful response.
@@ -66,5 +86,31 @@ fn unexpected_response(socket: &Path, problem: impl ToString) -> ClientError {
     ClientError::Unexpected {
         socket: socket.display().to_string(),
         response: problem.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+    use std::os::unix::net::UnixListener;
+
+    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+    use super::*;
+
+    #[test]
+    fn socket_that_closes_without_accepting_has_no_listener() {
+        let directory = tempfile::tempdir().expect("directory");
+        let path = directory.path().join("control.sock");
+        let listener = UnixListener::bind(&path).expect("bind");
+        let server = std::thread::spawn(move || {
+            listener.accept().expect("first connection");
+            let mut fds = [PollFd::new(listener.as_fd(), PollFlags::POLLIN)];
+            poll(&mut fds, PollTimeout::NONE).expect("second connection");
+        });
+        let expected = format!("process {}", std::process::id());
+        assert_eq!(describe_listener(&path), Some(expected));
+        assert_eq!(describe_listener(&path), None);
+        server.join().expect("server");
     }
 }
