@@ -29,6 +29,7 @@ use std::net::IpAddr;
 
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
+use gm_core::sad::MAX_LEN_FOR_ONE_BATCH;
 
 use crate::config::NetworkConfig;
 use destination_tables::TableParity;
@@ -49,11 +50,6 @@ pub use tunnels::{check_interfaces, list_other_tunnels};
 const MAX_ROUTING_RULES: u32 = 2000;
 /// Interface index that means no device. Kernel indices start at 1.
 const NO_DEVICE_INDEX: u32 = 0;
-/// Maximum GSO size of the TUN device, in bytes.
-///
-/// A packet of this size still fits in one UDP GSO batch (65,507 bytes) after segmentation and
-/// encryption. This holds for link MTUs of 800 and above.
-const GSO_MAX_SIZE: u32 = 61_000;
 /// Maximum GSO size of the TUN device, in bytes, if the policy selects traffic between member pods.
 ///
 /// For that traffic, applications build packets up to the GSO limit of the pod's own interface. A
@@ -361,7 +357,8 @@ impl RoutingManager {
     /// A larger packet would need a second send, which costs as much as the first. A failure to set
     /// the limit only reduces throughput.
     pub async fn limit_gso_size(&self, tun_index: u32) {
-        self.set_gso_max_size(tun_index, GSO_MAX_SIZE).await;
+        self.set_gso_max_size(tun_index, MAX_LEN_FOR_ONE_BATCH)
+            .await;
     }
 
     async fn set_gso_max_size(&self, tun_index: u32, bytes: u32) {

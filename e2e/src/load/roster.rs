@@ -19,7 +19,7 @@ use application::{Application, PodKind, TestPod};
 
 /// The number of times that the throughput scenario starts new pods, so that the result does not
 /// depend on one set of processes.
-const THROUGHPUT_POD_SETS: usize = 6;
+const THROUGHPUT_POD_SETS: usize = 12;
 const THROUGHPUT_ROUNDS: usize = 5;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]

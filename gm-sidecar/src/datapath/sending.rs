@@ -35,11 +35,24 @@ pub(super) struct Sender {
     pub(super) multicast_interface: u32,
 }
 
+/// How [`Sender::send`] batches packets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SendMode {
+    /// Reads only one packet, because traffic is sparse.
+    Single,
+    Batch,
+    /// Like `Batch`, but may keep a few encrypted segments until the next call. See
+    /// [`Outbound::flush_uncorked`].
+    Cork,
+}
+
 /// Mutable state of a [`Sender`]. It moves to a dedicated send thread while the load is high.
 pub(super) struct SendState<'a> {
     outbound: Outbound,
     wire: Transmitter<'a>,
     pub(super) backlog: SendBacklog,
+    /// Whether encrypted segments are waiting for the next call of [`Sender::send`].
+    pub(super) is_corked: bool,
 }
 
 impl Sender {
@@ -58,18 +71,24 @@ impl Sender {
                 self.multicast_interface,
             ),
             backlog: SendBacklog::default(),
+            is_corked: false,
         }
     }
 
-    /// Reads a batch of packets from the TUN device, encrypts them and sends them. If `is_sparse`
-    /// is set, reads only one packet. Large packets may stay queued until the next call.
-    pub(super) fn send(&self, state: &mut SendState<'_>, is_sparse: bool) -> BatchStats {
+    /// Reads a batch of packets from the TUN device, encrypts them and sends them. Large packets
+    /// may stay queued until the next call.
+    pub(super) fn send(&self, state: &mut SendState<'_>, mode: SendMode) -> BatchStats {
         let SendState {
             outbound,
             wire,
             backlog,
+            is_corked,
         } = state;
-        let max_reads = if is_sparse { 1 } else { MAX_READS_PER_BATCH };
+        let max_reads = if mode == SendMode::Single {
+            1
+        } else {
+            MAX_READS_PER_BATCH
+        };
         let installed = self.shared.installed.load();
         let now = Instant::now();
         for report in self.shared.take_pmtu_reports(self.queue) {
@@ -112,7 +131,12 @@ impl Sender {
                 break;
             }
         }
-        outbound.flush(now, wire);
+        *is_corked = if mode == SendMode::Cork {
+            outbound.flush_uncorked(now, wire)
+        } else {
+            outbound.flush(now, wire);
+            false
+        };
         let (packets, bytes) = outbound.take_sent_totals();
         if packets > 0 {
             self.shared

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 
 use super::busy_poll::{BatchStats, BusyPoll};
 use super::load::{HIGH_LOAD_HOLD_TIME_MS, LoadMeter};
 use super::receiving::{ReceiveState, Receiver};
-use super::sending::{SendState, Sender};
+use super::sending::{SendMode, SendState, Sender};
 use super::shared_state::ThreadRole;
 
 // The epoll token of the TUN device. Tokens are distinct bits, so that the ready descriptors form a
@@ -23,6 +23,8 @@ const TUN_EPOLL_TOKEN: u64 = 1 << 62;
 const WAKE_EPOLL_TOKEN: u64 = 1 << 63;
 /// Time without traffic after which the thread frees its spare packet buffers.
 const BUFFER_IDLE_TIMEOUT_MS: u16 = 1000;
+/// How long the last segments of a large TCP packet may wait for the next packet.
+const CORK_TIMEOUT_MS: u16 = 1;
 
 pub(super) struct Worker {
     receiver: Receiver,
@@ -137,7 +139,12 @@ impl Worker {
             let arrivals = batch.reads;
             if let Some(sending) = &mut sending {
                 if ready & TUN_EPOLL_TOKEN != 0 || has_unsent || arrivals > 1 {
-                    batch += self.sender.send(sending, is_sparse);
+                    let mode = if is_sparse {
+                        SendMode::Single
+                    } else {
+                        SendMode::Batch
+                    };
+                    batch += self.sender.send(sending, mode);
                 } else if ready == 0 && !has_work {
                     sending.backlog.free_spare_buffers();
                     receiving.queue.free_spare_buffers();
@@ -162,14 +169,18 @@ impl Worker {
         let mut sources = [tun.as_fd(), wake.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         let mut busy_poll = BusyPoll::new();
         while !done.load(Ordering::Acquire) && !shared.is_stopping() {
-            if !self.sender.send(sending, false).more {
-                busy_poll.wait(true, PollTimeout::NONE, |timeout| {
+            if !self.sender.send(sending, SendMode::Cork).more {
+                let timeout = sending.is_corked.then_some(CORK_TIMEOUT_MS);
+                busy_poll.wait(true, timeout.into(), |timeout| {
                     usize::from(poll(&mut sources, timeout) != Ok(0))
                 });
                 if sources[1].any() == Some(true) {
                     shared.handle_wake(*queue, ThreadRole::Out);
                 }
             }
+        }
+        if sending.is_corked {
+            self.sender.send(sending, SendMode::Single);
         }
         // Erase this thread's stack, which may hold copies of keys. The C library keeps the stack
         // for reuse after the thread exits.

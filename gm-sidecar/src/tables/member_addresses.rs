@@ -228,12 +228,17 @@ fn render_chains(
     // Two chains set the fwmark on outbound packets. `route` runs after Service DNAT. `leaving`
     // runs just before the firewall, and catches packets that were forwarded or whose mark was
     // overwritten.
+    //
+    // Every packet passes both chains before and after encryption, so the most frequent matches
+    // come first and the shared rules are repeated instead of being a chain of their own.
+    let outbound = format!(
+        "meta mark {own_mark:#x} udp dport 4500 accept\n\
+         meta mark {own_mark:#x} meta l4proto esp accept\noif lo accept\n{outbound}"
+    );
     format!(
-        "{marking}chain outbound {{\n\
-         meta mark {own_mark:#x} udp dport 4500 accept\nmeta mark {own_mark:#x} meta l4proto esp accept\n{outbound}}}\n\
-         chain route {{ type route hook output priority -90; policy accept;\noif lo accept\ngoto outbound\n}}\n\
+        "{marking}chain route {{ type route hook output priority -90; policy accept;\n{outbound}}}\n\
          chain leaving {{ type filter hook postrouting priority 2147483645; policy accept;\n\
-         oifname {{ \"lo\", \"{device}\" }} accept\ngoto outbound\n}}\n\
+         oifname \"{device}\" accept\n{outbound}}}\n\
          chain hello {{\n{hellos}drop\n}}\n\
          chain decrypted {{\nudp dport {HELLO_PORT} goto hello\n{members}{by_networks}{learn}}}\n\
          chain inbound {{ type filter hook prerouting priority -120; policy accept;\n\

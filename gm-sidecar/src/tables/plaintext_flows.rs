@@ -140,7 +140,7 @@ pub(super) fn render_chains(rules: &FlowRuleParams) -> String {
             text,
             "chain classify_{name} {{\n{}}}\n\
              chain observe_{name} {{ type filter hook {hook}; policy accept;\n\
-             ct direction reply accept\n{frequent}\n{local}name \"{device}\" accept\n{local} lo accept\n\
+             {local}name \"{device}\" accept\n{frequent}\nct direction reply accept\n{local} lo accept\n\
              meta l4proto tcp ct state new,established goto classify_{name}\n\
              meta l4proto {{ esp, igmp }} accept\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} accept\n\
              ct state related accept\ntcp flags & (syn | ack) != syn accept\ngoto classify_{name}\n}}",

@@ -11,6 +11,9 @@ pub const MAX_GSO_SEGMENTS: usize = 64;
 /// Maximum size in bytes of a GSO batch with several packets. This is the largest UDP payload over
 /// IPv4.
 const MAX_BATCH_LEN: usize = 65_507;
+/// Maximum size in bytes of a packet that fits one GSO batch after segmentation and encryption.
+/// This holds for link MTUs of 800 and above.
+pub const MAX_LEN_FOR_ONE_BATCH: u32 = 61_000;
 /// Buffer size of a GSO batch. It must fit the largest IP packet.
 const BUFFER_LEN: usize = 65_535;
 /// Maximum number of packets to process before all GSO batches are flushed. Without a limit, a
@@ -111,6 +114,9 @@ pub(super) struct GsoBatchPool {
     oldest: usize,
     /// Number of packets queued since all GSO batches were last flushed.
     packets_since_flush: usize,
+    /// The value of `packets_since_flush` when the most recent batch was corked. Any further packet
+    /// uncorks the batch.
+    corked_at: Option<usize>,
 }
 
 impl GsoBatchPool {
@@ -120,6 +126,7 @@ impl GsoBatchPool {
             recent: 0,
             oldest: 0,
             packets_since_flush: 0,
+            corked_at: None,
         }
     }
 
@@ -168,17 +175,32 @@ impl GsoBatchPool {
         index
     }
 
+    /// Asks [`Self::flush_uncorked`] to keep the most recent batch, if it has room for more.
+    pub(super) fn cork_recent_batch(&mut self) {
+        let batch = &self.batches[self.recent];
+        self.corked_at = batch
+            .can_append(batch.segment)
+            .then_some(self.packets_since_flush);
+    }
+
     /// Sends and clears every non-empty GSO batch.
-    pub(super) fn flush(&mut self, mut send: impl FnMut(&mut GsoBatch)) {
-        for batch in self
-            .batches
-            .iter_mut()
-            .filter(|batch| batch.route.is_some())
-        {
-            send(batch);
-            batch.clear();
+    pub(super) fn flush(&mut self, send: impl FnMut(&mut GsoBatch)) {
+        self.corked_at = None;
+        self.flush_uncorked(send);
+    }
+
+    /// Sends and clears the batches that are not corked. Returns whether one was corked, and
+    /// uncorks it.
+    pub(super) fn flush_uncorked(&mut self, mut send: impl FnMut(&mut GsoBatch)) -> bool {
+        let is_corked = self.corked_at.take() == Some(self.packets_since_flush);
+        for (index, batch) in self.batches.iter_mut().enumerate() {
+            if batch.route.is_some() && !(is_corked && index == self.recent) {
+                send(batch);
+                batch.clear();
+            }
         }
         self.oldest = 0;
         self.packets_since_flush = 0;
+        is_corked
     }
 }

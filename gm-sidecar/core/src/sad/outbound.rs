@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::gso_batch::GsoBatchPool;
+use super::gso_batch::{GsoBatchPool, MAX_LEN_FOR_ONE_BATCH};
 use super::icmp_rate_limit::{IPV6_MIN_MTU, IcmpRateLimiter};
 use super::pmtu_black_hole::{
     BlackHoleDetector, LARGE_PACKET_THRESHOLD, SegmentAction, TcpSequenceRange,
@@ -142,6 +142,16 @@ impl Outbound {
             .flush(|batch| self.stats.send(batch, now, sink));
     }
 
+    /// Like [`Self::flush`], but keeps the last segments of a maximum-size TCP packet.
+    ///
+    /// Such a packet does not fit one GSO batch, and the sender almost always has more data. Its
+    /// last segments can share a batch with the next packet. Returns whether segments were kept.
+    /// The next flush of either kind sends them.
+    pub fn flush_uncorked(&mut self, now: Instant, sink: &mut dyn PacketSink) -> bool {
+        self.batches
+            .flush_uncorked(|batch| self.stats.send(batch, now, sink))
+    }
+
     fn seal_tun_packet(
         &mut self,
         installed: &InstalledDataPlane,
@@ -161,7 +171,9 @@ impl Outbound {
         let mut context = self.build_seal_context(installed, now, &header)?;
         if virtio.segmentation == GsoType::None {
             complete_checksum(packet, &virtio).map_err(|_| malformed)?;
-            mss::clamp_mss(packet, &header, context.inner_mtu);
+            // Segments must also fit the TUN device, whose MTU is the smallest of all SAs.
+            let mtu = context.inner_mtu.min(installed.inner_mtu().into());
+            mss::clamp_mss(packet, &header, mtu);
             if header.protocol == protocol::TCP
                 && packet.len() > LARGE_PACKET_THRESHOLD
                 && let Some(probe_size) =
@@ -182,7 +194,11 @@ impl Outbound {
         let mtu = probe_size.unwrap_or(context.inner_mtu);
         let segments = Segments::new(packet, &header, &virtio, mtu).map_err(|_| malformed)?;
         if segments.segment_length(0) <= mtu {
-            return self.seal_segments(&context, now, sink, &segments);
+            let sealed = self.seal_segments(&context, now, sink, &segments)?;
+            if is_large_tcp && packet.len() > MAX_LEN_FOR_ONE_BATCH as usize {
+                self.batches.cork_recent_batch();
+            }
+            return Ok(sealed);
         }
         // Split the UDP GSO packet and process each datagram separately, because the datagrams
         // exceed the path MTU.

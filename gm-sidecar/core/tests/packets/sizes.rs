@@ -195,7 +195,7 @@ fn icmp_too_big_errors_are_rate_limited() {
 }
 
 #[test]
-fn clamps_mss_of_syn() {
+fn clamps_mss_of_syn_to_fit_tun_device() {
     let mut member = member();
     let plan = PacketSpec {
         tcp: true,
@@ -207,10 +207,8 @@ fn clamps_mss_of_syn() {
     member.seal(&plan.build());
     let mtu = usize::from(member.installed.inner_mtu());
     let mut expected = plan;
-    // The MSS of an IPv4 connection depends only on the IPv4 SA's overhead.
-    let fits = 1500 - 20 - 8 - 16 - 16 - 2;
-    assert!(fits >= mtu);
-    expected.options[2..].copy_from_slice(&1396_u16.to_be_bytes());
-    assert_eq!(fits - 40, 1398, "before rounding");
+    // The IPv6 SA has the larger overhead, so it limits IPv4 connections too.
+    assert_eq!(mtu - 40, 1378, "before rounding");
+    expected.options[2..].copy_from_slice(&1372_u16.to_be_bytes());
     assert_eq!(decrypt_sent(&member), [expected.build()]);
 }

@@ -188,13 +188,17 @@ impl Member {
 
     /// Processes a packet as if read from the TUN device, then flushes.
     pub(crate) fn seal_with(&mut self, virtio: VirtioHeader, packet: &[u8]) -> OutboundOutcome {
-        let mut read = virtio.encode().to_vec();
-        read.extend_from_slice(packet);
-        let outcome =
-            self.outbound
-                .process_packet(&self.installed, self.now, &mut read, &mut self.wire);
+        let outcome = self.enqueue(virtio, packet);
         self.outbound.flush(self.now, &mut self.wire);
         outcome
+    }
+
+    /// Processes a packet as if read from the TUN device.
+    pub(crate) fn enqueue(&mut self, virtio: VirtioHeader, packet: &[u8]) -> OutboundOutcome {
+        let mut read = virtio.encode().to_vec();
+        read.extend_from_slice(packet);
+        self.outbound
+            .process_packet(&self.installed, self.now, &mut read, &mut self.wire)
     }
 
     pub(crate) fn seal(&mut self, packet: &[u8]) -> OutboundOutcome {
