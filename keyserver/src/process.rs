@@ -273,17 +273,10 @@ async fn wait_for_shutdown(
     consensus: &Consensus<RunnerApplication>,
     mut shutdown: Shutdown,
 ) -> Result<(), ProcessError> {
-    let mut metrics = consensus.handle.raft.metrics();
+    let raft = &consensus.handle.raft;
+    // This channel closes when Raft stops. Unlike `metrics`, it does not change on every tick.
+    let mut server_metrics = raft.server_metrics();
     loop {
-        let running = metrics.borrow_and_update().running_state.clone();
-        if let Err(fatal) = running {
-            // Return the storage error if there is one. A storage failure also causes a Raft error,
-            // but that error is less specific.
-            if let Some(error) = failure.borrow().clone() {
-                return Err(error.into());
-            }
-            return Err(ProcessError::Stopped(fatal.to_string()));
-        }
         tokio::select! {
             () = shutdown.wait() => return Ok(()),
             changed = failure.changed() => {
@@ -294,11 +287,20 @@ async fn wait_for_shutdown(
                     return Err(ProcessError::Stopped("the storage writer thread exited".to_owned()));
                 }
             }
-            changed = metrics.changed() => if changed.is_err() {
-                return Err(ProcessError::Stopped("the Raft task exited".to_owned()));
+            changed = server_metrics.changed() => if changed.is_err() {
+                break;
             },
         }
     }
+    // A storage failure also causes a Raft error, but that error is less specific.
+    if let Some(error) = failure.borrow().clone() {
+        return Err(error.into());
+    }
+    let reason = match &raft.metrics().borrow_watched().running_state {
+        Err(fatal) => fatal.to_string(),
+        Ok(()) => "the Raft task exited".to_owned(),
+    };
+    Err(ProcessError::Stopped(reason))
 }
 
 /// Stops Raft and all tasks. Leadership is transferred first so that peers need not wait for an

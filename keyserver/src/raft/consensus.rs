@@ -145,11 +145,15 @@ impl<A: Application> Consensus<A> {
         ));
         let lifetime = timing.connection_lifetime;
         let mut tasks = JoinSet::new();
-        tasks.spawn(watch_role(handle.clone(), role_tx));
+        // Both wake on every Raft tick. Two tasks would also wake a second worker thread.
+        let role_watcher = watch_role(handle.clone(), role_tx);
+        let leader_priority = enforce_leader_priority(handle.clone());
+        tasks.spawn(async {
+            tokio::join!(role_watcher, leader_priority);
+        });
         if is_cold_start {
             tasks.spawn(delay_elections_after_startup(handle.clone()));
         }
-        tasks.spawn(enforce_leader_priority(handle.clone()));
         tasks.spawn(serve_raft_connections(
             listener,
             settings.server_tls,
