@@ -3,6 +3,7 @@
 //! CPU-heavy test stages run sequentially, because they time out when they compete for two cores.
 //! Checks that are not timing-sensitive run in parallel with them at idle priority.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
@@ -302,53 +303,63 @@ impl SuiteRunner<'_> {
 
     /// Runs the checks whose results do not depend on how busy the machine is.
     fn run_background_checks(&self) -> Result<()> {
-        let check = |name, command: &mut Command| {
-            self.run
-                .check_command(name, &at_idle_priority(command))
-                .map(drop)
-        };
+        run_concurrently(|| self.compiler_checks(), || self.background_tests())
+    }
+
+    /// Runs the checks that hold cargo's build lock.
+    fn compiler_checks(&self) -> Result<()> {
+        if self.is_selected(Suite::Static) {
+            let lints = ["clippy", "--workspace", "--all-targets", "--locked"];
+            self.check_when_idle("lints", cargo().args(lints).args(["--", "-Dwarnings"]))?;
+            self.check_when_idle("kubectl plugin for Windows", &windows::clippy_command())?;
+            self.check_when_idle("documentation", &doc_command())?;
+        }
+        if self.is_selected(Suite::Unit) {
+            self.check_when_idle(
+                "examples in the documentation",
+                cargo().args(["test", "--workspace", "--locked", "--doc"]),
+            )?;
+        }
+        Ok(())
+    }
+
+    fn background_tests(&self) -> Result<()> {
         let test = |name, filter| {
             self.nextest
                 .run(&Stage::new(name, filter, 2).at_idle_priority())
         };
         if self.is_selected(Suite::Static) {
-            check("format", cargo().args(["fmt", "--all", "--check"]))?;
-            let lints = [
-                "clippy",
-                "--workspace",
-                "--all-targets",
-                "--locked",
-                "--",
-                "-D",
-                "warnings",
-            ];
-            check("lints", cargo().args(lints))?;
-            check("kubectl plugin for Windows", &mut windows::clippy_command())?;
-            let doc = [
-                "doc",
-                "--workspace",
-                "--no-deps",
-                "--locked",
-                "--document-private-items",
-            ];
-            check(
-                "documentation",
-                cargo().args(doc).env("RUSTDOCFLAGS", "-D warnings"),
-            )?;
+            self.check_when_idle("format", cargo().args(["fmt", "--all", "--check"]))?;
             licences::check(self.run)?;
             test("pages", DOCS_FILTER)?;
-        }
-        if self.is_selected(Suite::Unit) {
-            check(
-                "examples in the documentation",
-                cargo().args(["test", "--workspace", "--locked", "--doc"]),
-            )?;
-            check("instructions", workspace::xtask().arg("instructions"))?;
-            test("simulation", SIMULATION_FILTER)?;
         }
         if self.is_selected(Suite::Cluster) {
             test("charts", CHART_FILTER)?;
         }
+        if self.is_selected(Suite::Unit) {
+            test("simulation", SIMULATION_FILTER)?;
+            self.check_when_idle("instructions", workspace::xtask().arg("instructions"))?;
+        }
         Ok(())
     }
+
+    fn check_when_idle(&self, name: &str, command: &Command) -> Result<()> {
+        self.run
+            .check_command(name, &at_idle_priority(command))
+            .map(drop)
+    }
+}
+
+/// Returns a command that builds the API documentation and fails on warnings.
+fn doc_command() -> Command {
+    let mut command = cargo();
+    command.args(["doc", "--workspace", "--no-deps", "--locked"]);
+    command.arg("--document-private-items");
+    command.env("RUSTDOCFLAGS", "-D warnings");
+    // With the environment of `cargo clippy`, cargo reuses its output instead of checking the
+    // workspace again.
+    let clippy = Path::new(env!("CARGO")).with_file_name("clippy-driver");
+    command.env("RUSTC_WORKSPACE_WRAPPER", clippy);
+    command.env("CLIPPY_ARGS", "-Dwarnings__CLIPPY_HACKERY__");
+    command
 }

@@ -17,7 +17,10 @@ const PRODUCTION_RUSTFLAGS: &str = "-C target-feature=+crt-static -C debug-asser
 
 /// Returns a cargo command that runs in the workspace root.
 pub(crate) fn cargo() -> Command {
-    without_cargo_env(Command::new(env!("CARGO")))
+    let mut command = without_cargo_env(Command::new(env!("CARGO")));
+    // rustc is faster with transparent huge pages, which its allocator uses only on request.
+    command.env("MALLOC_CONF", "thp:always,metadata_thp:always");
+    command
 }
 
 /// Sets `command` to run in the workspace root, without the environment variables that `cargo run`
