@@ -61,6 +61,8 @@ impl TempCluster {
         command
             .arg("cluster")
             .args(arguments)
+            // The components are mostly idle, and use less CPU time with one thread each.
+            .env("GOMAXPROCS", "1")
             .env("GETVPN_CLUSTER_DIR", &self.0.state);
         command
     }

@@ -57,10 +57,10 @@ impl Stage {
 }
 
 impl<'a> Nextest<'a> {
-    /// Builds the binaries and all tests. Returns `None` if the build fails.
-    pub(crate) fn build(run: &'a TestRun) -> Result<Option<Self>> {
+    /// Builds the binaries and all tests with the cargo command `build`. Returns `None` if the
+    /// build fails.
+    pub(crate) fn build(run: &'a TestRun, mut build: Command) -> Result<Option<Self>> {
         let program = tools::nextest()?;
-        let mut build = cargo();
         build.args(["build", "--workspace", "--all-targets", "--locked"]);
         if !run.check_command("build", &build)? {
             return Ok(None);

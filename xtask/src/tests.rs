@@ -125,7 +125,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
                 prepared = run.check_fn("download or build Kubernetes", install_kubernetes)
             });
         }
-        Nextest::build(&run)
+        Nextest::build(&run, with_rustc_wrapper(cargo(), &suites))
     })?;
     if let Some(nextest) = nextest.filter(|_| prepared) {
         SuiteRunner {
@@ -141,11 +141,21 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     run.finish()
 }
 
+/// Tunes a cargo command for a run of all suites, unless the user has set a wrapper. A single suite
+/// keeps incremental compilation.
+fn with_rustc_wrapper(mut cargo: Command, suites: &[Suite]) -> Command {
+    if suites == Suite::ALL && std::env::var_os("RUSTC_WRAPPER").is_none() {
+        cargo.env("RUSTC_WRAPPER", crate::root().join("xtask/rustc-for-tests"));
+    }
+    cargo
+}
+
 fn install_kubernetes() -> Result<()> {
     let paths = ClusterPaths::from_environment()?;
     e2e_cluster::up::build(&paths, Versions::Current)?;
     if has_micromamba() && programs::is_root() {
         Versions::Oldest.install(&paths)?;
+        e2e_cluster::kube_router::build(&paths)?;
     }
     Ok(())
 }
@@ -344,9 +354,8 @@ impl SuiteRunner<'_> {
     }
 
     fn check_when_idle(&self, name: &str, command: &Command) -> Result<()> {
-        self.run
-            .check_command(name, &at_idle_priority(command))
-            .map(drop)
+        let command = with_rustc_wrapper(at_idle_priority(command), self.suites);
+        self.run.check_command(name, &command).map(drop)
     }
 }
 

@@ -56,7 +56,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let run = TestRun::new("upgrade-logs")?;
     let paths = ClusterPaths::from_environment()?;
     e2e_cluster::up::build(&paths, Default::default())?;
-    let Some(nextest) = Nextest::build(&run)? else {
+    let Some(nextest) = Nextest::build(&run, workspace::cargo())? else {
         return run.finish();
     };
     let mut pack = workspace::xtask();

@@ -1,5 +1,6 @@
-//! Compares the results of validation with those of a real API server, if `GETVPN_KUBECONFIG` names
-//! one.
+//! Compares the results of validation with those of a real API server.
+
+use std::path::Path;
 
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
@@ -11,11 +12,13 @@ const PAUSED: (&str, &str) = ("getvpn.dev/reconcile", "paused");
 const NAMESPACE: &str = "default";
 
 /// Asserts that the API server reports the `expected` errors for a new object, or for an update of
-/// `old`.
-pub(super) fn assert_same_errors(object: &Value, old: Option<&Value>, expected: &[String]) {
-    let Some(path) = std::env::var_os("GETVPN_KUBECONFIG") else {
-        return;
-    };
+/// `old`. `path` is the kubeconfig.
+pub(super) fn assert_same_errors(
+    path: &Path,
+    object: &Value,
+    old: Option<&Value>,
+    expected: &[String],
+) {
     let kubeconfig = Kubeconfig::read_from(path).expect("a kubeconfig");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

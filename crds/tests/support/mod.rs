@@ -68,8 +68,7 @@ pub fn with_field(object: &Value, pointer: &str, value: Value) -> Value {
 /// validation agree.
 pub fn validate_create(object: &Value) -> Vec<String> {
     let by_schema = error_messages(check::create(kind(object), object));
-    assert_validators_agree(&by_schema, validate_typed(object, None));
-    api_server::assert_same_errors(object, None, &by_schema);
+    assert_validators_agree(object, None, &by_schema);
     by_schema
 }
 
@@ -77,8 +76,7 @@ pub fn validate_create(object: &Value) -> Vec<String> {
 /// validation agree.
 pub fn validate_update(object: &Value, old: &Value) -> Vec<String> {
     let by_schema = error_messages(check::update(kind(object), object, old));
-    assert_validators_agree(&by_schema, validate_typed(object, Some(old)));
-    api_server::assert_same_errors(object, Some(old), &by_schema);
+    assert_validators_agree(object, Some(old), &by_schema);
     by_schema
 }
 
@@ -97,8 +95,12 @@ fn error_messages(result: Result<(), Vec<Violation>>) -> Vec<String> {
 
 /// Asserts that schema validation and typed validation report the same errors. An object that
 /// cannot be deserialized only has to fail schema validation.
-fn assert_validators_agree(by_schema: &[String], by_type: Option<Vec<String>>) {
-    if let Some(by_type) = by_type {
+///
+/// If `GETVPN_KUBECONFIG` is set, compares with that API server instead of typed validation.
+fn assert_validators_agree(object: &Value, old: Option<&Value>, by_schema: &[String]) {
+    if let Some(path) = std::env::var_os("GETVPN_KUBECONFIG") {
+        api_server::assert_same_errors(path.as_ref(), object, old, by_schema);
+    } else if let Some(by_type) = validate_typed(object, old) {
         assert_eq!(
             by_schema, by_type,
             "schema validation and typed validation should agree"

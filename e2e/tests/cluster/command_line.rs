@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, ClusterCapture, Namespace, find_pod_pid, group_manifest, member_pod};
+use e2e::cluster::{
+    Cluster, ClusterCapture, Namespace, PodNetns, find_pod_pid, group_manifest, member_pod,
+};
+use e2e::traffic::{Traffic, TrafficConfig};
 use serde_json::Value;
 
 use crate::NODES;
@@ -353,76 +355,77 @@ fn running_pods_switch_to_keys_of_recreated_group_without_leaking_plaintext() {
         ("the key servers lost their volumes", &delete_volumes),
         ("the group was recreated", &recreate_group),
     ];
-    let done = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        let _load = scope.spawn(|| {
-            while !done.load(Ordering::Relaxed) {
-                let command = ["ping", "-q", "-i", "0.005", "-w", "2", &destination];
-                let _lost = cluster.exec(&namespace.name, "one", "main", &command);
-            }
-        });
-        // Stop the load even if an assertion fails, because the scope waits for the load thread.
-        let _stop_load = SetOnDrop(&done);
-        for (index, (subject, run_scenario)) in scenarios.into_iter().enumerate() {
-            let before = keys("one").expect("keys");
-            assert!(!before.is_empty());
-            let signing_fingerprint = || -> anyhow::Result<Value> {
-                let status = namespace.json(&["getvpngroup", "wan"])?;
-                Ok(status["status"]["signingKey"]["fingerprint"].clone())
-            };
-            let old_fingerprint = signing_fingerprint().expect("a signing key");
-            run_scenario();
-            Cluster::wait_for("another signing key", TIMEOUT, || {
-                let current = signing_fingerprint()?;
-                Ok((current.is_string() && current != old_fingerprint).then_some(()))
-            })
-            .expect("the key servers bootstrap again");
-            namespace
-                .wait_for_group_ready("wan", TIMEOUT)
-                .expect("ready again");
-            let ready = std::time::Instant::now();
-            Cluster::wait_for("pings under new keys", TIMEOUT, || {
-                for pod in ["one", "other"] {
-                    let current = keys(pod)?;
-                    anyhow::ensure!(!current.is_empty(), "{pod} has no keys");
-                    let old = current.iter().find(|spi| before.contains(spi));
-                    anyhow::ensure!(old.is_none(), "{pod} still has {old:?}");
-                }
-                Ok(ping("3").is_ok().then_some(()))
-            })
-            .expect("new keys");
-            println!(
-                "{subject}: new keys {:?} after it was ready",
-                ready.elapsed()
-            );
-            let evicted = plugin.json(&["members", "wan", "--evicted"]);
-            if index == 0 {
-                assert_ne!(wait_for_eviction_status(&cluster_id), cluster_id);
-                assert_eq!(evicted[0]["identity"], OFFLINE_IDENTITY, "{evicted}");
-            } else {
-                assert_eq!(
-                    evicted,
-                    serde_json::json!([]),
-                    "a recreated group must have no evictions"
-                );
-            }
-        }
+    let pods = ["one", "other"].map(|pod| {
+        let netns = PodNetns::attach(&cluster, &namespace.name, pod).expect("network");
+        (
+            netns,
+            namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"),
+        )
     });
+    let streams = [(&pods[0], &pods[1]), (&pods[1], &pods[0])].map(|(from, to)| {
+        Traffic::start(&TrafficConfig {
+            from: (from.0.name.clone(), from.1),
+            to: (to.0.name.clone(), to.1),
+            port: 7000,
+            rate: 200,
+            size: 64,
+        })
+        .expect("traffic")
+    });
+    for (index, (subject, run_scenario)) in scenarios.into_iter().enumerate() {
+        let before = keys("one").expect("keys");
+        assert!(!before.is_empty());
+        let signing_fingerprint = || -> anyhow::Result<Value> {
+            let status = namespace.json(&["getvpngroup", "wan"])?;
+            Ok(status["status"]["signingKey"]["fingerprint"].clone())
+        };
+        let old_fingerprint = signing_fingerprint().expect("a signing key");
+        run_scenario();
+        Cluster::wait_for("another signing key", TIMEOUT, || {
+            let current = signing_fingerprint()?;
+            Ok((current.is_string() && current != old_fingerprint).then_some(()))
+        })
+        .expect("the key servers bootstrap again");
+        namespace
+            .wait_for_group_ready("wan", TIMEOUT)
+            .expect("ready again");
+        let ready = std::time::Instant::now();
+        Cluster::wait_for("pings under new keys", TIMEOUT, || {
+            for pod in ["one", "other"] {
+                let current = keys(pod)?;
+                anyhow::ensure!(!current.is_empty(), "{pod} has no keys");
+                let old = current.iter().find(|spi| before.contains(spi));
+                anyhow::ensure!(old.is_none(), "{pod} still has {old:?}");
+            }
+            Ok(ping("3").is_ok().then_some(()))
+        })
+        .expect("new keys");
+        println!(
+            "{subject}: new keys {:?} after it was ready",
+            ready.elapsed()
+        );
+        let evicted = plugin.json(&["members", "wan", "--evicted"]);
+        if index == 0 {
+            assert_ne!(wait_for_eviction_status(&cluster_id), cluster_id);
+            assert_eq!(evicted[0]["identity"], OFFLINE_IDENTITY, "{evicted}");
+        } else {
+            assert_eq!(
+                evicted,
+                serde_json::json!([]),
+                "a recreated group must have no evictions"
+            );
+        }
+    }
+    // Packets are lost while the pods have different keys.
+    for stream in streams {
+        assert!(stream.stop().expect("a report").received > 0);
+    }
     let captured = watch.finish().expect("a complete capture");
     println!(
         "{} ESP packets, {} unencrypted",
         captured.esp, captured.plaintext
     );
     assert!(captured.esp > 0 && captured.plaintext == 0, "{captured:?}");
-}
-
-/// A guard that sets a flag when dropped.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// Every operator replica serves enrolment. No replica may use the stale CA of a deleted group with
