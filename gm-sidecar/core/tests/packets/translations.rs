@@ -3,12 +3,16 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use crds::feed::{FeedState, Frontend, PortMapping, Response, SubscriptionSettings, Update};
-use crds::services::ServiceProtocol;
+use crds::feed::{
+    Endpoint, FeedState, Frontend, PortMapping, Response, SubscriptionSettings, Update,
+};
+use crds::services::{EndpointState, ServiceProtocol};
 use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{DnatTable, GroupReplica, ReplicaChanges};
 
 const CLUSTER_IP: [u8; 4] = [10, 96, 0, 7];
+/// The port of an endpoint that is terminating. All other endpoints are ready.
+const TERMINATING: u16 = 99;
 
 fn frontend() -> Frontend {
     Frontend::new(ServiceProtocol::Tcp, Some(CLUSTER_IP.into()), 80)
@@ -17,8 +21,13 @@ fn frontend() -> Frontend {
 /// Updates the Service, and returns the ports of the selected endpoints. `None` means that the node
 /// translates it.
 fn select(translations: &mut DnatTable, frontend: &Frontend, ports: &[u16]) -> Option<Vec<u16>> {
-    let endpoint =
-        |port: &u16| SocketAddr::from(([10, 244, 0, port.to_le_bytes()[0]], *port)).into();
+    let endpoint = |port: &u16| Endpoint {
+        state: match *port {
+            TERMINATING => EndpointState::Terminating,
+            _ => EndpointState::Ready,
+        },
+        ..SocketAddr::from(([10, 244, 0, port.to_le_bytes()[0]], *port)).into()
+    };
     let port = PortMapping {
         frontends: [frontend.clone()].into(),
         endpoints: ports.iter().map(endpoint).collect(),
@@ -58,6 +67,13 @@ fn session_affinity_survives_changes_to_other_endpoints() {
         used.insert(own);
     }
     assert_eq!(used, [1, 2, 3].into());
+}
+
+#[test]
+fn terminating_endpoint_gets_connections_only_if_none_is_ready() {
+    let select = |ports| select(&mut DnatTable::default(), &frontend(), ports);
+    assert_eq!(select(&[1, TERMINATING, 2]), Some(vec![1, 2]));
+    assert_eq!(select(&[TERMINATING]), Some(vec![TERMINATING]));
 }
 
 #[test]
