@@ -109,6 +109,10 @@ fn wait_for_key_server_image(namespace: &Namespace<'_>, image: &str) {
         Ok(Some(()))
     })
     .expect("replaced");
+    // The group is ready with two key servers, while the last one is still starting.
+    for pod in ["wan-ks-0", "wan-ks-1", "wan-ks-2"] {
+        namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready");
+    }
     namespace
         .wait_for_group_ready("wan", TIMEOUT)
         .expect("served");
