@@ -3,7 +3,7 @@
 //!
 //! Each object is validated both against the CRD schema and by the typed `validate_cel` and
 //! `validate_cel_update` that the operator uses. The results must agree. With
-//! `cargo xtask test --only cluster`, they must also agree with a real API server.
+//! `cargo xtask test --only cluster`, a real API server replaces the typed validation.
 
 mod access;
 mod group;

@@ -11,7 +11,7 @@ use runtime::unix_http;
 
 use super::report::Report;
 
-/// How long to wait for a listener to accept a connection. After this time it counts as running.
+/// Timeout for a listener to accept a connection. After this time it counts as running.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Error from a control socket request.

@@ -35,7 +35,7 @@ pub(super) struct Sender {
     pub(super) multicast_interface: u32,
 }
 
-/// How [`Sender::send`] batches packets.
+/// Batching mode of [`Sender::send`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SendMode {
     /// Reads only one packet, because traffic is sparse.

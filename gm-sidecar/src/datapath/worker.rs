@@ -23,7 +23,7 @@ const TUN_EPOLL_TOKEN: u64 = 1 << 62;
 const WAKE_EPOLL_TOKEN: u64 = 1 << 63;
 /// Time without traffic after which the thread frees its spare packet buffers.
 const BUFFER_IDLE_TIMEOUT_MS: u16 = 1000;
-/// How long the last segments of a large TCP packet may wait for the next packet.
+/// Maximum time that the last segments of a large TCP packet wait for the next packet.
 const CORK_TIMEOUT_MS: u16 = 1;
 
 pub(super) struct Worker {
