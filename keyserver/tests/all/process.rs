@@ -9,11 +9,11 @@ use crds::admin::error::ErrorCode;
 use crds::admin::request::{
     RekeyRequest, SigningKeyExportRequest, SigningKeyImportRequest, SigningKeyRotationRequest,
 };
-use crds::admin::status::{GroupStatus, ServerRole};
+use crds::admin::status::ServerRole;
 use nix::sys::signal::Signal;
 
 #[tokio::test]
-async fn single_key_server_generates_keys_and_keeps_them_across_restart() {
+async fn restart_of_single_key_server_keeps_signing_key_and_replaces_traffic_keys() {
     let mut servers = Processes::prepare(1);
     servers.start(0);
     servers.wait_until_ready(0).await;
@@ -49,19 +49,17 @@ async fn single_key_server_generates_keys_and_keeps_them_across_restart() {
 
     assert!(servers.stop(0, Signal::SIGTERM).success());
     servers.start(0);
-    servers.wait_until_ready(0).await;
+    // A cold start replaces the keys (ADR 16). The key server can be ready before that is committed.
+    servers.wait_for_log(0, "keys_reset").await;
     let after = wait_for_keys(&client, "voice").await;
     assert_eq!(after.signing_key, Some(signing_key));
-    let spis = |status: &GroupStatus| -> Vec<String> {
-        status
-            .traffic_keys
-            .iter()
-            .map(|key| key.spi.clone())
-            .collect()
-    };
-    assert_eq!(spis(&after), spis(&before));
-    // Counters reset on restart, and events replayed from the Raft log are not counted again.
-    rekeys(&servers, 0).await;
+    assert!(after.epoch > before.epoch);
+    for key in &after.traffic_keys {
+        let is_old = before.traffic_keys.iter().any(|old| old.spi == key.spi);
+        assert!(!is_old, "traffic key {} was not replaced", key.spi);
+    }
+    // Only the key reset is counted, not the rekey that is replayed from the Raft log.
+    rekeys(&servers, 1).await;
 }
 
 /// Returns whether the primary reports `name` as reachable. Replicas do not track reachability.
