@@ -14,7 +14,7 @@ use runtime::entropy;
 use test_support::gdoi::pki;
 use tokio::net::UdpSocket;
 
-use crate::support::cluster::TEST_TIMEOUT;
+use crate::support::cluster::{TEST_TIMEOUT, wait_until};
 use crate::support::process::{Processes, policy, wait_for_keys};
 
 /// A simulated GDOI router on a real UDP socket.
@@ -164,8 +164,14 @@ async fn router_receives_keys_before_and_after_restart() {
         assert_eq!(spis.len(), 1);
         let held = wait_for_keys(&client, "voice").await.traffic_keys;
         assert!(held.iter().any(|key| key.spi == spis[0].to_string()));
-        let log = servers.wait_for_log(0, "rekey_delivered").await;
-        assert!(log.contains("silent=0"), "{log}");
+        // The log includes the lines from before the restart, and the key reset is a rekey too.
+        let rekeys = if restart { 3 } else { 1 };
+        let log = wait_until("every rekey is delivered", || {
+            let log = servers.log(0);
+            (log.matches("rekey_delivered").count() >= rekeys).then_some(log)
+        })
+        .await;
+        assert_eq!(log.matches("silent=0").count(), rekeys, "{log}");
     }
 }
 
