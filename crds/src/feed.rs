@@ -19,8 +19,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 pub use publisher::Publisher;
-pub use report::{Flow, MigrationProblem, TrafficReport};
-pub use state::{Endpoint, FeedState, Frontend, PortMap, PortMapping, TopologyHints, Update};
+pub use report::{ExposureReason, Flow, FlowDirection, MigrationProblem, TrafficReport};
+pub use state::{
+    Endpoint, FeedState, Frontend, MigrationStep, PortMap, PortMapping, TopologyHints, Update,
+};
 
 /// URL path of the endpoint that streams member addresses and Services.
 pub const ENDPOINT_PATH: &str = "/v1/feed";

@@ -16,8 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use crds::feed::{FeedState, Response, SubscriptionSettings};
-use crds::v1alpha1::MigrationStep;
+use crds::feed::{FeedState, MigrationStep, Response, SubscriptionSettings};
 use gm_core::feed::{GroupReplica, ReplicaChanges};
 use gm_core::member::TrafficPlan;
 use runtime::health::Health;

@@ -321,6 +321,9 @@ impl SuiteRunner<'_> {
         if self.is_selected(Suite::Static) {
             let lints = ["clippy", "--workspace", "--all-targets", "--locked"];
             self.check_when_idle("lints", cargo().args(lints).args(["--", "-Dwarnings"]))?;
+            // A workspace build enables every feature of this public crate.
+            let crds = ["check", "--package", "crds", "--locked"];
+            self.check_when_idle("crds with default features", cargo().args(crds))?;
             self.check_when_idle("kubectl plugin for Windows", &windows::clippy_command())?;
             self.check_when_idle("documentation", &doc_command())?;
         }

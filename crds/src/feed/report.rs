@@ -5,8 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::v1alpha1::{ExposureReason, FlowDirection};
-
 /// A pod's report to the operator. It lists the pod's unencrypted flows, and any problems that
 /// prevent turning encryption on or off.
 ///
@@ -86,4 +84,31 @@ pub enum MigrationProblem {
         /// The Service address that the client connected to.
         service: SocketAddr,
     },
+}
+
+/// Whether a connection is inbound or outbound, from the member's point of view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
+pub enum FlowDirection {
+    /// The peer opened the connection.
+    Inbound,
+    /// The member opened the connection.
+    Outbound,
+}
+
+/// The reason why a flow is not encrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
+pub enum ExposureReason {
+    /// The peer is not a member of the group.
+    Outsider,
+    /// The pod rejected the connections because the peer is not a member of the group.
+    Refused,
+    /// The pod or its peer is still migrating to encryption.
+    Migrating,
+    /// The peer is a member, but no rule in the group's policy matches the flow.
+    NoRule,
+    /// The configuration exempts the flow from encryption, through `failClosed.presets` (such as
+    /// `ClusterDNS`), `bypass` or a `Deny` rule.
+    Exception,
 }

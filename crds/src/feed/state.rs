@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::is_default;
 use crate::services::{EndpointState, ServiceProtocol, Services};
-use crate::v1alpha1::MigrationStep;
 
 /// The member addresses and Services that the operator streams to a group. Names and labels of pods
 /// and Services are left out.
@@ -320,4 +319,22 @@ impl From<&Services> for FeedState {
             ..Self::default()
         }
     }
+}
+
+/// A step in the rollout of encryption, in order from plaintext to fully encrypted. Two pods at
+/// different steps communicate as if both were at the earlier step.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
+pub enum MigrationStep {
+    /// Members send plaintext. They accept both encrypted and unencrypted packets.
+    InboundOnly,
+    /// Members send encrypted packets. They accept both encrypted and unencrypted packets.
+    InboundOptional,
+    /// Members send encrypted packets. They drop unencrypted packets from other members.
+    #[default]
+    Bidirectional,
+    /// Like `Bidirectional`, but members also reject connections from non-members.
+    Strict,
 }

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::condition::date_time_schema;
+pub use crate::feed::{ExposureReason, FlowDirection};
 
 /// The maximum length of [`ExposureStatus::flows`].
 pub const MAX_EXPOSED_FLOWS: usize = 128;
@@ -78,33 +79,4 @@ pub struct ExposedFlow {
     /// Time of the client's most recent packet. The client is the side that opened the connections.
     #[schemars(schema_with = "date_time_schema")]
     pub last_seen_time: Time,
-}
-
-/// Whether a connection is inbound or outbound, from the member's point of view.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-pub enum FlowDirection {
-    /// The peer opened the connection.
-    Inbound,
-    /// The member opened the connection.
-    Outbound,
-}
-
-/// The reason why a flow is not encrypted.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-pub enum ExposureReason {
-    /// The peer is not a member of the group.
-    Outsider,
-    /// The pod rejected the connections because the peer is not a member of the group.
-    Refused,
-    /// The pod or its peer is still migrating to encryption.
-    Migrating,
-    /// The peer is a member, but no rule in the group's policy matches the flow.
-    NoRule,
-    /// The configuration exempts the flow from encryption, through `failClosed.presets` (such as
-    /// `ClusterDNS`), `bypass` or a `Deny` rule.
-    Exception,
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::common_fields::{default_i32, default_is_empty_object};
 use super::condition::date_time_schema;
+pub use crate::feed::MigrationStep;
 
 /// Settings for a gradual migration between plaintext and encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
@@ -89,34 +90,6 @@ pub enum MigrationMode {
     Automatic,
     /// The migration does not advance, but can still roll back.
     Paused,
-}
-
-/// A step in the rollout of encryption, in order from plaintext to fully encrypted. Two pods at
-/// different steps communicate as if both were at the earlier step.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-)]
-pub enum MigrationStep {
-    /// Members send plaintext. They accept both encrypted and unencrypted packets.
-    InboundOnly,
-    /// Members send encrypted packets. They accept both encrypted and unencrypted packets.
-    InboundOptional,
-    /// Members send encrypted packets. They drop unencrypted packets from other members.
-    #[default]
-    Bidirectional,
-    /// Like `Bidirectional`, but members also reject connections from non-members.
-    Strict,
 }
 
 /// The progress of a migration.

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{EncodedMessage, JoinRequest, Request, Response};
-use crds::v1alpha1::MigrationStep;
+use crds::feed::{EncodedMessage, JoinRequest, MigrationStep, Request, Response};
 use gm_core::feed::{GroupReplica, LEARNED_MEMBER_TIMEOUT, Relay, RelayOutput};
 use operator_core::feed::{
     ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use crds::v1alpha1::MigrationStep;
+use crds::feed::MigrationStep;
 use gm_core::feed::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, ReplicaChanges};
 use gm_core::ip::Family;
 

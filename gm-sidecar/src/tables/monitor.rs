@@ -6,8 +6,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{MigrationProblem, TrafficReport};
-use crds::v1alpha1::MigrationStep;
+use crds::feed::{MigrationProblem, MigrationStep, TrafficReport};
 use gm_core::feed::{ProbeTracker, report_unencrypted_flows};
 use runtime::clock;
 use tokio::time::MissedTickBehavior;

@@ -11,9 +11,9 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crds::feed::ExposureReason::{self, Exception, Migrating, NoRule, Outsider};
 use crds::feed::Flow;
-use crds::v1alpha1::ExposureReason::{self, Exception, Migrating, NoRule, Outsider};
-use crds::v1alpha1::FlowDirection::{self, Inbound, Outbound};
+use crds::feed::FlowDirection::{self, Inbound, Outbound};
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{FlowAction, RuleOrigin, TrafficPlan};

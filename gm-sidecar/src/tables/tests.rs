@@ -5,10 +5,11 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
-use crds::feed::{Flow, Frontend, PortMapping, SubscribedGroup, Update};
+use crds::feed::{
+    ExposureReason, Flow, FlowDirection, Frontend, PortMapping, SubscribedGroup, Update,
+};
 use crds::policy::MEMBERS;
 use crds::services::ServiceProtocol::{self, Tcp, Udp};
-use crds::v1alpha1::{ExposureReason, FlowDirection};
 use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
 use gm_core::spd::{AddressRange, Selector};
 

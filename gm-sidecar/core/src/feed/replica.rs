@@ -17,8 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{FeedState, Response};
-use crds::v1alpha1::MigrationStep;
+use crds::feed::{FeedState, MigrationStep, Response};
 
 /// The UDP port for connectivity probes and hellos.
 ///

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::feed::{Flow, MigrationProblem, TrafficReport};
-use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
+use crds::feed::{
+    ExposureReason, Flow, FlowDirection, MigrationProblem, MigrationStep, TrafficReport,
+};
 
 /// Maximum idle time, in seconds, for a plaintext flow to count as active. An active plaintext flow
 /// is reported as a problem if its two members should already be encrypting.

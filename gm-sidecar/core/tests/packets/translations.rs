@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use crds::feed::{
-    Endpoint, FeedState, Frontend, PortMapping, Response, SubscriptionSettings, Update,
+    Endpoint, FeedState, Frontend, MigrationStep, PortMapping, Response, SubscriptionSettings,
+    Update,
 };
 use crds::services::{EndpointState, ServiceProtocol};
-use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{DnatTable, GroupReplica, ReplicaChanges};
 
 const CLUSTER_IP: [u8; 4] = [10, 96, 0, 7];
