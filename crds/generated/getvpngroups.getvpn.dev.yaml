@@ -1,4 +1,4 @@
-# Generated from the types in crds/src by `cargo run -p crds --example generate`. Do not edit.
+# Generated from the types in crds/src by `cargo run -p crds -F resources --example generate`. Do not edit.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

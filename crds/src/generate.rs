@@ -13,7 +13,7 @@ use crate::v1alpha1::NEVER_OBSERVED;
 use crate::{GROUP, VERSION};
 
 /// First lines of every generated file.
-const GENERATED_FILE_HEADER: &str = "# Generated from the types in crds/src by `cargo run -p crds --example generate`. Do not edit.\n";
+const GENERATED_FILE_HEADER: &str = "# Generated from the types in crds/src by `cargo run -p crds -F resources --example generate`. Do not edit.\n";
 
 /// Returns the file name and YAML of every CRD.
 ///

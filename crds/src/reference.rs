@@ -11,7 +11,7 @@ use crate::{GROUP, VERSION};
 #[must_use]
 pub fn reference_markdown() -> String {
     let mut page = format!(
-        "<!-- Generated from the types in crds/src by `cargo run -p crds --example generate`. Do \
+        "<!-- Generated from the types in crds/src by `cargo run -p crds -F resources --example generate`. Do \
          not edit. -->\n\n\
          # Custom resources\n\n\
          All kinds are in `{GROUP}/{VERSION}` and are namespaced. `kubectl explain` shows the same \

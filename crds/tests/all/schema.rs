@@ -315,7 +315,7 @@ fn generated_files_are_current() {
         let found = std::fs::read_to_string(&path).unwrap_or_default();
         assert!(
             found == text,
-            "{} is not current; run `cargo run -p crds --example generate`",
+            "{} is not current; run `cargo run -p crds -F resources --example generate`",
             path.display()
         );
     }
