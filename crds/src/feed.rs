@@ -44,6 +44,10 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// this long.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Time for which members block a former member's address, unless the feed names a new owner. The
+/// block must end, because the address can go to a host that the operator does not see.
+pub const FORMER_MEMBER_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// The maximum length of a [`Response`], in bytes.
 pub const MAX_RESPONSE_BYTES: u64 = 32 << 20;
 

@@ -23,6 +23,18 @@ pub struct FeedState {
     /// that is not listed encrypts in both directions (`Bidirectional`).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub steps: BTreeMap<IpAddr, MigrationStep>,
+    /// Addresses that an encrypting member gave up within the last
+    /// [`FORMER_MEMBER_TIMEOUT`](super::FORMER_MEMBER_TIMEOUT), and that have no known new owner.
+    /// Members open no unencrypted flow to them.
+    ///
+    /// A member also remembers the addresses that it saw leave `members`, so this list may be
+    /// incomplete.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_members: BTreeSet<IpAddr>,
+    /// Addresses that may have been a member's, and now belong to a pod outside the group. Members
+    /// stop blocking them. An address in `members` is never listed.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub reassigned: BTreeSet<IpAddr>,
     /// IP addresses of all nodes. Members use them to DNAT NodePort traffic.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<IpAddr>,
@@ -77,9 +89,9 @@ pub struct Frontend {
     /// group member, because packets to members are encrypted.
     #[serde(default, skip_serializing_if = "is_default")]
     pub optional: bool,
-    /// The only namespace whose clients use this frontend, or `None` for all namespaces. The
-    /// restriction stops a Service from hijacking other namespaces' traffic by listing arbitrary
-    /// `externalIPs`.
+    /// The namespace of the Service, if the address is one of its `externalIPs`. A Service can list
+    /// any address there. Clients in other namespaces therefore ignore the frontend if it would
+    /// take over the address of a member, a protected network or another Service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
 }
@@ -241,6 +253,12 @@ impl FeedState {
             self.steps.remove(address);
         }
         self.steps.extend(&add.steps);
+        apply_set_diff(
+            &mut self.former_members,
+            &remove.former_members,
+            &add.former_members,
+        );
+        apply_set_diff(&mut self.reassigned, &remove.reassigned, &add.reassigned);
         apply_set_diff(&mut self.nodes, &remove.nodes, &add.nodes);
         apply_set_diff(&mut self.passed, &remove.passed, &add.passed);
         apply_set_diff(
@@ -272,6 +290,8 @@ impl FeedState {
         Self {
             members: &self.members - &other.members,
             steps,
+            former_members: &self.former_members - &other.former_members,
+            reassigned: &self.reassigned - &other.reassigned,
             nodes: &self.nodes - &other.nodes,
             service_networks: &self.service_networks - &other.service_networks,
             passed: &self.passed - &other.passed,
