@@ -184,7 +184,8 @@ impl Default for IkeConfig {
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct NetworkConfig {
     /// The fwmark that the member sets on its own sockets. Packets with this fwmark skip the
-    /// member's firewall rules and routes.
+    /// member's firewall rules and routes. The member also uses the next three values. If this
+    /// field is set, it compares and sets all 32 bits of a mark; otherwise only those in `0xfff`.
     pub mark: u32,
     /// First ID, N, of the consecutive routing tables that the member uses. Table N routes packets
     /// into the TUN device. Table N+1 routes forwarded packets after encryption. Tables N+2 and

@@ -17,12 +17,14 @@ use crds::member_config::{InvalidField, MemberConfig};
 use gikev2::exchange::proposal::{IkeProposal, ParseProposalError};
 use gm_core::sad::QueueCount;
 use gm_core::spd::Selector;
+use serde::Deserialize;
 use zeroize::Zeroizing;
 
 pub use fallback_rules::FallbackRules;
 pub(crate) use flow_selectors::build_selectors;
 
 use crate::datapath::MulticastReplication;
+use crate::netfilter::layout::Mark;
 
 /// Validated member configuration.
 #[derive(Clone, Debug)]
@@ -30,6 +32,18 @@ pub struct Config {
     inner: MemberConfig,
     /// Base directory for relative paths.
     pub base: PathBuf,
+    pub(crate) mark: Mark,
+}
+
+/// The fields for which writing the default value differs from omitting it.
+#[derive(Deserialize)]
+struct ExplicitFields {
+    network: Option<ExplicitNetwork>,
+}
+
+#[derive(Deserialize)]
+struct ExplicitNetwork {
+    mark: Option<u32>,
 }
 
 impl Deref for Config {
@@ -106,7 +120,10 @@ impl Config {
         validate(&inner).map_err(|InvalidField { field, problem }| {
             ConfigError::new(path, format!("{field}: {problem}"))
         })?;
+        let explicit: ExplicitFields =
+            runtime::yaml::parse(text).map_err(|error| ConfigError::new(path, error))?;
         Ok(Self {
+            mark: Mark::own(explicit.network.and_then(|it| it.mark)),
             inner,
             base: PathBuf::new(),
         })

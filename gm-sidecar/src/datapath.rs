@@ -34,7 +34,6 @@ pub(crate) use handle::TunWriter;
 pub use handle::{
     CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics, SenderStatistics,
 };
-pub(crate) use rx_fast_path::remove_fast_path_rules as remove_diversion;
 pub use shared_state::MulticastReplication;
 pub(crate) use sys::{join_source_specific_multicast, send_ike};
 

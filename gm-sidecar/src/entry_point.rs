@@ -23,6 +23,7 @@ use crate::cli::{
 use crate::config::{Config, FailureMode};
 use crate::control::{client, status_text};
 use crate::credential_reload::CredentialWatcher;
+use crate::kernel::KernelError;
 use crate::metrics::LatestReport;
 use crate::network::{NetworkError, list_other_tunnels};
 use crate::node::{agent, plugin, readiness, run_in_pod, wait_for_member};
@@ -151,7 +152,7 @@ fn run(arguments: RunArguments) -> Result<(), ExitError> {
         let watch_task = tokio::spawn(credential_watcher.run(sender));
         let inputs = RunnerInputs {
             updates,
-            tables: crate::tables::NftablesTables::default(),
+            feed: crate::feed::Feed::default(),
             latest: LatestReport::default(),
             operator: None,
         };
@@ -171,6 +172,7 @@ fn to_preflight_error(error: impl Display) -> ExitError {
 fn classify_error(error: RunError) -> ExitError {
     match error {
         RunError::Firewall(_)
+        | RunError::Kernel(_)
         | RunError::Network(
             NetworkError::Rejected { .. }
             | NetworkError::TooManyRules(_)
@@ -284,11 +286,11 @@ fn run_cleanup(path: &Path) -> Result<(), ExitError> {
         )));
     }
     let removed =
-        crate::cleanup::remove_kernel_state(&config.name, &config.network, &config.tun_device);
+        crate::kernel::remove_kernel_state(&config.name, &config.network, &config.tun_device);
     build_tokio_runtime()?
         .block_on(removed)
         .map_err(|error| match error {
-            RunError::Network(NetworkError::Open(_)) => ExitError::usage_error(error),
+            KernelError::Network(NetworkError::Open(_)) => ExitError::usage_error(error),
             _ => ExitError::runtime_error(error),
         })?;
     match std::fs::remove_file(&socket) {

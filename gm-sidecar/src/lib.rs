@@ -1,15 +1,15 @@
 //! The group member process, which performs the I/O for the state machines in `gm-core`.
 //!
-//! [`firewall`] ensures that protected traffic never passes unencrypted. [`network`] routes that
-//! traffic into the [`datapath`]. [`ike`] sends and receives registrations and rekeys. [`runner`]
-//! is the event loop. [`control`] and [`metrics`] expose the member's state.
+//! `nftables` describes the rules that keep protected traffic from passing unencrypted, [`network`]
+//! the routes that lead it into the [`datapath`], and `kernel` keeps both installed. [`ike`] sends
+//! and receives registrations and rekeys. [`feed`] follows the operator. [`runner`] is the event
+//! loop. [`control`] and [`metrics`] expose the member's state.
 
 // Deny `println!`, because it panics if stdout is a closed pipe. Use `runtime::standard_output`
 // instead.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod agent_api;
-mod cleanup;
 pub mod cli;
 pub mod clone_detection;
 pub mod config;
@@ -18,22 +18,22 @@ pub mod credential_reload;
 pub mod credentials;
 pub mod datapath;
 pub mod entry_point;
-pub mod firewall;
+pub mod feed;
 pub mod ike;
+mod kernel;
 mod key_server_names;
 pub mod messages;
 pub mod metrics;
 mod netfilter;
 mod netlink;
 pub mod network;
-mod network_policies;
+mod nftables;
 pub mod node;
 mod open_connections;
 pub mod pod;
 pub mod privileges;
 pub mod reachability;
 pub mod runner;
-pub mod tables;
 #[cfg(test)]
 mod test_support;
 

@@ -1,6 +1,9 @@
-//! Netlink access to nftables and conntrack.
+//! Access to nftables and conntrack.
 
 pub(crate) mod conntrack;
+pub(crate) mod layout;
+pub(crate) mod messages;
+pub(crate) mod nft;
 pub(crate) mod set_elements;
 pub(crate) mod tcp_conntrack;
 
@@ -15,6 +18,16 @@ use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::netlink;
+use layout::{TableFamily, TableName};
+
+impl From<TableFamily> for NetfilterProtoFamily {
+    fn from(family: TableFamily) -> Self {
+        match family {
+            TableFamily::Inet => Self::Inet,
+            TableFamily::Netdev => Self::NetDev,
+        }
+    }
+}
 
 pub(crate) fn send(
     socket: &Socket,
@@ -31,14 +44,13 @@ pub(crate) fn connect() -> io::Result<Socket> {
     netlink::connect(NETLINK_NETFILTER)
 }
 
-/// Returns whether the kernel reports that the table does not exist. The query takes microseconds,
-/// whereas running `nft` takes milliseconds.
-pub(crate) fn is_table_missing(family: NetfilterProtoFamily, name: &str) -> bool {
+/// Returns whether the table exists. Also returns true if the query fails.
+pub(crate) fn has_table(table: &TableName) -> bool {
     let result = connect().and_then(|socket| {
-        let attributes = vec![TableAttribute::Name(name.to_owned())];
+        let attributes = vec![TableAttribute::Name(table.name.clone())];
         let request = NfTablesMessage::GetTable(TableMessage { attributes });
-        send(&socket, family, request, NLM_F_ACK)?;
+        send(&socket, table.family.into(), request, NLM_F_ACK)?;
         netlink::receive::<NetfilterMessage>(&socket, drop)
     });
-    result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    !result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }

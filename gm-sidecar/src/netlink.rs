@@ -52,20 +52,31 @@ pub(crate) fn receive<T: NetlinkDeserializable>(
 ) -> io::Result<()> {
     loop {
         let (bytes, _) = socket.recv_from_full()?;
-        let mut rest = bytes.as_slice();
-        while !rest.is_empty() {
-            let packet = NetlinkMessage::<T>::deserialize(rest).map_err(io::Error::other)?;
-            match packet.payload {
+        for payload in decode(&bytes) {
+            match payload? {
                 NetlinkPayload::Done(_) => return Ok(()),
                 NetlinkPayload::Error(error) if error.code.is_none() => return Ok(()),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
                 NetlinkPayload::InnerMessage(message) => on_message(message),
                 _ => {}
             }
-            // Advance to the next netlink message, which starts at a four-byte boundary.
-            let length = usize::try_from(packet.header.length).unwrap_or(usize::MAX);
-            let next = length.checked_next_multiple_of(4).unwrap_or(usize::MAX);
-            rest = rest.get(next.max(4)..).unwrap_or_default();
         }
     }
+}
+
+/// Decodes the messages of one datagram, up to the first error.
+pub(crate) fn decode<T: NetlinkDeserializable>(
+    mut rest: &[u8],
+) -> impl Iterator<Item = io::Result<NetlinkPayload<T>>> {
+    std::iter::from_fn(move || {
+        let bytes = Some(std::mem::take(&mut rest)).filter(|it| !it.is_empty())?;
+        let packet = NetlinkMessage::<T>::deserialize(bytes).map_err(io::Error::other);
+        Some(packet.map(|packet| {
+            // The next message starts at a four-byte boundary.
+            let length = usize::try_from(packet.header.length).unwrap_or(usize::MAX);
+            let next = length.checked_next_multiple_of(4).unwrap_or(usize::MAX);
+            rest = bytes.get(next.max(4)..).unwrap_or_default();
+            packet.payload
+        }))
+    })
 }

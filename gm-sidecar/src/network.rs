@@ -2,7 +2,7 @@
 //! memberships.
 //!
 //! The `routing_plan` module computes routing rules from the policy. This module installs and
-//! removes those rules. Blocking plaintext is the job of [`crate::firewall`] and does not depend on
+//! removes those rules. Blocking plaintext is the job of the firewall and does not depend on
 //! routing.
 
 mod destination_tables;
@@ -32,6 +32,7 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::sad::MAX_LEN_FOR_ONE_BATCH;
 
 use crate::config::NetworkConfig;
+use crate::nftables::Firewall;
 use destination_tables::TableParity;
 use kernel::RtnetlinkClient;
 use routing_plan::{
@@ -42,7 +43,7 @@ pub use error::NetworkError;
 pub use events::NetworkEvents;
 pub use handover::RoutingIdsInUse;
 pub use multicast::MulticastMirror;
-pub use stacked_interfaces::StackedInterface;
+pub use stacked_interfaces::StackedDevices;
 pub use tunnels::{check_interfaces, list_other_tunnels};
 
 /// Maximum number of `ip rule` entries. An update installs the new rules before it removes the old
@@ -74,6 +75,12 @@ pub async fn remove_stale_routing(config: &NetworkConfig) -> Result<(), NetworkE
         .await
 }
 
+/// Removes the TUN device left by a dead process. Does nothing if the device is missing or is not a
+/// TUN device.
+pub async fn remove_stale_tun_device(name: &str) -> Result<(), NetworkError> {
+    RtnetlinkClient::open()?.delete_tun(name).await
+}
+
 /// Returns the next-hop addresses of this host's routes. Requires a tokio runtime.
 pub async fn list_next_hops() -> Result<Vec<IpAddr>, NetworkError> {
     RtnetlinkClient::open()?.next_hops().await
@@ -83,6 +90,8 @@ pub async fn list_next_hops() -> Result<Vec<IpAddr>, NetworkError> {
 pub struct RoutingManager {
     kernel: RtnetlinkClient,
     params: RoutingParams,
+    /// The protected interfaces, without the devices that inherit their protection.
+    configured_interfaces: Vec<String>,
     preference: u32,
     /// Inputs of the last successful update. `None` if no update has completed or the last one
     /// failed.
@@ -128,21 +137,19 @@ impl RoutingManager {
     /// # Errors
     ///
     /// Returns a [`NetworkError`], for example if an interface does not exist.
-    pub async fn open(
-        config: &NetworkConfig,
-        interfaces: &[String],
-        tun: &str,
-    ) -> Result<Self, NetworkError> {
+    pub async fn open(config: &NetworkConfig, firewall: &Firewall) -> Result<Self, NetworkError> {
+        let interfaces = &firewall.interfaces;
         let kernel = RtnetlinkClient::open()?;
         kernel.interface_indices(interfaces).await?;
         Ok(Self {
             kernel,
             params: RoutingParams {
-                mark: config.mark,
+                mark: firewall.mark,
                 table: config.routing_table,
-                tun: tun.to_owned(),
+                tun: firewall.device.clone(),
                 interfaces: interfaces.to_vec(),
             },
+            configured_interfaces: interfaces.clone(),
             preference: config.rule_preference,
             applied_inputs: None,
             plan: RoutingPlan::default(),
@@ -367,12 +374,6 @@ impl RoutingManager {
         }
     }
 
-    /// Removes all of the member's rules and routes and restores the `rp_filter` settings.
-    pub async fn remove_routing(&mut self) -> Result<(), NetworkError> {
-        self.restore_rp_filters().await;
-        self.kernel.remove_member_routing(self.params.table).await
-    }
-
     /// Restores the original `rp_filter` settings but keeps the routing rules. After the TUN device
     /// is removed, those rules reject protected traffic.
     pub async fn restore_rp_filters(&mut self) {
@@ -382,12 +383,6 @@ impl RoutingManager {
                 tracing::debug!(device, %error, "cannot restore the reverse-path filter");
             }
         }
-    }
-
-    /// Removes the TUN device left by a dead process. Does nothing if the device is missing or is
-    /// not a TUN device.
-    pub async fn remove_stale_tun_device(&self) -> Result<(), NetworkError> {
-        self.kernel.delete_tun(&self.params.tun).await
     }
 
     /// Reads the host's network state and counts our installed rules and routes.

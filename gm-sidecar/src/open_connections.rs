@@ -12,7 +12,7 @@ mod sockets;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,64 +20,51 @@ use std::net::{IpAddr, SocketAddr};
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
-use crate::firewall::{
-    FirewallError, TableFamily, apply_nft_script, family_keywords, format_delete_table_script,
-    has_table, remove_table,
-};
-use crate::netfilter::conntrack;
-use crate::netfilter::set_elements::{
-    ElementField, ElementValue, SetElementBatch, SetElementClient,
-};
+use crate::netfilter::layout::{Hook, PAUSED_CONNECTIONS_TABLE, TableId, TableName};
+use crate::netfilter::nft::{FirewallError, remove_table, replace_table};
+use crate::netfilter::set_elements::{SetElementBatch, SetElementClient, set_for_address};
 use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpConntrackEntry, TcpTuple};
+use crate::netfilter::{conntrack, has_table};
+use crate::nftables::family_keywords;
 pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::TcpSockets;
-
-/// Name of the nftables table that briefly blocks connections while their conntrack entries move
-/// from the node into the pod.
-const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
 
 /// Batch size for moving conntrack entries from the node into the pod. The connections in a batch
 /// are paused during the move.
 const MAX_PAUSED_CONNECTIONS: usize = 16;
 
-fn table_name(member: &str) -> String {
-    format!("getvpn_{member}_connections")
-}
-
-/// Adds the pod's open connections to its conntrack table, then enables conntrack.
+/// Adds the pod's open connections to its conntrack table, before and after `enable` installs a
+/// rule that enables conntrack.
 ///
 /// Without these entries, the kernel would treat the connections as new and apply Service DNAT and
 /// NetworkPolicies to them.
-pub(crate) fn start_connection_tracking(member: &str) -> io::Result<()> {
-    let name = table_name(member);
-    if has_table(TableFamily::Inet, &name) {
-        return Ok(());
+pub(crate) fn start_connection_tracking<T>(enable: impl FnOnce() -> T) -> T {
+    let mut added = BTreeSet::new();
+    let before = track_open_connections(&mut added);
+    let enabled = enable();
+    if let Err(error) = before.and_then(|()| track_open_connections(&mut added)) {
+        tracing::warn!(%error, "cannot track the connections that are already open; they may be reset");
     }
-    let (conntrack, mut added) = (ConntrackTable::open()?, BTreeSet::new());
-    let mut add_missing = || {
-        let TcpSockets { open, listening } = TcpSockets::list()?;
-        for outgoing in open {
-            if conntrack
-                .get(outgoing)?
-                .is_none_or(|it| !it.has_seen_reply())
-            {
-                let is_server = listening.contains(&outgoing.source.port());
-                let original = if is_server {
-                    outgoing.reversed()
-                } else {
-                    outgoing
-                };
-                conntrack.insert(original, original)?;
-                added.insert(outgoing);
-            }
+    enabled
+}
+
+fn track_open_connections(added: &mut BTreeSet<TcpTuple>) -> io::Result<()> {
+    let (conntrack, sockets) = (ConntrackTable::open()?, TcpSockets::list()?);
+    for outgoing in sockets.open {
+        if conntrack
+            .get(outgoing)?
+            .is_none_or(|it| !it.has_seen_reply())
+        {
+            let is_server = sockets.listening.contains(&outgoing.source.port());
+            let original = if is_server {
+                outgoing.reversed()
+            } else {
+                outgoing
+            };
+            conntrack.insert(original, original)?;
+            added.insert(outgoing);
         }
-        io::Result::Ok(())
-    };
-    add_missing()?;
-    // Add a no-op NAT chain, so that conntrack and NAT stay enabled in the pod.
-    let chain = "chain keep { type nat hook output priority -99; ct state new accept; }";
-    apply_nft_script(&format!("table inet {name} {{\n{chain}\n}}\n")).map_err(io::Error::other)?;
-    add_missing()?;
+    }
     // Remove the new conntrack entry of any socket that has closed in the meantime. Conntrack may
     // not have seen the connection close.
     for closed in added.difference(&TcpSockets::list()?.open) {
@@ -88,6 +75,21 @@ pub(crate) fn start_connection_tracking(member: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the addresses after NAT and the conntrack mark of each connection that can send data.
+pub(crate) fn list_on_wire() -> io::Result<BTreeMap<TcpTuple, u32>> {
+    let (conntrack, sockets) = (ConntrackTable::open()?, TcpSockets::list()?);
+    let describe = |socket| {
+        let entry = conntrack.get(socket)?;
+        Ok(entry.map_or((socket, 0), |it| (it.on_wire(socket), it.mark)))
+    };
+    sockets
+        .open
+        .into_iter()
+        .chain(sockets.closing)
+        .map(describe)
+        .collect()
+}
+
 /// Undoes [`start_connection_tracking`] when the pod leaves its groups.
 ///
 /// A member pod applies Service DNAT in its own network namespace. Conntrack stays enabled there if
@@ -96,15 +98,16 @@ pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError
     let is_needed = || {
         // Delete the conntrack entries of DNATed UDP flows. Each entry pins its flow to one Service
         // endpoint, and no member process will be left to delete stale entries.
-        conntrack::delete_matching(|outgoing, reply| {
-            outgoing.protocol == Some(Protocol::Udp) && outgoing.destination != reply.source
+        conntrack::delete_matching(|it| {
+            it.original.protocol == Some(Protocol::Udp)
+                && it.original.destination != it.reply.source
         })?;
         let open = TcpSockets::list()?.open;
         io::Result::Ok(connections_without_nat(open.iter().copied())?.len() < open.len())
     };
-    let name = table_name(member);
-    if has_table(TableFamily::Inet, &name) && !is_needed().unwrap_or(true) {
-        remove_table(TableFamily::Inet, &name)?;
+    let name = TableId::Connections.name(member);
+    if has_table(&name) && !is_needed().unwrap_or(true) {
+        remove_table(&name)?;
     }
     Ok(())
 }
@@ -125,7 +128,7 @@ pub(crate) fn connections_without_nat(
 /// Moves the DNAT entries of open Service connections from the node's conntrack table to the pod's.
 ///
 /// The node cannot translate encrypted packets, so the pod must apply DNAT itself. Call this in the
-/// pod's network namespace. Returns the Service connections for which no NAT entry was found.
+/// pod's network namespace. Returns the Service connections that could not be moved.
 ///
 /// Also disables the node's TCP window checks for all of the pod's connections. Encryption hides
 /// the TCP sequence numbers from the node. If a connection later returned to plaintext, its packets
@@ -155,10 +158,13 @@ pub(crate) fn take_over_node_nat(
             _ => node.disable_window_check(after_pod_nat)?,
         }
         match on_node.filter(|it| it.original == after_pod_nat && it.has_nat()) {
-            // The node masquerades this connection, so the server never sees the pod's address. The
-            // server therefore does not treat the pod as a group member, and the NAT entry can stay
-            // on the node.
-            Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {}
+            // The node masquerades this connection, which the pod cannot imitate. If it leads back
+            // into this pod, it reaches no other host and can stay.
+            Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {
+                if is_service && !addresses.contains(&entry.translated.destination.ip()) {
+                    unknown.push(outgoing);
+                }
+            }
             // Move the NAT entries of both Service and direct pod-to-pod connections. A direct
             // connection has a NAT entry if the node changed its source port to avoid a collision.
             Some(entry)
@@ -171,9 +177,10 @@ pub(crate) fn take_over_node_nat(
         }
     }
     if !movable.is_empty() {
-        apply_nft_script(&render_connection_pause_rules()).map_err(io::Error::other)?;
-        let moved = move_nat_entries(node, &pod, &movable);
-        remove_table(TableFamily::Inet, PAUSED_CONNECTIONS_TABLE).map_err(io::Error::other)?;
+        let table = TableName::inet(PAUSED_CONNECTIONS_TABLE);
+        replace_table(&table, &render_connection_pause_rules()).map_err(io::Error::other)?;
+        let moved = move_nat_entries(node, &pod, &table, &movable);
+        remove_table(&table).map_err(io::Error::other)?;
         moved?;
         tracing::info!(
             ?addresses,
@@ -191,33 +198,18 @@ pub(crate) fn take_over_node_nat(
 fn move_nat_entries(
     node: &ConntrackTable,
     pod: &ConntrackTable,
+    table: &TableName,
     connections: &[(TcpTuple, TcpTuple)],
 ) -> io::Result<()> {
     let mut writer = SetElementClient::default();
     for chunk in connections.chunks(MAX_PAUSED_CONNECTIONS) {
         let (mut pause, mut resume) = (SetElementBatch::default(), SetElementBatch::default());
-        for (
-            TcpTuple {
-                source,
-                destination,
-            },
-            _,
-        ) in chunk
-        {
-            let set = format!(
-                "paused_{}",
-                family_keywords(Family::from_address(source.ip())).1
-            );
-            let key = vec![
-                ElementField::Address(destination.ip()),
-                ElementField::Port(destination.port()),
-                ElementField::Port(source.port()),
-            ];
-            pause.add(set.clone(), key.clone(), ElementValue::None);
-            resume.add(set.clone(), key.clone(), ElementValue::None);
-            resume.delete(set, key);
+        for (outgoing, _) in chunk {
+            let set = set_for_address("paused", outgoing.source.ip());
+            pause.add_or_remove(set.clone(), outgoing.to_set_key(), true);
+            resume.add_or_remove(set, outgoing.to_set_key(), false);
         }
-        writer.commit(PAUSED_CONNECTIONS_TABLE, &pause)?;
+        writer.commit(&[(table, &pause)])?;
         for &(outgoing, after_pod_nat) in chunk {
             if let Some(TcpConntrackEntry { translated, .. }) =
                 node.get(after_pod_nat)?.filter(TcpConntrackEntry::is_open)
@@ -232,7 +224,7 @@ fn move_nat_entries(
                     .or_else(|_| node.disable_window_check(translated))?;
             }
         }
-        writer.commit(PAUSED_CONNECTIONS_TABLE, &resume)?;
+        writer.commit(&[(table, &resume)])?;
     }
     Ok(())
 }
@@ -243,19 +235,20 @@ fn move_nat_entries(
 /// because the node has already applied NAT. Each pause has a timeout, so connections resume even
 /// if the node agent dies.
 fn render_connection_pause_rules() -> String {
-    let mut text = format!(
-        "{}table inet {PAUSED_CONNECTIONS_TABLE} {{\n",
-        format_delete_table_script("inet", PAUSED_CONNECTIONS_TABLE)
+    let (mut text, output, input) = (
+        String::new(),
+        Hook::BEFORE_CONNTRACK_OUT,
+        Hook::BEFORE_CONNTRACK_IN,
     );
     for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(
             text,
             "set paused_{version} {{ type {version}_addr . inet_service . inet_service; timeout 10s; }}\n\
-             chain output_{version} {{ type filter hook output priority raw; \
+             chain output_{version} {{ {output} \
              {ip} daddr . tcp dport . tcp sport @paused_{version} drop; }}\n\
-             chain input_{version} {{ type filter hook prerouting priority raw; \
+             chain input_{version} {{ {input} \
              {ip} saddr . tcp sport . tcp dport @paused_{version} notrack; }}"
         );
     }
-    text + "}\n"
+    text
 }

@@ -30,11 +30,14 @@ use runtime::shutdown::{Shutdown, ShutdownTrigger};
 use crate::await_or_pending;
 use crate::config::{FailureMode, NetworkConfig};
 use crate::control::client;
-use crate::firewall::{Firewall, FirewallError, raw_sockets};
+use crate::feed::{Feed, PodInfo};
+use crate::kernel::{install_table, is_firewall_active};
 use crate::metrics::LatestReport;
+use crate::netfilter::layout::{Mark, TableId};
+use crate::netfilter::nft::FirewallError;
 use crate::network::remove_stale_routing;
+use crate::nftables::{Firewall, Rules};
 use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
-use crate::tables::{NftablesTables, PodInfo};
 use enrolment::Enrolment;
 use operator::OperatorClient;
 pub use trust::OperatorTrust;
@@ -181,42 +184,41 @@ impl PodEnvironment {
 /// # Errors
 ///
 /// Returns a [`PodError`]. Even then, a fail-close pod's traffic stays blocked.
-pub async fn install_initial_firewall(
-    pod_env: &PodEnvironment,
-) -> Result<(Firewall, TrafficPlan), PodError> {
+pub(crate) async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result<Rules, PodError> {
     let endpoint = read_endpoint(&pod_env.enrolment_dir);
     let firewall = Firewall {
-        member: pod_layout::MEMBER_NAME.to_owned(),
-        interfaces: pod_env.interfaces.clone(),
-        device: default_tun_device(),
-        mark: NetworkConfig::default().mark,
-        ike_ports: vec![pod_layout::IKE_PORT],
-        rekey_groups: Vec::new(),
         operator: endpoint.as_ref().ok().copied(),
         restrict_mark_to_ports: pod_env.on_node.as_ref().map(|_| BTreeSet::new()),
-        host_has_nat: false,
-        uplinks: Default::default(),
+        ..Firewall::new(
+            pod_layout::MEMBER_NAME,
+            &pod_env.interfaces,
+            &default_tun_device(),
+            Mark::own(None),
+            pod_layout::IKE_PORT,
+        )
     };
     // A running pod that joins a group gets a grace period, in which it may use plaintext while it
     // waits for keys. If firewall rules already exist, the pod joined earlier and its member
     // process is just restarting. The grace period does not apply in that case.
-    let is_joining = pod_env.was_running && matches!(firewall.is_active(), Ok(false));
+    let is_joining = pod_env.was_running && matches!(is_firewall_active(&firewall), Ok(false));
     let closed = pod_env.failure_mode == FailureMode::FailClosed && !is_joining;
     let plan = TrafficPlan::for_unregistered_member(closed, Vec::new());
+    let mut rules = Rules::new(firewall, plan);
     // Leave the firewall unchanged during a handover, because the previous member process is still
     // handling packets.
     if !pod_env.has_predecessor() {
-        runner::check_interfaces_and_install_firewall(&firewall, &plan).await?;
+        runner::check_interfaces_and_install_firewall(&mut rules).await?;
         // Remove routes left by a previous process. With those routes, reverse-path filtering would
         // drop the operator's responses.
         let removed = remove_stale_routing(&NetworkConfig::default()).await;
         removed.map_err(RunError::from)?;
-    }
-    if firewall.restrict_mark_to_ports.is_some() {
-        raw_sockets::block_raw_frames_on_interfaces(&firewall);
+        if rules.has(TableId::InterfaceFrames) {
+            // The reconciler reports a kernel that cannot filter packet sockets.
+            let _ = install_table(&rules, TableId::InterfaceFrames);
+        }
     }
     endpoint?;
-    Ok((firewall, plan))
+    Ok(rules)
 }
 
 /// Enrols with the operator, then runs the member until shutdown. The initial firewall rules must
@@ -225,26 +227,26 @@ pub async fn install_initial_firewall(
 /// # Errors
 ///
 /// On a [`PodError`], the firewall rules stay active.
-pub async fn run(
+pub(crate) async fn run(
     pod_env: PodEnvironment,
-    (mut firewall, mut plan): (Firewall, TrafficPlan),
+    mut rules: Rules,
     trigger: ShutdownTrigger,
     mut shutdown: Shutdown,
 ) -> Result<Option<Handover>, PodError> {
     let mut trust = pod_env.operator_trust.clone();
     trust.update_pins(&trust::load_saved_pins(&pod_env.state_dir));
     let on_node = pod_env.on_node.clone();
-    let operator =
-        OperatorClient::new(&pod_env.enrolment_dir, firewall.mark, trust).on_behalf_of_pod(on_node);
+    let operator = OperatorClient::new(&pod_env.enrolment_dir, rules.firewall.mark.value, trust)
+        .on_behalf_of_pod(on_node);
     let mut operator_address = operator.watch_operator_address();
     let latest = LatestReport::default();
-    let is_joining = pod_env.failure_mode == FailureMode::FailClosed && !plan.closed;
-    let tables = NftablesTables::new(PodInfo {
+    let is_joining = pod_env.failure_mode == FailureMode::FailClosed && !rules.plan.closed;
+    let feed = Feed::new(PodInfo {
         name: format!("{}/{}", pod_env.namespace, pod_env.name),
         uid_on_node: pod_env.on_node.as_ref().map(|it| it.pod.uid.clone()),
         is_joining,
     });
-    let mut enrolment = Enrolment::new(pod_env.clone(), operator, tables.clone(), latest.clone())?;
+    let mut enrolment = Enrolment::new(pod_env.clone(), operator, feed.clone(), latest.clone())?;
     let mut open_until = is_joining.then(|| runtime::clock::now() + PLAINTEXT_GRACE_PERIOD);
     let first = {
         let mut first = std::pin::pin!(enrolment.fetch_initial_config());
@@ -253,14 +255,14 @@ pub async fn run(
                 first = &mut first => break first?,
                 Ok(()) = operator_address.changed() => {
                     let operator = *operator_address.borrow_and_update();
-                    if firewall.operator != operator {
-                        firewall.operator = operator;
-                        firewall.install(&plan)?;
+                    if rules.firewall.operator != operator {
+                        rules.firewall.operator = operator;
+                        install_table(&rules, TableId::Firewall)?;
                     }
                 }
                 () = await_or_pending(open_until.map(|at| tokio::time::sleep_until(at.into()))) => {
-                    (open_until, plan) = (None, TrafficPlan::for_unregistered_member(true, Vec::new()));
-                    firewall.install(&plan)?;
+                    (open_until, rules.plan) = (None, TrafficPlan::for_unregistered_member(true, Vec::new()));
+                    install_table(&rules, TableId::Firewall)?;
                 }
                 () = shutdown.wait() => return Ok(None),
             }
@@ -273,23 +275,22 @@ pub async fn run(
         },
         None => RunOptions::default(),
     };
-    options.open_until = match is_joining && tables.is_inbound_only_in_all_groups() {
+    options.open_until = match is_joining && feed.is_inbound_only_in_all_groups() {
         true => Some(runtime::clock::now() + MIGRATION_PLAINTEXT_GRACE_PERIOD),
         false => open_until,
     };
     let (sender, updates) = tokio::sync::mpsc::channel(1);
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(enrolment.watch_config(sender));
-    tasks.spawn(tables.clone().run_timers());
-    tasks.spawn(tables.clone().run_flow_monitor());
+    tasks.spawn(feed.clone().run_timers());
+    tasks.spawn(feed.clone().run_flow_monitor());
     let inputs = RunnerInputs {
         updates,
         latest,
         operator: Some(operator_address),
-        tables,
+        feed,
     };
-    let installed = (firewall, plan);
-    let result = runner::run(first.config, installed, options, inputs, trigger, shutdown).await;
+    let result = runner::run(first.config, rules, options, inputs, trigger, shutdown).await;
     tasks.shutdown().await;
     Ok(result?)
 }

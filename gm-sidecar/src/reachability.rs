@@ -16,7 +16,7 @@ use nix::net::if_::if_nametoindex;
 use serde::Serialize;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use crate::firewall::FirewallError;
+use crate::netfilter::nft::FirewallError;
 use plaintext_counter::PlaintextCounter;
 
 /// Payload that identifies our probe datagrams.

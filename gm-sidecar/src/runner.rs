@@ -5,7 +5,6 @@
 //! the firewall rules active.
 
 mod drop_log;
-mod enforcement;
 mod event_log;
 mod handover;
 mod monitoring;
@@ -13,36 +12,36 @@ mod reconfiguration;
 mod reporting;
 mod start;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use gm_core::data_plane::Direction;
-use gm_core::member::{GroupMember, GroupSettings, Membership};
+use gm_core::member::{GroupMember, GroupSettings, Membership, TrafficPlan};
 use runtime::health::Health;
 use runtime::shutdown::Shutdown;
 use runtime::{clock, entropy};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::await_or_pending;
 use crate::clone_detection::CloneDetector;
 use crate::config::Config;
 use crate::control::Command;
 use crate::datapath::{Handle, UnknownSpi};
-use crate::firewall::Firewall;
+use crate::feed::Feed;
 use crate::ike::{IkeSockets, ReceivedDatagram, RekeyMulticastGroup};
+use crate::kernel::{Kernel, KernelError, ReconcilerHandle, remove_kernel_state};
 use crate::metrics::LatestReport;
-use crate::network::{NetworkError, RoutingManager};
-use crate::tables::{self, NftablesTables};
-use crate::{await_or_pending, network_policies};
+use crate::network::{MulticastMirror, RoutingManager};
 use drop_log::DropLogLimiter;
-use enforcement::PolicyEnforcer;
 use event_log::EventLog;
-use monitoring::{KernelEvents, TICK_INTERVAL};
+use monitoring::TICK_INTERVAL;
 
 pub use handover::{Handover, HandoverState};
-pub(crate) use start::check_interfaces_and_install_firewall;
-pub use start::{RunError, install_fallback_firewall, install_initial_firewall, run};
+pub use start::RunError;
+pub(crate) use start::{
+    check_interfaces_and_install_firewall, install_fallback_firewall, install_initial_firewall, run,
+};
 
 /// Number of timer ticks allowed for draining the TUN device.
 ///
@@ -94,8 +93,7 @@ pub struct RunnerInputs {
     /// The operator's current address, which the firewall must allow. `None` if the member does not
     /// run for a pod.
     pub operator: Option<watch::Receiver<Option<SocketAddr>>>,
-    /// The nftables tables of member addresses and Services, filled from the operator's updates.
-    pub tables: NftablesTables,
+    pub feed: Feed,
 }
 
 /// State of a running member.
@@ -103,19 +101,16 @@ struct Runner {
     config: Config,
     member: GroupMember,
     ike: IkeSockets,
+    /// Used only for queries. The reconciler writes the routes.
     network: RoutingManager,
-    enforcement: PolicyEnforcer,
-    tables: NftablesTables,
-    /// Whether the installed NetworkPolicy rules differ from the configuration.
-    policies_outdated: bool,
-    /// Packets that NetworkPolicies dropped, by reason, as of the last poll.
-    policy_drops: BTreeMap<String, u64>,
-    kernel_events: KernelEvents,
+    kernel: Kernel,
+    feed: Feed,
+    /// Indices of the protected interfaces.
+    interfaces: Vec<u32>,
+    multicast: MulticastMirror,
     operator: Option<watch::Receiver<Option<SocketAddr>>>,
     data_path: Handle,
     event_log: EventLog,
-    /// Protected interfaces that do not support multicast.
-    without_multicast: Vec<String>,
     /// Countdown that starts when a policy change switches flows to plaintext. Until it reaches
     /// zero, packets still queued in the TUN device are encrypted as before.
     drain_ticks: u8,
@@ -131,37 +126,32 @@ struct Runner {
 impl Runner {
     async fn run_event_loop(
         &mut self,
+        reconciler: &mut ReconcilerHandle,
         mut unknown_spis: Option<mpsc::Receiver<UnknownSpi>>,
         mut commands: mpsc::Receiver<Command>,
         mut updates: mpsc::Receiver<ConfigUpdate>,
         mut shutdown: Shutdown,
-    ) -> Result<(), NetworkError> {
+    ) -> Result<(), KernelError> {
         let mut clone_detector = CloneDetector::open();
-        // Install the fail-close routes right away, in case another process removes the firewall
-        // rules.
-        self.check_network().await;
         let mut ticks: u64 = 0;
         let mut ticker = tokio::time::interval(TICK_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             self.process_outputs().await;
-            if let Some(gone) = self.enforcement.device_gone.take() {
-                return Err(gone);
-            }
             let due = self.member.poll_timeout().map(|(at, _)| at);
             let due = due.into_iter().chain(self.enforce_at).min();
             let unknown = unknown_spis.as_mut().map(mpsc::Receiver::recv);
             tokio::select! {
                 () = shutdown.wait() => return Ok(()),
-                kernel_event = self.kernel_events.next_event() => self.handle_kernel_event(kernel_event).await,
+                result = reconciler.exited() => return result.map(drop),
                 clone_event = clone_detector.next() => {
                     clone_event.notify_member(&mut self.member);
                     self.install_data_plane();
                 }
                 datagram = self.ike.receive() => self.handle_datagram(&datagram),
                 Some(unknown) = await_or_pending(unknown) => self.handle_unknown_spi(&unknown),
-                Some(command) = commands.recv() => self.handle_command(command),
-                Some(update) = updates.recv() => self.reconfigure(update),
+                Some(command) = commands.recv() => self.handle_command(command, reconciler).await,
+                Some(update) = updates.recv() => self.reconfigure(update).await,
                 () = sleep_until(due) => {
                     self.member.handle_timeout(clock::now(), &mut entropy::fill);
                 }
@@ -194,10 +184,10 @@ impl Runner {
         );
     }
 
-    fn handle_command(&mut self, command: Command) {
+    async fn handle_command(&mut self, command: Command, reconciler: &ReconcilerHandle) {
         match command {
             Command::Status(reply) => {
-                self.enforcement.refresh_counters();
+                reconciler.read_statistics().await;
                 drop(reply.send(self.build_status_report()));
             }
             Command::Reregister {
@@ -226,8 +216,7 @@ impl Runner {
             if self.member.take_changed_flag() {
                 self.schedule_policy_update();
             }
-            let due = self.enforce_at.is_some_and(|at| at <= clock::now());
-            if due || self.enforcement.firewall_stale {
+            if self.enforce_at.is_some_and(|at| at <= clock::now()) {
                 self.enforce_at = None;
                 self.apply_policy_and_keys().await;
             }
@@ -291,8 +280,10 @@ impl Runner {
     fn schedule_policy_update(&mut self) {
         let now = clock::now();
         if self
-            .enforcement
-            .can_defer_firewall_update(&self.member.build_traffic_plan())
+            .kernel
+            .desired_rules()
+            .plan
+            .can_delay_switch_to(&self.member.build_traffic_plan())
         {
             self.install_data_plane();
             self.enforce_at = Some(now + KERNEL_UPDATE_BATCH_DELAY);
@@ -301,46 +292,52 @@ impl Runner {
         }
     }
 
-    /// Applies the state machine's policy and keys to the data path, the routes and the firewall.
-    async fn apply_policy_and_keys(&mut self) {
+    /// Returns the policy for the kernel, and adds what it needs from the feed.
+    fn prepare_policy(&mut self) -> TrafficPlan {
         let mut plan = self.member.build_traffic_plan();
-        let rekey_groups = self.join_rekey_groups();
-        let mut control_ports = self.ike.ports();
-        control_ports.extend(rekey_groups.iter().map(SocketAddr::port));
-        if !self.tables.install_member_addresses(&plan, control_ports) {
-            // The firewall recognizes member-to-member traffic by an nftables set of member
-            // addresses. That set could not be installed, so fail closed and retry later.
+        if !self.feed.prepare_policy(&plan) {
             plan.closed = true;
             self.enforce_at = Some(clock::now() + KERNEL_UPDATE_BATCH_DELAY);
         }
-        // Choose an update order that drops no packets. To start encrypting a flow, update the data
-        // path, then the routes, then the firewall. To stop encrypting it, use the reverse order.
-        let loosens = self.enforcement.switches_flows_to_plaintext(&plan);
-        let firewall_first = plan.closed || loosens;
-        if firewall_first {
-            self.enforcement
-                .update_firewall(plan.clone(), &rekey_groups);
-        }
-        if loosens {
-            self.enforcement.set_routes(&plan, &mut self.network).await;
-        }
-        // If flows switched to plaintext, keep encrypting for a few ticks. Some of their packets
-        // may still be queued in the TUN device.
+        plan
+    }
+
+    /// Applies the state machine's policy and keys to the data path, the routes and the firewall.
+    ///
+    /// This waits for the kernel, because the acknowledgement of a rekey confirms its policy.
+    async fn apply_policy_and_keys(&mut self) {
+        let (plan, rekey_groups) = (self.prepare_policy(), self.join_rekey_groups());
+        // The data path must be able to encrypt a flow for as long as routes lead it there.
+        let loosens = self
+            .kernel
+            .desired_rules()
+            .plan
+            .may_downgrade_to_plaintext(&plan);
         self.drain_ticks = if loosens && !plan.closed {
             TUN_DRAIN_TICKS
         } else {
             0
         };
-        self.install_data_plane();
         if !loosens {
-            self.enforcement.set_routes(&plan, &mut self.network).await;
+            self.install_data_plane();
         }
-        if !firewall_first {
-            self.enforcement
-                .update_firewall(plan.clone(), &rekey_groups);
+        if self
+            .kernel
+            .update_rules(|it| (it.plan, it.firewall.rekey_groups) = (plan.clone(), rekey_groups))
+        {
+            self.kernel.reconciled().await;
         }
-        self.tables
-            .finish_policy_update(&plan, self.data_path.tun_mtu().into());
+        if loosens {
+            self.install_data_plane();
+        }
+        self.multicast.set_policy(&plan);
+        self.multicast.sync_memberships();
+        if self.kernel.status().applied.is_some() {
+            self.feed
+                .finish_policy(&plan, self.data_path.tun_mtu().into());
+        } else {
+            self.enforce_at = Some(clock::now() + KERNEL_UPDATE_BATCH_DELAY);
+        }
         self.block_readiness_if("keys", "no keys for group", |group| !group.has_keys());
         let waiting = "waiting until running members switch to the new keys of group";
         self.block_readiness_if(
@@ -387,7 +384,7 @@ impl Runner {
         });
         let groups = RekeyMulticastGroup::merge(desired);
         self.ike
-            .set_rekey_multicast_groups(&groups, &self.enforcement.interfaces);
+            .set_rekey_multicast_groups(&groups, &self.interfaces);
         groups.iter().map(|group| group.address).collect()
     }
 
@@ -412,7 +409,11 @@ impl Runner {
 
     /// Leaves the groups and stops the data path. Keeps the firewall rules unless `remove_firewall`
     /// is set.
-    async fn shutdown(mut self, remove_firewall: bool) -> Result<(), RunError> {
+    async fn shutdown(
+        mut self,
+        reconciler: ReconcilerHandle,
+        remove_firewall: bool,
+    ) -> Result<(), RunError> {
         let now = clock::now();
         let mut leaving = false;
         for membership in self.member.memberships_mut() {
@@ -429,16 +430,11 @@ impl Runner {
                 }
             }
         }
-        if remove_firewall {
-            self.network.remove_routing().await?;
-        } else {
-            self.network.restore_rp_filters().await;
-        }
+        reconciler.stop(false).await?;
         self.data_path.shutdown();
         if remove_firewall {
-            network_policies::remove_rules(&self.config.name)?;
-            Firewall::remove(&self.config.name)?;
-            tables::remove_nftables_tables(&self.config.name)?;
+            let config = &self.config;
+            remove_kernel_state(&config.name, &config.network, &config.tun_device).await?;
         } else {
             tracing::info!("the firewall rules stay active; `gm-sidecar cleanup` removes them");
         }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::{EncodedMessage, JoinRequest, MigrationStep, Request, Response};
-use gm_core::feed::{GroupReplica, LEARNED_MEMBER_TIMEOUT, Relay, RelayOutput};
+use gm_core::feed::{GroupReplica, LEARNED_MEMBER_TIMEOUT, Peer, Relay, RelayOutput};
 use operator_core::feed::{
     ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
 };
@@ -21,7 +21,7 @@ const NAMESPACE: &str = "shop";
 const NODES: usize = 2;
 const STEP_DURATION: Duration = Duration::from_millis(50);
 /// The numbers of steps with faults (60 s) and without (45 s). Recovery must cover a stall of up to
-/// 20 s, plus the 15 s for which an address is retained after a snapshot.
+/// 20 s.
 const FAULTY_STEPS: usize = 1200;
 const RECOVERY_STEPS: usize = 900;
 
@@ -54,6 +54,8 @@ struct Pod {
     has_joined: bool,
     replica: GroupReplica,
     learned: BTreeMap<IpAddr, Instant>,
+    /// Every address that has been on this pod's roster.
+    seen: BTreeSet<IpAddr>,
 }
 
 struct RosterSimulation {
@@ -96,8 +98,19 @@ pub fn run(seed: u64, bug: Option<RosterBug>) -> Result<usize, String> {
     }
     let all: BTreeSet<IpAddr> = simulation.pods.iter().map(|it| it.address).collect();
     for pod in &simulation.pods {
+        // The run is shorter than the block of a former member's address.
+        if let Some(to) = pod
+            .seen
+            .iter()
+            .find(|it| pod.replica.peer(**it) < Some(Peer::Former))
+        {
+            return Err(format!(
+                "seed {seed}: {} forgot the former member {to}",
+                pod.address
+            ));
+        }
         if !pod.replica.is_known_to_all_members()
-            || pod.replica.members().collect::<BTreeSet<_>>() != all
+            || pod.replica.group_state().is_none_or(|it| it.members != all)
         {
             return Err(format!("seed {seed}: {} has not recovered", pod.address));
         }
@@ -186,6 +199,7 @@ impl RosterSimulation {
             has_joined: false,
             replica: GroupReplica::default(),
             learned: BTreeMap::new(),
+            seen: BTreeSet::new(),
         });
         self.connect_pod(self.pods.len() - 1);
     }
@@ -289,6 +303,8 @@ impl RosterSimulation {
                 if pod.replica.handle_response(response, self.now).is_none() {
                     continue;
                 }
+                pod.seen
+                    .extend(pod.replica.group_state().iter().flat_map(|it| &it.members));
                 pod.stream.requests.push_back(Request::Ack);
                 if !std::mem::replace(&mut pod.has_joined, true) {
                     pod.stream.requests.push_back(Request::Join(JoinRequest {
@@ -329,7 +345,7 @@ impl RosterSimulation {
                     .is_some_and(|until| self.now < *until);
                 if from.address != to.address
                     && !is_learned
-                    && !from.replica.contains_member(to.address)
+                    && from.replica.peer(to.address) < Some(Peer::Former)
                 {
                     return Err(format!(
                         "{} sends unencrypted traffic to {}",

@@ -71,7 +71,7 @@ impl DropSource {
 
 /// A table of the source addresses of recently dropped packets. It holds at most
 /// [`MAX_DROP_SOURCES_PER_GROUP`] entries per group.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct DropSourceTable(Vec<DropSource>);
 
 impl Default for DropSourceTable {

@@ -8,9 +8,11 @@
 mod relay;
 mod replica;
 mod service_dnat;
+mod shared_map;
 mod traffic_report;
 
 pub use relay::{Relay, RelayOutput};
-pub use replica::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, ReplicaChanges};
-pub use service_dnat::{DnatChange, DnatTable, ServiceFrontend};
+pub use replica::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer, ReplicaChanges};
+pub use service_dnat::{DnatEntry, DnatTable, ServiceFrontend};
+pub use shared_map::SharedMap;
 pub use traffic_report::{ProbeTracker, report_unencrypted_flows};

@@ -8,12 +8,13 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crds::member_config::{
-    FailureMode, FlowEntry, GroupConfig, IkeConfig, LocalBypass, NetworkConfig, check_interface,
-    check_name, default_tun_device,
+    FailureMode, FlowEntry, GroupConfig, IkeConfig, LocalBypass, check_interface, check_name,
+    default_tun_device,
 };
 
-use super::build_selectors;
-use crate::firewall::Firewall;
+use super::{ExplicitNetwork, build_selectors};
+use crate::netfilter::layout::Mark;
+use crate::nftables::Firewall;
 
 /// Firewall rules for a member whose configuration is invalid.
 #[derive(Debug)]
@@ -61,26 +62,15 @@ impl FallbackRules {
             plaintext.clear();
         }
         let plaintext = build_selectors(&plaintext);
-        let firewall = Firewall {
-            member: name,
-            interfaces: deserialize_field(&fields, "interfaces").unwrap_or_default(),
-            device: deserialize_field(&fields, "tunDevice")
-                .filter(|device: &String| check_interface("tunDevice", device).is_ok())
-                .unwrap_or_else(default_tun_device),
-            mark: deserialize_field(&fields, "network")
-                .unwrap_or_else(NetworkConfig::default)
-                .mark,
-            ike_ports: vec![
-                deserialize_field(&fields, "ike")
-                    .unwrap_or_else(IkeConfig::default)
-                    .port,
-            ],
-            rekey_groups: Vec::new(),
-            operator: None,
-            restrict_mark_to_ports: None,
-            host_has_nat: false,
-            uplinks: Default::default(),
-        };
+        let interfaces: Vec<String> = deserialize_field(&fields, "interfaces").unwrap_or_default();
+        let device = deserialize_field(&fields, "tunDevice")
+            .filter(|device: &String| check_interface("tunDevice", device).is_ok())
+            .unwrap_or_else(default_tun_device);
+        let network: Option<ExplicitNetwork> = deserialize_field(&fields, "network");
+        // Zero is invalid, and would exempt every unmarked packet.
+        let mark = Mark::own(network.and_then(|it| it.mark).filter(|it| *it != 0));
+        let ike: IkeConfig = deserialize_field(&fields, "ike").unwrap_or_default();
+        let firewall = Firewall::new(&name, &interfaces, &device, mark, ike.port);
         Some(Self {
             firewall,
             plan: TrafficPlan::for_unregistered_member(closed, plaintext),
@@ -132,7 +122,7 @@ groups:
             let fallback = FallbackRules::parse(&FILE.replace(right, wrong)).expect("a name");
             assert_eq!(fallback.firewall.member, "edge");
             assert_eq!(fallback.firewall.interfaces, ["eth0", "eth1"], "{wrong}");
-            assert_eq!(fallback.firewall.mark, 9, "{wrong}");
+            assert_eq!(fallback.firewall.mark, Mark::own(Some(9)), "{wrong}");
             assert!(fallback.plan.closed);
             let ports: Vec<_> = fallback
                 .plan

@@ -37,6 +37,17 @@ fn accepts_valid_file_and_applies_defaults() {
 }
 
 #[test]
+fn only_an_explicit_mark_uses_all_bits() {
+    for (network, mask) in [("{routingTable: 900}", 0xfff), ("{mark: 71}", u32::MAX)] {
+        let config = Config::parse(
+            &format!("{GOOD}\nnetwork: {network}\n"),
+            Path::new("m.yaml"),
+        );
+        assert_eq!(config.expect("valid").mark, Mark { value: 0x47, mask });
+    }
+}
+
+#[test]
 fn parses_local_interface_and_nat_traversal() {
     let text = GOOD
         .replace(

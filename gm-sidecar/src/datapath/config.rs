@@ -7,11 +7,6 @@ use gm_core::sad::QueueCount;
 /// Data path settings that are fixed for the lifetime of the process.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Member name, used in the names of kernel objects.
-    pub member: String,
-    /// Interfaces on which inbound raw ESP bypasses the IP stack. An empty list disables this fast
-    /// path.
-    pub interfaces: Vec<String>,
     /// Name of the TUN device to create.
     pub tun_name: String,
     /// MTU of the interface that carries ESP, in bytes. The TUN MTU is derived by subtracting the
@@ -40,8 +35,6 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            member: "member".to_owned(),
-            interfaces: Vec::new(),
             tun_name: "getvpn0".to_owned(),
             link_mtu: 1500,
             mark: 0,

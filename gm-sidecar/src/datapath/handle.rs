@@ -151,8 +151,7 @@ impl Handle {
         let shared = Arc::new(shared);
         let (unknown_sender, unknown_receiver) = mpsc::channel(16);
         let (ike_sender, ike_receiver) = mpsc::channel(IKE_QUEUE_LEN);
-        let interfaces = if config.raw { &*config.interfaces } else { &[] };
-        let fast_path = RxFastPath::new(&config.member, interfaces, config.mark, sockets.clone());
+        let fast_path = RxFastPath::new(sockets.clone());
         let mut handle = Self {
             shared: Arc::clone(&shared),
             provider,
@@ -252,6 +251,11 @@ impl Handle {
         )
     }
 
+    /// Returns the raw ESP flows that nftables should divert from the IP stack.
+    pub(crate) fn fast_path_flows(&self) -> std::collections::BTreeSet<crate::nftables::EspFlow> {
+        self.fast_path.flows(runtime::clock::now())
+    }
+
     /// Returns the descriptors of the TUN device and the sockets.
     pub fn fds(&self) -> &DatapathFds {
         &self.fds
@@ -260,10 +264,6 @@ impl Handle {
     /// Atomically replaces the active rules and SAs, and adjusts the TUN MTU to their ESP overhead.
     /// Fails without changing anything if `data_plane` is inconsistent.
     pub fn install(&self, data_plane: DataPlane) -> Result<(), InstallError> {
-        let mut associations = data_plane.associations.iter();
-        if associations.any(|sa| sa.encapsulation == Encapsulation::Raw) {
-            self.fast_path.remove_stale_rules();
-        }
         // Hold this lock until the function returns, so that concurrent `install` calls are
         // serialized.
         let mut registry = lock(&self.registry);
@@ -441,6 +441,5 @@ impl Drop for Handle {
                 tracing::error!("a packet thread panicked");
             }
         }
-        self.fast_path.shutdown();
     }
 }

@@ -252,7 +252,7 @@ mod tests {
     use super::*;
     use crate::datapath::Config;
     use crate::datapath::sockets::Sockets as EspSockets;
-    use crate::firewall::run_nft;
+    use crate::netfilter::nft::apply_nft_script;
     use crate::test_support::test_netns::{in_new_netns, ip};
 
     const ROUTE: Route = Route {
@@ -336,7 +336,7 @@ mod tests {
 
             // Packets that third-party rules modify must keep using the IP stack.
             let rules = "table ip t { chain c { type filter hook postrouting priority 0; ip ttl set 9; }; }";
-            run_nft(&["-f", "-"], rules).expect("nft");
+            apply_nft_script(rules).expect("nft");
             ip("route add 198.51.100.0/24 dev eth0");
             for _ in 0..2 {
                 let (used_stack, changed) = exchange();

@@ -15,7 +15,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::config::{Config, StartError};
 use super::steering::RxSocket;
 use super::{steering, sys};
-use crate::firewall::fast_path_mark;
+use crate::netfilter::layout::Mark;
 
 /// Socket receive buffer size in bytes, large enough to avoid drops while the receive thread
 /// sleeps.
@@ -201,7 +201,11 @@ impl Sockets {
     ) -> io::Result<()> {
         let share = (queue, queues, sender_id_bits);
         self.sockets_for_receiving().try_for_each(|source| {
-            steering::attach_steering_filters(&source, fast_path_mark(self.mark), share)
+            steering::attach_steering_filters(
+                &source,
+                Mark::own(Some(self.mark)).fast_path().value,
+                share,
+            )
         })
     }
 
@@ -310,7 +314,9 @@ fn open_raw(config: &Config, family: Family) -> io::Result<Socket> {
 fn open_fast_path_socket(config: &Config) -> io::Result<Socket> {
     // Use protocol 0, so that the socket receives nothing until `enable_fast_path` binds it.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
-    socket.attach_filter(&steering::build_fwmark_filter(fast_path_mark(config.mark)))?;
+    socket.attach_filter(&steering::build_fwmark_filter(
+        Mark::own(Some(config.mark)).fast_path().value,
+    ))?;
     set_receive_buffer(&socket)?;
     Ok(socket)
 }

@@ -56,7 +56,7 @@ pub(super) async fn validate_interfaces(config: &Config) -> Result<(), String> {
             unsuitable @ (NetworkError::Stacked { .. } | NetworkError::EncryptingTunnel { .. }),
         ) => Err(unsuitable.to_string()),
         // Ignore netlink errors, because they do not mean that the configuration is invalid.
-        Ok(()) | Err(_) => Ok(()),
+        Ok(_) | Err(_) => Ok(()),
     }
 }
 

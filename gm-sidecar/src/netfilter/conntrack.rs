@@ -1,9 +1,9 @@
-//! Bulk deletion of conntrack entries.
+//! Bulk changes to conntrack entries.
 
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
+use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
 };
@@ -20,10 +20,20 @@ pub(crate) struct ConntrackTuple {
     pub(crate) destination: Option<IpAddr>,
     pub(crate) source_port: Option<u16>,
     pub(crate) destination_port: Option<u16>,
-    /// Whether conntrack has seen a reply packet (`IPS_SEEN_REPLY`). Always `false` in the tuple
-    /// for the original direction.
-    pub(crate) seen: bool,
 }
+
+#[derive(Default)]
+pub(crate) struct ConntrackEntry {
+    pub(crate) original: ConntrackTuple,
+    pub(crate) reply: ConntrackTuple,
+    pub(crate) has_seen_reply: bool,
+    pub(crate) mark: u32,
+    /// The original tuple as the kernel sent it, which identifies the entry.
+    key: Vec<Tuple>,
+}
+
+/// From `linux/netfilter/nfnetlink_conntrack.h`.
+const CTA_MARK_MASK: u16 = 21;
 
 impl ConntrackTuple {
     pub(super) fn parse(tuples: &[Tuple]) -> Self {
@@ -48,28 +58,44 @@ impl ConntrackTuple {
     }
 }
 
-/// Deletes stale conntrack entries and returns how many were found. `is_stale` receives each
-/// entry's original and reply tuples.
-pub(crate) fn delete_matching(
-    is_stale: impl Fn(&ConntrackTuple, &ConntrackTuple) -> bool,
+/// Deletes the matching entries and returns their number.
+pub(crate) fn delete_matching(matches: impl Fn(&ConntrackEntry) -> bool) -> io::Result<usize> {
+    change_matching(matches, |key| ConntrackMessage::Delete(vec![key]))
+}
+
+/// Clears `bits` in the mark of the matching entries and returns their number.
+pub(crate) fn clear_mark(
+    bits: u32,
+    matches: impl Fn(&ConntrackEntry) -> bool,
+) -> io::Result<usize> {
+    let clear = |key| {
+        let mask = DefaultNla::new(CTA_MARK_MASK, bits.to_be_bytes().into());
+        ConntrackMessage::New(vec![
+            key,
+            ConntrackAttribute::CtaMark(0),
+            ConntrackAttribute::Other(mask),
+        ])
+    };
+    change_matching(|entry| entry.mark & bits != 0 && matches(entry), clear)
+}
+
+fn change_matching(
+    matches: impl Fn(&ConntrackEntry) -> bool,
+    change: impl Fn(ConntrackAttribute) -> ConntrackMessage,
 ) -> io::Result<usize> {
     let socket = connect()?;
     let dump = ConntrackMessage::Get(Vec::new());
     send(&socket, NetfilterProtoFamily::Unspec, dump, NLM_F_DUMP)?;
-    let mut stale = Vec::new();
+    let mut found = Vec::new();
     receive(&socket, |message| {
-        if let Some((original, reply)) = parse_tuples(message)
-            && let original_tuple = ConntrackTuple::parse(&original)
-            && let Some(source) = original_tuple.source
-            && is_stale(&original_tuple, &reply)
-        {
-            stale.push((source, original));
+        if let Some(entry) = parse_entry(message).filter(&matches) {
+            found.extend(entry.original.source.map(|source| (source, entry.key)));
         }
     })?;
-    let count = stale.len();
-    for (source, original) in stale {
-        let delete = ConntrackMessage::Delete(vec![ConntrackAttribute::CtaTupleOrig(original)]);
-        send(&socket, to_netfilter_family(source), delete, NLM_F_ACK)?;
+    let count = found.len();
+    for (source, key) in found {
+        let request = change(ConntrackAttribute::CtaTupleOrig(key));
+        send(&socket, to_netfilter_family(source), request, NLM_F_ACK)?;
         match receive::<NetfilterMessage>(&socket, drop) {
             // Ignore `NotFound`: the conntrack entry has expired since the dump.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -79,23 +105,24 @@ pub(crate) fn delete_matching(
     Ok(count)
 }
 
-/// Extracts the raw original tuple and the parsed reply tuple from a conntrack message.
-fn parse_tuples(message: NetfilterMessage) -> Option<(Vec<Tuple>, ConntrackTuple)> {
+fn parse_entry(message: NetfilterMessage) -> Option<ConntrackEntry> {
     let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
         return None;
     };
-    let (mut original, mut reply, mut seen) = (None, None, false);
+    let mut entry = ConntrackEntry::default();
     for attribute in attributes {
         match attribute {
-            ConntrackAttribute::CtaTupleOrig(tuples) => original = Some(tuples),
-            ConntrackAttribute::CtaTupleReply(tuples) => {
-                reply = Some(ConntrackTuple::parse(&tuples))
+            ConntrackAttribute::CtaTupleOrig(tuples) => entry.key = tuples,
+            ConntrackAttribute::CtaTupleReply(it) => entry.reply = ConntrackTuple::parse(&it),
+            ConntrackAttribute::CtaStatus(it) => {
+                entry.has_seen_reply = it.contains(Status::SeenReply)
             }
-            ConntrackAttribute::CtaStatus(status) => seen = status.contains(Status::SeenReply),
+            ConntrackAttribute::CtaMark(mark) => entry.mark = mark,
             _ => {}
         }
     }
-    Some((original?, ConntrackTuple { seen, ..reply? }))
+    entry.original = ConntrackTuple::parse(&entry.key);
+    Some(entry)
 }
 
 pub(super) fn to_netfilter_family(address: IpAddr) -> NetfilterProtoFamily {

@@ -3,10 +3,11 @@
 //! Small changes go to the kernel directly over netlink. Running `nft` would take milliseconds, and
 //! it gets slower as the table grows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP};
@@ -20,6 +21,7 @@ use netlink_packet_netfilter::{
 };
 use netlink_sys::Socket;
 
+use super::layout::TableName;
 use crate::netlink;
 
 /// nfnetlink subsystem ID of nftables. Used in the messages that begin and end a batch.
@@ -40,6 +42,7 @@ pub(crate) enum ElementField {
     Port(u16),
     /// An index produced by the nftables `numgen` (number generator) expression.
     Index(u32),
+    Spi(u32),
 }
 
 /// The value of an nftables map element.
@@ -75,21 +78,52 @@ impl SetElementBatch {
         self.0.push(ElementChange { set, key, value });
     }
 
-    /// Adds `address` to an nftables set if `present` is true, and removes it otherwise. The set is
-    /// `<name>_ipv4` or `<name>_ipv6`. Idempotent.
-    pub(crate) fn add_or_remove_address(&mut self, name: &str, address: IpAddr, present: bool) {
-        let suffix = if address.is_ipv4() { "_ipv4" } else { "_ipv6" };
-        let set = || [name, suffix].concat();
-        let key = || vec![ElementField::Address(address)];
-        self.add(set(), key(), ElementValue::None);
+    /// Adds `key` to a set if `present` is true, and removes it otherwise. Idempotent.
+    pub(crate) fn add_or_remove(&mut self, set: String, key: Vec<ElementField>, present: bool) {
+        self.add(set.clone(), key.clone(), ElementValue::None);
         if !present {
-            self.delete(set(), key());
+            self.delete(set, key);
         }
     }
 
-    /// Builds the batch's netlink messages, each with its flags. A message either adds or deletes
-    /// elements of one set. Changes to the same element keep their order.
-    fn to_netlink_messages(&self, table: &str) -> Vec<(NfTablesMessage, u16)> {
+    pub(crate) fn add_or_remove_address(&mut self, name: &str, address: IpAddr, present: bool) {
+        let key = vec![ElementField::Address(address)];
+        self.add_or_remove(set_for_address(name, address), key, present);
+    }
+
+    /// Turns `old` into `new`. `locate` returns the set and the key of an item.
+    pub(crate) fn diff<T: Ord>(
+        &mut self,
+        old: &Arc<BTreeSet<T>>,
+        new: &Arc<BTreeSet<T>>,
+        locate: impl Fn(&T) -> (String, Vec<ElementField>),
+    ) {
+        if !Arc::ptr_eq(old, new) {
+            for item in old.symmetric_difference(new) {
+                let (set, key) = locate(item);
+                self.add_or_remove(set, key, new.contains(item));
+            }
+        }
+    }
+
+    pub(crate) fn diff_addresses(
+        &mut self,
+        name: &str,
+        old: &Arc<BTreeSet<IpAddr>>,
+        new: &Arc<BTreeSet<IpAddr>>,
+    ) {
+        self.diff(old, new, |it| {
+            (set_for_address(name, *it), vec![ElementField::Address(*it)])
+        });
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Groups the changes into commands that add (true) or delete elements of one set. Changes to
+    /// the same element keep their order.
+    fn commands(&self) -> impl Iterator<Item = (bool, &String, Vec<&ElementChange>)> {
         let (mut counts, mut groups) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
         for change in &self.0 {
             let earlier_changes = counts.entry((&change.key, &change.set)).or_insert(0_usize);
@@ -97,45 +131,59 @@ impl SetElementBatch {
             groups.entry(group).or_default().push(change);
             *earlier_changes += 1;
         }
+        groups
+            .into_iter()
+            .map(|((_, adds, set), changes)| (adds, set, changes))
+    }
+
+    /// Builds the batch's netlink messages, each with its flags.
+    fn to_netlink_messages(&self, table: &TableName) -> Vec<(NetfilterMessage, u16)> {
         let mut messages = Vec::new();
-        for ((_, adds, set), changes) in groups {
+        for (adds, set, changes) in self.commands() {
             for chunk in changes.chunks(MAX_ELEMENTS_PER_MESSAGE) {
                 let attributes = vec![
-                    SetElementList::Table(table.to_owned()),
+                    SetElementList::Table(table.name.clone()),
                     SetElementList::Set(set.clone()),
                     SetElementList::Elements(
                         chunk.iter().map(|it| it.to_netlink_attribute()).collect(),
                     ),
                 ];
                 let message = SetElementMessage { attributes };
-                messages.push(match adds {
+                let (message, flags) = match adds {
                     true => (NfTablesMessage::NewSetElement(message), NLM_F_CREATE),
                     false => (NfTablesMessage::DeleteSetElement(message), 0),
-                });
+                };
+                let header = NetfilterHeader::new(table.family.into(), 0, 0);
+                messages.push((NetfilterMessage::new(header, message), flags));
             }
         }
         messages
     }
 
-    /// Formats the batch as `nft` `add element` commands. Deletions are omitted.
-    pub(crate) fn into_nft_commands(mut self, table: &str) -> String {
-        self.0.sort_by(|a, b| a.set.cmp(&b.set));
+    pub(crate) fn to_nft_commands(&self, table: &TableName) -> String {
         let mut text = String::new();
-        for same in self.0.chunk_by(|a, b| a.set == b.set) {
-            let elements = same.iter().filter_map(|it| {
+        for (adds, set, changes) in self.commands() {
+            let elements = changes.iter().map(|it| {
                 let key = format_fields(&it.key);
-                Some(match it.value.as_ref()? {
-                    ElementValue::None => key,
-                    ElementValue::Fields(fields) => format!("{key} : {}", format_fields(fields)),
-                    ElementValue::Goto(chain) => format!("{key} : goto {chain}"),
-                })
+                match &it.value {
+                    None | Some(ElementValue::None) => key,
+                    Some(ElementValue::Fields(fields)) => {
+                        format!("{key} : {}", format_fields(fields))
+                    }
+                    Some(ElementValue::Goto(chain)) => format!("{key} : goto {chain}"),
+                }
             });
             let elements = elements.collect::<Vec<_>>().join(", ");
-            let set = same.first().map_or("", |it| &it.set);
-            let _ = writeln!(text, "add element inet {table} {set} {{ {elements} }}");
+            let verb = if adds { "add" } else { "delete" };
+            let _ = writeln!(text, "{verb} element {table} {set} {{ {elements} }}");
         }
         text
     }
+}
+
+/// Returns `<name>_ipv4` or `<name>_ipv6`.
+pub(crate) fn set_for_address(name: &str, address: IpAddr) -> String {
+    [name, if address.is_ipv4() { "_ipv4" } else { "_ipv6" }].concat()
 }
 
 impl fmt::Display for ElementField {
@@ -144,7 +192,7 @@ impl fmt::Display for ElementField {
             Self::Address(address) => address.fmt(formatter),
             Self::Protocol(number) => number.fmt(formatter),
             Self::Port(number) => number.fmt(formatter),
-            Self::Index(number) => number.fmt(formatter),
+            Self::Index(number) | Self::Spi(number) => number.fmt(formatter),
         }
     }
 }
@@ -155,7 +203,7 @@ fn format_fields(fields: &[ElementField]) -> String {
 }
 
 /// Encodes fields in the nftables register layout, where each field is aligned to four bytes.
-fn encode_fields(fields: &[ElementField]) -> DataAttribute {
+pub(crate) fn encode_fields(fields: &[ElementField]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(MAX_KEY_BYTES);
     for field in fields {
         match *field {
@@ -163,24 +211,25 @@ fn encode_fields(fields: &[ElementField]) -> DataAttribute {
             ElementField::Address(IpAddr::V6(address)) => bytes.extend(address.octets()),
             ElementField::Protocol(number) => bytes.push(number),
             ElementField::Port(number) => bytes.extend(number.to_be_bytes()),
+            ElementField::Spi(number) => bytes.extend(number.to_be_bytes()),
             ElementField::Index(number) => bytes.extend(number.to_ne_bytes()),
         }
         bytes.resize(bytes.len().next_multiple_of(4), 0);
     }
-    DataAttribute::Value(bytes)
+    bytes
 }
 
 impl ElementChange {
     fn to_netlink_attribute(&self) -> ListAttribute<SetElementAttribute> {
         let data = match &self.value {
             None | Some(ElementValue::None) => None,
-            Some(ElementValue::Fields(fields)) => Some(encode_fields(fields)),
+            Some(ElementValue::Fields(fields)) => Some(DataAttribute::Value(encode_fields(fields))),
             Some(ElementValue::Goto(chain)) => Some(DataAttribute::Verdict(vec![
                 VerdictAttribute::Code(Verdict::Goto),
                 VerdictAttribute::Chain(chain.clone()),
             ])),
         };
-        let key = SetElementAttribute::Key(encode_fields(&self.key));
+        let key = SetElementAttribute::Key(DataAttribute::Value(encode_fields(&self.key)));
         ListAttribute::Element(match data {
             Some(data) => vec![key, SetElementAttribute::Data(data)],
             None => vec![key],
@@ -194,9 +243,12 @@ impl ElementChange {
 pub(crate) struct SetElementClient(Option<Socket>);
 
 impl SetElementClient {
-    /// Applies `batch` to `table` atomically. Fails if the batch exceeds the socket buffer.
-    pub(crate) fn commit(&mut self, table: &str, batch: &SetElementBatch) -> io::Result<()> {
-        let messages = batch.to_netlink_messages(table);
+    /// Applies the batches in one transaction. Fails if they exceed the socket buffer.
+    pub(crate) fn commit(&mut self, batches: &[(&TableName, &SetElementBatch)]) -> io::Result<()> {
+        let messages = batches
+            .iter()
+            .flat_map(|(table, it)| it.to_netlink_messages(table));
+        let messages: Vec<_> = messages.collect();
         let Some(last) = messages.len().checked_sub(1) else {
             return Ok(());
         };
@@ -207,14 +259,10 @@ impl SetElementClient {
         };
         let mut bytes = control(ControlMessage::BatchBegin);
         for (index, (message, flags)) in messages.into_iter().enumerate() {
-            let header = NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0);
             // Request an acknowledgement only for the last message. The kernel reports all errors
             // before it sends that acknowledgement.
             let ack = if index == last { NLM_F_ACK } else { 0 };
-            bytes.extend(netlink::encode(
-                NetfilterMessage::new(header, message),
-                flags | ack,
-            ));
+            bytes.extend(netlink::encode(message, flags | ack));
         }
         bytes.extend(control(ControlMessage::BatchEnd));
         // Reuse the cached socket. After an error, close the socket to discard unread responses.
@@ -225,9 +273,16 @@ impl SetElementClient {
         Ok(())
     }
 
-    /// Lists the elements of an nftables set as `(key, time until expiry)` pairs. Elements without
-    /// a timeout are omitted.
-    pub(crate) fn list_expiring_elements(
+    /// Returns the netlink port that the last successful request was sent from.
+    pub(crate) fn port(&self) -> Option<u32> {
+        let mut address = netlink_sys::SocketAddr::new(0, 0);
+        self.0.as_ref()?.get_address(&mut address).ok()?;
+        Some(address.port_number())
+    }
+
+    /// Lists the elements of a set as `(key, time until expiry)` pairs. The time is zero for
+    /// elements without a timeout.
+    pub(crate) fn list_elements(
         &mut self,
         table: &str,
         set: String,
@@ -272,5 +327,5 @@ fn decode_key_and_expiry(
             _ => {}
         }
     }
-    key.zip(expires_in)
+    Some((key?, expires_in.unwrap_or_default()))
 }

@@ -13,6 +13,7 @@ use netlink_sys::Socket;
 use serde::{Deserialize, Serialize};
 
 use super::conntrack::{ConntrackTuple, to_netfilter_family};
+use super::set_elements::ElementField;
 use crate::netlink::receive;
 
 // Conntrack constants from `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
@@ -46,6 +47,15 @@ impl TcpTuple {
         }
     }
 
+    /// Returns the key of an outgoing connection in a set of `daddr . dport . sport`.
+    pub(crate) fn to_set_key(self) -> Vec<ElementField> {
+        vec![
+            ElementField::Address(self.destination.ip()),
+            ElementField::Port(self.destination.port()),
+            ElementField::Port(self.source.port()),
+        ]
+    }
+
     fn encode(self) -> Vec<Tuple> {
         vec![
             Tuple::Ip(vec![
@@ -76,6 +86,7 @@ pub(crate) struct TcpConntrackEntry {
     pub(crate) original: TcpTuple,
     /// Client-to-server addresses after NAT.
     pub(crate) translated: TcpTuple,
+    pub(crate) mark: u32,
     status: Status,
     state: u8,
 }
@@ -85,6 +96,14 @@ impl TcpConntrackEntry {
     /// by IPVS, which does not set conntrack's NAT status bits.
     pub(crate) fn has_nat(&self) -> bool {
         self.status.intersects(Status::NatMask)
+    }
+
+    /// Returns the addresses with which the packets of a local socket leave, after NAT.
+    pub(crate) fn on_wire(&self, socket: TcpTuple) -> TcpTuple {
+        match self.original == socket {
+            true => self.translated,
+            false => self.original.reversed(),
+        }
     }
 
     pub(crate) fn has_seen_reply(&self) -> bool {
@@ -98,11 +117,13 @@ impl TcpConntrackEntry {
 
     fn decode(attributes: Vec<Attribute>) -> Option<Self> {
         let (mut original, mut reply, mut status, mut state) = (None, None, None, None);
+        let mut mark = 0;
         for attribute in attributes {
             match attribute {
                 Attribute::CtaTupleOrig(tuples) => original = TcpTuple::decode(&tuples),
                 Attribute::CtaTupleReply(tuples) => reply = TcpTuple::decode(&tuples),
                 Attribute::CtaStatus(bits) => status = Some(bits),
+                Attribute::CtaMark(bits) => mark = bits,
                 Attribute::CtaProtoInfo(info) => {
                     if let [ProtoInfo::TCP(fields)] = &info[..]
                         && let Some(ProtoInfoTCP::State(number)) = fields.first()
@@ -116,6 +137,7 @@ impl TcpConntrackEntry {
         Some(Self {
             original: original?,
             translated: reply?.reversed(),
+            mark,
             status: status?,
             state: state?,
         })

@@ -3,11 +3,8 @@
 use std::net::IpAddr;
 
 use super::routing_plan::{NextHop, RouteKind};
-use super::{
-    NetworkError, RoutingInputs, RoutingManager, StackedInterface, interface_address,
-    stacked_interfaces,
-};
-use crate::firewall::UplinkAddresses;
+use super::{NetworkError, RoutingInputs, RoutingManager, StackedDevices, interface_address};
+use crate::nftables::firewall::UplinkAddresses;
 
 /// Smallest route MTU that is considered when computing the TUN device's MTU.
 ///
@@ -84,7 +81,7 @@ impl RoutingManager {
         let Some(interface) = from else {
             return self
                 .kernel
-                .source_address_for(remote, self.params.mark)
+                .source_address_for(remote, self.params.mark.value)
                 .await;
         };
         let known = self.kernel.interface_addresses(interface).await?;
@@ -96,17 +93,20 @@ impl RoutingManager {
         })
     }
 
-    /// Returns the addresses of the protected interfaces, as of the last routing update.
-    pub fn uplink_addresses(&self) -> Option<&UplinkAddresses> {
-        self.applied_inputs
-            .as_ref()
-            .map(|inputs| &inputs.host.uplinks)
+    /// Returns the addresses of the protected interfaces and whether the host forwards packets, as
+    /// of the last routing update.
+    pub fn uplinks(&self) -> Option<(UplinkAddresses, bool)> {
+        let host = &self.applied_inputs.as_ref()?.host;
+        Some((host.uplinks.clone(), !host.forwarding_families.is_empty()))
     }
 
-    /// Returns whether the host forwarded packets at the last routing update.
-    pub fn is_forwarding(&self) -> bool {
-        let inputs = self.applied_inputs.as_ref();
-        inputs.is_some_and(|inputs| !inputs.host.forwarding_families.is_empty())
+    /// Reads [`Self::uplinks`] before the first routing update.
+    pub async fn read_uplinks(
+        &self,
+        tun_index: u32,
+    ) -> Result<(UplinkAddresses, bool), NetworkError> {
+        let (host, _) = self.read_host_network(tun_index).await?;
+        Ok((host.uplinks, !host.forwarding_families.is_empty()))
     }
 
     /// Checks that the host's own routes and routing rules do not conflict with getvpn's. Also
@@ -136,17 +136,16 @@ impl RoutingManager {
         }
     }
 
-    /// Returns the protected interfaces whose IP traffic is handled by an unprotected upper device,
-    /// such as a bridge or bond.
-    pub async fn stacked_interfaces(&self) -> Result<Vec<StackedInterface>, NetworkError> {
-        let (links, addressed) = (
-            self.kernel.list_links().await?,
-            self.kernel.interfaces_with_addresses().await?,
-        );
-        Ok(stacked_interfaces::find_stacked_interfaces(
-            &links,
-            &addressed,
-            &self.params.interfaces,
-        ))
+    /// Finds the devices above the protected interfaces. From the next routing update on, those
+    /// that inherit the protection count as protected interfaces.
+    pub async fn protect_stacked_interfaces(&mut self) -> Result<StackedDevices, NetworkError> {
+        let links = self.kernel.list_links().await?;
+        let addressed = self.kernel.interfaces_with_addresses().await?;
+        let stacked = StackedDevices::find(&links, &addressed, &self.configured_interfaces);
+        let protected = [&self.configured_interfaces[..], &stacked.inheriting].concat();
+        if self.params.interfaces != protected {
+            (self.params.interfaces, self.applied_inputs) = (protected, None);
+        }
+        Ok(stacked)
     }
 }

@@ -12,6 +12,7 @@ use gm_core::ip::Family;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::routing_plan::{MAIN_TABLE_ID, RoutingRule};
+use crate::netfilter::layout::Mark;
 
 /// Joins two lists of routing rules, adding `goto` rules that send each packet to one of them.
 ///
@@ -22,7 +23,7 @@ pub(super) fn combine_rule_lists(
     family: Family,
     unknown: Vec<RoutingRule>,
     known: Vec<RoutingRule>,
-    translated_mark: Option<u32>,
+    translated_mark: Option<Mark>,
 ) -> Vec<RoutingRule> {
     if known.is_empty() {
         return unknown;
@@ -114,7 +115,8 @@ mod tests {
                 combine_rule_lists(family, list(10..13), Vec::new(), None),
                 list(10..13)
             );
-            let marked = combine_rule_lists(family, list(10..13), list(20..22), Some(9));
+            let marked =
+                combine_rule_lists(family, list(10..13), list(20..22), Some(Mark::own(None)));
             assert_eq!((marked[0].goto_offset, marked[3].table), (Some(3), 10));
             assert_eq!(marked[1..], rules);
         }

@@ -25,9 +25,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use super::egress_map::EgressMap;
 use super::host_routes::HostRule;
 pub(super) use super::host_routes::MAIN_TABLE_ID;
-use crate::firewall::{
-    MEMBER_TRAFFIC_MARK, UplinkAddresses, fragment_mark, needs_fragment_marking, snat_traffic_mark,
-};
+use crate::netfilter::layout::Mark;
+use crate::nftables::firewall::{UplinkAddresses, needs_fragment_marking};
 
 pub(super) const LOCAL_TABLE_ID: u32 = 255;
 
@@ -44,7 +43,7 @@ const MAX_RULES_FROM_PREFIX_SPLITTING: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RoutingRule {
     pub(super) family: Family,
-    pub(super) mark: Option<u32>,
+    pub(super) mark: Option<Mark>,
     pub(super) input_interface: Option<String>,
     pub(super) source: Option<IpNet>,
     pub(super) destination: Option<IpNet>,
@@ -133,7 +132,7 @@ pub(super) struct HostNetwork {
 /// The member's socket mark, routing table ID and device names.
 #[derive(Clone, Debug)]
 pub(super) struct RoutingParams {
-    pub(super) mark: u32,
+    pub(super) mark: Mark,
     pub(super) table: u32,
     pub(super) tun: String,
     pub(super) interfaces: Vec<String>,
@@ -188,7 +187,7 @@ pub(super) struct RoutingPlan {
     /// handles those packets too.
     pub(super) by_source: Vec<RoutingRule>,
     /// Mark of forwarded packets that are source-NATed to an address of this host.
-    pub(super) translated_mark: Option<u32>,
+    pub(super) translated_mark: Option<Mark>,
     pub(super) routes: Vec<Route>,
 }
 
@@ -224,7 +223,7 @@ impl RoutingPlan {
     pub(super) fn build(plan: &TrafficPlan, params: &RoutingParams, host: &HostNetwork) -> Self {
         let mut desired = Self {
             translated_mark: (!host.forwarding_families.is_empty())
-                .then(|| snat_traffic_mark(params.mark)),
+                .then(|| params.mark.translated()),
             ..Self::default()
         };
         for family in [Family::V4, Family::V6] {
@@ -329,7 +328,7 @@ fn build_rules(
     rules.extend(transit_esp::build_rules(plan, params, host, family));
     if host.forwarding_families.contains(&family) && needs_fragment_marking(plan) {
         rules.push(RoutingRule {
-            mark: Some(fragment_mark(params.mark)),
+            mark: Some(params.mark.fragment()),
             ..RoutingRule::new(family, params.table)
         });
     }
@@ -388,7 +387,7 @@ pub(super) fn build_acl_entry_rules(
     let mut rules = Vec::new();
     for destination in to_routing_selector(selector).destination.cidr_prefixes() {
         rules.extend(sources.iter().map(|source| RoutingRule {
-            mark: selector.is_between_members().then_some(MEMBER_TRAFFIC_MARK),
+            mark: selector.is_between_members().then_some(Mark::MEMBER),
             source: *source,
             destination: (destination.prefix_len() != 0).then_some(destination),
             protocol: selector.protocol,

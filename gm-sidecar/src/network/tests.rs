@@ -6,6 +6,7 @@ use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
 use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
+use crate::test_support::rules::firewall;
 use crate::test_support::test_netns::{in_new_netns, ip};
 
 const PROTECT: FlowAction = FlowAction::Protect {
@@ -82,8 +83,7 @@ fn with_network(work: impl AsyncFnOnce(RoutingManager, u32) + Send + 'static, se
         setup();
         let runtime = crate::test_support::test_netns::runtime();
         runtime.block_on(async {
-            let (config, protected) = (NetworkConfig::default(), ["eth0".to_owned()]);
-            let network = RoutingManager::open(&config, &protected, "getvpn0").await;
+            let network = RoutingManager::open(&NetworkConfig::default(), &firewall()).await;
             let network = network.expect("open rtnetlink");
             let device = network
                 .kernel
@@ -276,7 +276,10 @@ fn fail_close_routes_to_tun_and_prohibits_without_it() {
             .expect_err("no device");
         assert!(matches!(gone, NetworkError::DeviceGone(_)), "{gone}");
         // The fail-close routes outlive the device until they are removed explicitly.
-        network.remove_routing().await.expect("remove routing");
+        network.restore_rp_filters().await;
+        remove_stale_routing(&NetworkConfig::default())
+            .await
+            .expect("remove routing");
         assert!(!ip_output("route show table all").contains("proto 179"));
         assert_eq!(devices()[..1], ["eth0"]);
     };
@@ -302,10 +305,9 @@ fn new_plan_fully_replaces_previous_routing() {
         ip("tuntap add mode tun getvpn0");
         let runtime = crate::test_support::test_netns::runtime();
         runtime.block_on(async {
-            let mut network =
-                RoutingManager::open(&NetworkConfig::default(), &["eth0".to_owned()], "getvpn0")
-                    .await
-                    .expect("open rtnetlink");
+            let mut network = RoutingManager::open(&NetworkConfig::default(), &firewall())
+                .await
+                .expect("open rtnetlink");
             let device = network
                 .kernel
                 .interface_index("getvpn0")
@@ -349,7 +351,10 @@ fn new_plan_fully_replaces_previous_routing() {
             assert!(routes_to_tun("10.1.0.1") && !routes_to_tun("10.2.0.1"));
             assert!(routes_to_tun("fd00:1::1") && !routes_to_tun("fd00:2::1"));
 
-            network.remove_routing().await.expect("remove routing");
+            network.restore_rp_filters().await;
+            remove_stale_routing(&NetworkConfig::default())
+                .await
+                .expect("remove routing");
             for what in [
                 "rule",
                 "-6 rule",

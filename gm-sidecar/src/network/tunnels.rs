@@ -8,7 +8,7 @@ use rtnetlink::packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 
 use super::kernel::RtnetlinkClient;
 use super::link_attributes::{link_kind, link_name};
-use super::{NetworkError, stacked_interfaces};
+use super::{NetworkError, StackedDevices};
 
 /// Fallback tunnel devices that kernel modules create in every network namespace, even if unused.
 const FALLBACK_TUNNELS: [&str; 9] = [
@@ -37,7 +37,7 @@ pub async fn list_other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> 
 /// Errors: Returns [`NetworkError::NoInterface`], [`NetworkError::Stacked`] or
 /// [`NetworkError::EncryptingTunnel`] for the first unsuitable interface, or another error if
 /// netlink fails.
-pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError> {
+pub async fn check_interfaces(interfaces: &[String]) -> Result<StackedDevices, NetworkError> {
     let kernel = RtnetlinkClient::open()?;
     let links = kernel.list_links().await?;
     // Ignore alternative interface names (`altname`), because firewall rules cannot match them.
@@ -45,16 +45,13 @@ pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError>
     if let Some(absent) = interfaces.iter().find(|interface| !exists(interface)) {
         return Err(NetworkError::NoInterface(absent.clone()));
     }
-    if let Some(stacked) = stacked_interfaces::find_stacked_interfaces(
+    let stacked = StackedDevices::find(
         &links,
         &kernel.interfaces_with_addresses().await?,
         interfaces,
-    )
-    .pop()
-    {
-        return Err(stacked.into());
-    }
-    find_encrypting_tunnel(&links, interfaces).map_or(Ok(()), Err)
+    );
+    stacked.check()?;
+    find_encrypting_tunnel(&links, interfaces).map_or(Ok(stacked), Err)
 }
 
 /// Returns an error if any of `interfaces` is a WireGuard, XFRM or VTI device, since these always

@@ -74,12 +74,12 @@ impl Members {
                 let routing = NetworkConfig::default();
                 crate::build_runtime()
                     .map_err(NodeError::with_operation("create an async runtime"))?
-                    .block_on(crate::cleanup::remove_kernel_state(
+                    .block_on(crate::kernel::remove_kernel_state(
                         MEMBER_NAME,
                         &routing,
                         TUN_NAME,
                     ))
-                    .map_err(|error| NodeError::Cleanup(Box::new(error)))
+                    .map_err(|error| NodeError::Cleanup(Box::new(error.into())))
             })?;
             self.remove(&sandbox.id);
         }

@@ -17,22 +17,21 @@ use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpTuple};
 
 const HOP_LIMIT: u8 = 64;
 
-/// Makes the pod send an ACK on each of its connections to the selected peers.
+/// Makes the pod send an ACK on the selected connections, given by their addresses after NAT.
 ///
 /// The member cannot use the application's sockets. Instead, it writes an empty segment with a
 /// wrong sequence number to the TUN device, and the kernel responds as it does to a TCP keepalive.
 pub(crate) fn trigger_acks(
     tun: &TunWriter,
-    is_selected: impl Fn(IpAddr) -> bool,
+    is_selected: impl Fn(TcpTuple) -> bool,
 ) -> io::Result<()> {
     let conntrack = ConntrackTable::open()?;
     for outgoing in TcpSockets::list()?.open {
-        let incoming = match conntrack.get(outgoing)? {
-            Some(entry) if entry.original == outgoing => entry.translated.reversed(),
-            Some(entry) => entry.original,
-            None => continue,
-        };
-        if is_selected(incoming.source.ip()) {
+        let on_wire = conntrack.get(outgoing)?.map(|it| it.on_wire(outgoing));
+        if let Some(incoming) = on_wire
+            .filter(|it| is_selected(*it))
+            .map(TcpTuple::reversed)
+        {
             conntrack.disable_window_check(outgoing)?;
             tun.write(&build_keepalive(incoming)?)?;
         }

@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 
 use netlink_packet_core::NLM_F_DUMP;
 use netlink_packet_sock_diag::SockDiagMessage;
-use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, TCP_LISTEN};
+use netlink_packet_sock_diag::constants::{
+    AF_INET, AF_INET6, IPPROTO_TCP, TCP_CLOSING, TCP_LAST_ACK, TCP_LISTEN,
+};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
@@ -19,6 +21,8 @@ pub(crate) struct TcpSockets {
     /// Established or half-closed connections with other hosts. In each tuple, `source` is the
     /// pod's end.
     pub(crate) open: BTreeSet<TcpTuple>,
+    /// Connections that both ends have closed, which may still retransmit data.
+    pub(super) closing: Vec<TcpTuple>,
     /// The ports on which the pod listens.
     pub(super) listening: BTreeSet<u16>,
 }
@@ -35,7 +39,11 @@ impl TcpSockets {
                 family,
                 protocol: IPPROTO_TCP,
                 extensions: ExtensionFlags::empty(),
-                states: StateFlags::LISTEN | StateFlags::ESTABLISHED | half_closed(),
+                states: StateFlags::LISTEN
+                    | StateFlags::ESTABLISHED
+                    | StateFlags::LAST_ACK
+                    | StateFlags::CLOSING
+                    | half_closed(),
                 socket_id,
             };
             netlink::send(&socket, SockDiagMessage::InetRequest(request), NLM_F_DUMP)?;
@@ -54,6 +62,11 @@ impl TcpSockets {
             SocketAddr::new(id.destination_address.to_canonical(), id.destination_port);
         if state == TCP_LISTEN {
             self.listening.insert(source.port());
+        } else if matches!(state, TCP_LAST_ACK | TCP_CLOSING) {
+            self.closing.push(TcpTuple {
+                source,
+                destination,
+            });
         } else if !source.ip().is_loopback() && source.ip() != destination.ip() {
             self.open.insert(TcpTuple {
                 source,

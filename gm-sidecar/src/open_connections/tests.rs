@@ -1,41 +1,22 @@
 //! Tests with a client, a node and a server, each in its own network namespace.
 
-use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, setns, unshare};
-
 use super::*;
-use crate::test_support::test_netns::{in_new_netns, ip};
+use crate::kernel::install_table;
+use crate::netfilter::nft::apply_nft_script;
+use crate::test_support::rules::ruleset;
+use crate::test_support::test_netns::{Namespace, in_new_netns, ip};
 
 /// Test addresses for one IP version: client prefix, server prefix, prefix length and Service IP.
 type Addresses = (&'static str, &'static str, &'static str, &'static str);
 
-struct Namespace(File);
-
 impl Namespace {
-    fn new() -> Self {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a namespace");
-        for (name, value) in [
-            ("ipv6/conf/default/accept_dad", "0"),
-            ("ipv6/conf/all/forwarding", "1"),
-            ("ipv4/ip_forward", "1"),
-        ] {
-            std::fs::write(format!("/proc/sys/net/{name}"), value).expect("written");
-        }
-        Self(File::open("/proc/thread-self/ns/net").expect("opened"))
-    }
-
-    fn enter(&self) {
-        setns(&self.0, CloneFlags::CLONE_NEWNET).expect("entered");
-    }
-
     fn connect_to(&self, node: &Self, link: &str, prefix: &str, length: &str) {
         node.enter();
-        let path = format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd());
+        let path = self.path();
         ip(&format!(
             "link add {link} up type veth peer eth0 netns {path}"
         ));
@@ -104,7 +85,8 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     let targets = [service, (address(servers, 2), 80).into()];
     let connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
 
-    start_connection_tracking("pod").expect("tracked");
+    let rules = ruleset(Default::default()).rules;
+    start_connection_tracking(|| install_table(&rules, TableId::Connections)).expect("tracked");
     translate("output");
     filter("no_new", "input", "meta l4proto tcp ct state new drop");
     exchange(&connections, 1);
@@ -142,7 +124,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
             .expect("set");
     }
     stop_connection_tracking("pod").expect("released");
-    assert!(!has_table(TableFamily::Inet, &table_name("pod")));
+    assert!(!has_table(&TableId::Connections.name("pod")));
 }
 
 #[test]

@@ -19,9 +19,9 @@ use crate::config::Config;
 use crate::control::report::Report;
 use crate::credential_reload::CredentialWatcher;
 use crate::credentials;
+use crate::feed::Feed;
 use crate::metrics::LatestReport;
 use crate::runner::ConfigUpdate;
-use crate::tables::NftablesTables;
 
 /// Retry delay after the first failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
@@ -66,7 +66,7 @@ impl Enrolment {
     pub(super) fn new(
         pod_env: PodEnvironment,
         operator: OperatorClient,
-        tables: NftablesTables,
+        feed: Feed,
         latest: LatestReport,
     ) -> Result<Self, PodError> {
         let failed = |error: rcgen::Error| PodError::CertificateRequest(error.to_string());
@@ -79,7 +79,7 @@ impl Enrolment {
             .and_then(|request| request.pem())
             .map_err(failed)?;
         Ok(Self {
-            subscriptions: Subscriptions::new(tables, pod_env.on_node.clone()),
+            subscriptions: Subscriptions::new(feed, pod_env.on_node.clone()),
             pod_env,
             operator,
             latest,

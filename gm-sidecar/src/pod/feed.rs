@@ -16,12 +16,12 @@ use crds::feed::{
 use runtime::{json_lines, lock};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::NodeModePod;
 use super::operator::OperatorClient;
-use crate::tables::NftablesTables;
+use crate::feed::Feed;
 
 /// Delay before the first reconnection attempt.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -65,16 +65,16 @@ pub(crate) async fn reconnect_forever<F: Future<Output = io::Result<()>>>(
 
 /// The active subscriptions to the operator's updates, one per group. They are cancelled on drop.
 pub(super) struct Subscriptions {
-    tables: NftablesTables,
+    feed: Feed,
     on_node: Option<NodeModePod>,
     running: BTreeMap<(u32, String), AbortHandle>,
     tasks: JoinSet<()>,
 }
 
 impl Subscriptions {
-    pub(super) fn new(tables: NftablesTables, on_node: Option<NodeModePod>) -> Self {
+    pub(super) fn new(feed: Feed, on_node: Option<NodeModePod>) -> Self {
         Self {
-            tables,
+            feed,
             on_node,
             running: BTreeMap::new(),
             tasks: JoinSet::new(),
@@ -87,14 +87,14 @@ impl Subscriptions {
         settings: Option<&SubscriptionSettings>,
         operator: &OperatorClient,
     ) {
-        self.tables.set_feed_settings(settings.cloned());
+        self.feed.set_settings(settings.cloned());
         let mut old = std::mem::take(&mut self.running);
         for group in settings.iter().flat_map(|it| &it.groups) {
             let key = (group.group_id, group.name.clone());
             let task = old.remove(&key).unwrap_or_else(|| {
                 let subscription = Subscription {
                     group: group.clone(),
-                    tables: self.tables.clone(),
+                    feed: self.feed.clone(),
                     operator: operator.clone(),
                     on_node: self.on_node.clone(),
                 };
@@ -110,13 +110,13 @@ impl Subscriptions {
 
     /// Waits until the operator has sent the initial state of every group.
     pub(super) async fn wait_for_initial_sync(&self) {
-        self.tables.wait_for_initial_sync().await;
+        self.feed.wait_for_initial_sync().await;
     }
 }
 
 struct Subscription {
     group: crds::feed::SubscribedGroup,
-    tables: NftablesTables,
+    feed: Feed,
     operator: OperatorClient,
     on_node: Option<NodeModePod>,
 }
@@ -152,34 +152,41 @@ impl Subscription {
         let (group_id, acknowledged) = (self.group.group_id, Notify::new());
         let last_report = Mutex::new(None);
         let send_report = || {
-            let report = self.tables.poll_new_report(&mut lock(&last_report));
+            let report = self.feed.poll_new_report(&mut lock(&last_report));
             report.map_or(Ok(()), |it| send(&Request::Report(it)))
         };
+        let (received, mut unapplied) = watch::channel(0_u64);
         let exchange = json_lines::run_stream(
             stream,
             outgoing,
             MAX_RESPONSE_BYTES,
             IDLE_TIMEOUT,
             |response| {
-                if self
-                    .tables
-                    .handle_operator_update(group_id, response)
-                    .map_err(io::Error::other)?
-                {
-                    send_report()?;
-                    send(&Request::Ack)?;
-                    acknowledged.notify_one();
+                if self.feed.handle_response(group_id, response) {
+                    received.send_modify(|count| *count += 1);
                 }
                 Ok(())
             },
         );
+        let acknowledge = async {
+            let mut sent = 0;
+            while let Ok(count) = unapplied.wait_for(|it| *it > sent).await.map(|it| *it) {
+                self.feed.flush().await?;
+                send_report()?;
+                (sent..count).try_for_each(|_| send(&Request::Ack))?;
+                sent = count;
+                acknowledged.notify_one();
+            }
+            Ok(())
+        };
         // After a `Join` request, the operator assumes that this member has applied every update
         // that it acknowledges. Delay `Join` until the member has started applying updates to
         // nftables.
         let join = async {
             acknowledged.notified().await;
-            self.tables.wait_until_started().await;
-            let confirmed = self.tables.is_confirmed_by_all_members(group_id);
+            self.feed.wait_until_started().await;
+            self.feed.flush().await?;
+            let confirmed = self.feed.is_confirmed_by_all_members(group_id);
             send(&Request::Join(JoinRequest { confirmed, ..join }))?;
             // Force the status report to be resent. The operator ignored any report sent before the
             // `Join` request.
@@ -187,11 +194,12 @@ impl Subscription {
             loop {
                 send_report()?;
                 let last = *lock(&last_report);
-                self.tables.wait_for_report(last).await;
+                self.feed.wait_for_report(last).await;
             }
         };
         tokio::select! {
             result = exchange => result,
+            result = acknowledge => result,
             result = join => result,
         }
     }

@@ -9,37 +9,37 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use super::{ProbeKind, ReachabilityProbe};
-use crate::firewall::{
-    FirewallError, TableFamily, TableSnapshot, apply_nft_script, format_delete_table_script,
-    remove_table, run_nft_list,
-};
-
-/// Name prefix of the temporary nftables counter tables. The PID completes the name. A member's
-/// regular tables never use this prefix.
-const COUNTER_TABLE_PREFIX: &str = "getvpn-reach-";
+use crate::netfilter::layout::{Hook, PROBE_TABLE_PREFIX, TableName};
+use crate::netfilter::nft::{FirewallError, remove_table, replace_table, run_nft_list};
+use crate::netfilter::{connect, messages};
 
 /// Temporary nftables table that counts a probe's plaintext packets. The table is removed on drop.
 pub(super) struct PlaintextCounter {
-    table: String,
+    table: TableName,
 }
 
 impl PlaintextCounter {
     /// Installs the counter rules, after removing tables left by dead processes.
     pub(super) fn new(probe: &ReachabilityProbe, device: &str) -> Result<Self, FirewallError> {
-        let listing = run_nft_list(&["tables", "inet"])?;
+        let listing = run_nft_list("tables inet")?;
         let is_running = |pid: &str| Path::new("/proc").join(pid).exists();
         for table in find_orphaned_tables(&listing, is_running) {
-            remove_table(TableFamily::Inet, table)?;
+            remove_table(&TableName::inet(table))?;
         }
         // Include the PID in the name, because several processes may probe concurrently.
-        let table = format!("{COUNTER_TABLE_PREFIX}{}", std::process::id());
-        apply_nft_script(&render_ruleset(&table, probe, device))?;
+        let table = TableName::inet(&format!("{PROBE_TABLE_PREFIX}{}", std::process::id()));
+        replace_table(&table, &render_ruleset(probe, device))?;
         Ok(Self { table })
     }
 
     pub(super) fn read_packet_count(&self) -> Result<u64, FirewallError> {
-        let listing = run_nft_list(&["table", "inet", &self.table])?;
-        Ok(TableSnapshot::parse(&listing).counters.values().sum())
+        let counts = connect().and_then(|it| messages::read_packet_counts(&it, &self.table.name));
+        // The table has two counters, unless another program has deleted it.
+        let counts = counts.and_then(|it| match it.is_empty() {
+            true => Err(std::io::ErrorKind::NotFound.into()),
+            false => Ok(it.values().sum()),
+        });
+        counts.map_err(FirewallError::Netlink)
     }
 }
 
@@ -47,7 +47,7 @@ impl Drop for PlaintextCounter {
     fn drop(&mut self) {
         // Only log a failure. The leftover rules just count packets, and the next probe removes
         // them.
-        if let Err(error) = remove_table(TableFamily::Inet, &self.table) {
+        if let Err(error) = remove_table(&self.table) {
             tracing::debug!(%error, "cannot remove the rules that count packets");
         }
     }
@@ -60,7 +60,7 @@ fn find_orphaned_tables(listing: &str, is_running: impl Fn(&str) -> bool) -> Vec
         .lines()
         .filter_map(|line| line.strip_prefix("table inet "));
     let is_abandoned = |table: &&str| {
-        let pid = table.strip_prefix(COUNTER_TABLE_PREFIX);
+        let pid = table.strip_prefix(PROBE_TABLE_PREFIX);
         pid.is_some_and(|pid| !is_running(pid))
     };
     tables.filter(is_abandoned).collect()
@@ -68,7 +68,7 @@ fn find_orphaned_tables(listing: &str, is_running: impl Fn(&str) -> bool) -> Vec
 
 /// Renders the nftables rules that count plaintext probe packets. Outbound packets are counted
 /// after filtering (priority 0). Inbound packets are counted before filtering.
-fn render_ruleset(table: &str, probe: &ReachabilityProbe, device: &str) -> String {
+fn render_ruleset(probe: &ReachabilityProbe, device: &str) -> String {
     let host = probe.target.ip();
     let (family, echo) = match host {
         IpAddr::V4(_) => ("ip", "icmp"),
@@ -90,13 +90,13 @@ fn render_ruleset(table: &str, probe: &ReachabilityProbe, device: &str) -> Strin
     };
     let (to_host, from_host) = (flow("dport", "sport"), flow("sport", "dport"));
     format!(
-        "{}table inet {table} {{\n\
-         \tcounter clear_outbound {{ }}\n\tcounter clear_inbound {{ }}\n\
-         \tchain output {{\n\t\ttype filter hook postrouting priority 10; policy accept;\n\
+        "\tcounter clear_outbound {{ }}\n\tcounter clear_inbound {{ }}\n\
+         \tchain output {{\n\t\t{}\n\
          \t\toifname != \"{device}\" {family} daddr {host} {to_host} counter name clear_outbound\n\t}}\n\
-         \tchain input {{\n\t\ttype filter hook prerouting priority -300; policy accept;\n\
-         \t\tiifname != \"{device}\" {family} saddr {host} {from_host} counter name clear_inbound\n\t}}\n}}\n",
-        format_delete_table_script("inet", table)
+         \tchain input {{\n\t\t{}\n\
+         \t\tiifname != \"{device}\" {family} saddr {host} {from_host} counter name clear_inbound\n\t}}\n",
+        Hook::COUNT_PROBES_OUT,
+        Hook::BEFORE_CONNTRACK_IN
     )
 }
 
@@ -106,7 +106,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::firewall::run_nft;
+    use crate::netfilter::nft::apply_nft_script;
     use crate::test_support::test_netns::{in_new_netns, ip};
 
     fn test_probe(target: &str, kind: ProbeKind) -> ReachabilityProbe {
@@ -121,8 +121,8 @@ mod tests {
 
     #[test]
     fn rules_match_only_probe_flow_on_other_devices() {
-        let web = render_ruleset("t", &test_probe("10.1.0.3:443", ProbeKind::Tcp), "getvpn0");
-        let ping = render_ruleset("t", &test_probe("[fd00::3]:0", ProbeKind::Icmp), "getvpn0");
+        let web = render_ruleset(&test_probe("10.1.0.3:443", ProbeKind::Tcp), "getvpn0");
+        let ping = render_ruleset(&test_probe("[fd00::3]:0", ProbeKind::Icmp), "getvpn0");
         for (rules, rule) in [
             (
                 &web,
@@ -156,7 +156,7 @@ mod tests {
         in_new_netns(|| {
             ip("link set lo up");
             // No process has PID 0, so this table is orphaned.
-            run_nft(&["add", "table", "inet", "getvpn-reach-0"], "").expect("a table");
+            apply_nft_script("table inet getvpn-reach-0").expect("a table");
             for kind in [ProbeKind::Tcp, ProbeKind::Udp, ProbeKind::Icmp] {
                 for target in ["10.1.0.3:443", "[fd00::3]:443"] {
                     PlaintextCounter::new(&test_probe(target, kind), "getvpn0").expect("rules");
@@ -179,8 +179,7 @@ mod tests {
                     "{device}"
                 );
             }
-            let left = run_nft(&["list", "tables"], "").expect("a list").stdout;
-            assert_eq!(String::from_utf8_lossy(&left), "");
+            assert_eq!(run_nft_list("tables").expect("a list"), "");
         });
     }
 }

@@ -124,7 +124,6 @@ impl Runner {
         self.install_data_plane();
         self.data_path.activate();
         let _ = predecessor.0.shutdown(Shutdown::Write);
-        self.apply_policy_and_keys().await;
         tracing::info!(has_keys, "took over from the previous process");
     }
 

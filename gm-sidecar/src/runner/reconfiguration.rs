@@ -1,15 +1,11 @@
 //! Applies a new configuration to a running member.
 
-use crds::member_config::MemberConfig;
 use runtime::clock;
 use runtime::entropy;
 
 use super::{ConfigUpdate, Runner};
 use crate::config::Config;
-use crate::network_policies;
 
-/// Name of the readiness check that fails if the NetworkPolicy rules cannot be installed.
-const NETWORK_POLICIES_READINESS_CHECK: &str = "network_policies";
 /// Name of the readiness check that fails if the member must restart to protect newly configured
 /// interfaces.
 const RESTART_READINESS_CHECK: &str = "restart";
@@ -17,7 +13,7 @@ const RESTART_READINESS_CHECK: &str = "restart";
 impl Runner {
     /// Applies the settings that can change at run time, and warns about changes that need a
     /// restart.
-    pub(super) fn reconfigure(&mut self, update: ConfigUpdate) {
+    pub(super) async fn reconfigure(&mut self, update: ConfigUpdate) {
         let ConfigUpdate {
             mut config,
             mut settings,
@@ -35,15 +31,9 @@ impl Runner {
         if let Err(error) = self.ike.ensure_bound(&config.key_servers()) {
             tracing::error!(%error, "cannot open an IKE socket for some key servers");
         }
-        self.enforcement.set_ike_ports(self.ike.ports());
-        self.enforcement.set_key_server_ports(&config.key_servers());
         let services_changed = config.services != self.config.services;
-        self.policies_outdated |= config.network_policies != self.config.network_policies;
-        if config
-            .interfaces
-            .iter()
-            .any(|name| !self.enforcement.protects_interface(name))
-        {
+        let protected = &self.kernel.desired_rules().firewall.interfaces;
+        if config.interfaces.iter().any(|it| !protected.contains(it)) {
             let reason =
                 "the configuration names new interfaces; restart the member to protect them";
             self.health.block_readiness(RESTART_READINESS_CHECK, reason);
@@ -75,44 +65,31 @@ impl Runner {
             "new configuration active"
         );
         if services_changed {
-            self.tables.load_configured_services(&config);
+            self.feed.load_configured_services(&config);
         }
         self.config = config;
-        self.sync_nftables_tables();
         self.join_rekey_groups();
+        if self.configure_rules() {
+            self.kernel.reconciled().await;
+        }
     }
 
-    /// Reinstalls any outdated or missing nftables tables for member addresses, Services and
-    /// NetworkPolicies.
-    pub(super) fn sync_nftables_tables(&mut self) {
-        self.tables.reinstall_tables_if_needed();
-        let MemberConfig {
-            name,
-            tun_device,
-            network_policies,
-            ..
-        } = &*self.config;
-        self.policies_outdated |=
-            network_policies.is_some() && !network_policies::has_installed_rules(name);
-        if network_policies.is_some()
-            && let Ok(counts) = network_policies::read_drop_counts(name)
-        {
-            self.policy_drops = counts;
-        }
-        if self.policies_outdated {
-            match network_policies::install_rules(name, tun_device, network_policies.as_ref()) {
-                Ok(()) => {
-                    self.policies_outdated = false;
-                    self.health
-                        .unblock_readiness(NETWORK_POLICIES_READINESS_CHECK);
-                }
-                Err(error) => {
-                    tracing::error!(%error, "cannot update the NetworkPolicy rules; retrying");
-                    self.health
-                        .block_readiness(NETWORK_POLICIES_READINESS_CHECK, error.to_string());
-                }
+    /// Copies the configuration's part of the desired rules. Returns whether they changed.
+    pub(super) fn configure_rules(&self) -> bool {
+        self.kernel.update_rules(|rules| {
+            rules
+                .network_policies
+                .clone_from(&self.config.network_policies);
+            rules.firewall.ike_ports = self.ike.ports();
+            if let Some(ports) = &mut rules.firewall.restrict_mark_to_ports {
+                *ports = self
+                    .config
+                    .key_servers()
+                    .iter()
+                    .map(|it| it.port())
+                    .collect();
             }
-        }
+        })
     }
 }
 

@@ -6,16 +6,39 @@ use super::Runner;
 use crate::control::access_list::build_access_list_report;
 use crate::control::drop_sources;
 use crate::control::report::{
-    DeviceReport, Report, build_packet_report, build_replay_window_report,
+    DeviceReport, FirewallReport, Report, build_packet_report, build_replay_window_report,
     copy_sa_counters_to_reports,
+};
+use crate::kernel::Status;
+use crate::nftables::firewall::{
+    is_bypass_counter, is_drop_counter, is_fail_open_counter, is_unmatched_source_counter,
 };
 
 impl Runner {
+    fn build_firewall_report(&self, kernel: &Status) -> FirewallReport {
+        let counted = |include: fn(&str) -> bool| {
+            let all = kernel.statistics.firewall.clone().into_iter();
+            all.filter(|(counter, _)| include(counter)).collect()
+        };
+        let example = |(source, destination): &(_, _)| format!("{source} to {destination}");
+        FirewallReport {
+            installed: kernel.has_firewall,
+            closed: self.member.is_failing_closed(),
+            exposed: self.member.is_failing_open(),
+            exposures: counted(is_fail_open_counter),
+            drops: counted(is_drop_counter),
+            bypassed: counted(is_bypass_counter),
+            unmatched: counted(is_unmatched_source_counter),
+            unmatched_examples: kernel.statistics.unmatched.iter().map(example).collect(),
+        }
+    }
+
     pub(super) fn build_status_report(&self) -> Report {
         let counters = self.data_path.counters();
         let statistics = self.data_path.sa_statistics();
         let mut offenders = self.data_path.replayed_packet_senders();
-        offenders.extend_from_slice(self.enforcement.plaintext_senders());
+        let kernel = self.kernel.status();
+        offenders.extend_from_slice(kernel.statistics.plaintext_sources.recent_senders());
         let ready = self.health.check_readiness();
         let now = clock::now();
         let mut groups = self.member.status(now);
@@ -30,19 +53,19 @@ impl Runner {
             uptime_seconds: now.saturating_duration_since(self.started).as_secs(),
             ready: ready.is_ok(),
             not_ready: ready.err(),
-            guard: self.enforcement.build_firewall_report(&self.member),
+            guard: self.build_firewall_report(&kernel),
             device: DeviceReport {
                 name: self.data_path.tun_name().to_owned(),
                 mtu: self.data_path.tun_mtu(),
             },
             packets: build_packet_report(&counters.totals),
             queues: counters.queues.iter().map(build_packet_report).collect(),
-            without_multicast: self.without_multicast.clone(),
+            without_multicast: kernel.without_multicast.clone(),
             drops: counters
                 .drops
                 .iter()
                 .map(|(reason, count)| (reason.label().to_owned(), *count))
-                .chain(self.policy_drops.clone())
+                .chain(kernel.statistics.policy_drops.clone())
                 .filter(|(_, count)| *count > 0)
                 .collect(),
             replay_windows: build_replay_window_report(self.data_path.replay_window_usage()),

@@ -1,6 +1,5 @@
 //! Member startup. Each startup error includes a remedy.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -14,16 +13,22 @@ use runtime::shutdown::{Shutdown, ShutdownTrigger};
 use tokio::sync::mpsc;
 
 use super::drop_log::DropLogLimiter;
-use super::enforcement::PolicyEnforcer;
 use super::event_log::EventLog;
-use super::monitoring::KernelEvents;
 use super::{Handover, RunOptions, Runner, RunnerInputs};
 use crate::config::{Config, ConfigError, FailureMode, FallbackRules};
 use crate::datapath::{self, DatapathFds, Handle, StartError};
-use crate::firewall::{Firewall, FirewallError, raw_sockets};
 use crate::ike::{IkeError, IkeSockets};
-use crate::network::{NetworkError, RoutingManager, check_interfaces, list_other_tunnels};
-use crate::{control, credentials, messages, metrics, network_policies, privileges};
+use crate::kernel::{
+    Kernel, KernelError, ReconcilerHandle, ReconcilerOptions, install_table, is_firewall_active,
+};
+use crate::netfilter::layout::TableId;
+use crate::netfilter::nft::FirewallError;
+use crate::network::{
+    MulticastMirror, NetworkError, RoutingIdsInUse, RoutingManager, check_interfaces,
+    list_other_tunnels,
+};
+use crate::nftables::{Firewall, Rules};
+use crate::{control, credentials, messages, metrics, privileges};
 
 /// Capacity of the control socket's command channel.
 const COMMAND_QUEUE_LEN: usize = 16;
@@ -33,6 +38,8 @@ const COMMAND_QUEUE_LEN: usize = 16;
 pub enum RunError {
     #[error(transparent)]
     Firewall(#[from] FirewallError),
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
     #[error(transparent)]
     Credentials(#[from] ConfigError),
     #[error(transparent)]
@@ -54,47 +61,40 @@ pub enum RunError {
 ///
 /// On a [`RunError`], any previous rules stay active. If there are none, a fail-close member still
 /// blocks traffic.
-pub async fn install_initial_firewall(
-    config: &Config,
-) -> Result<(Firewall, TrafficPlan), RunError> {
+pub(crate) async fn install_initial_firewall(config: &Config) -> Result<Rules, RunError> {
     let closed = config.failure_mode == FailureMode::FailClosed;
-    let firewall = Firewall {
-        member: config.name.clone(),
-        interfaces: config.interfaces.clone(),
-        device: config.tun_device.clone(),
-        mark: config.network.mark,
-        ike_ports: vec![config.ike.port],
-        rekey_groups: Vec::new(),
-        operator: None,
-        restrict_mark_to_ports: None,
-        host_has_nat: false,
-        uplinks: Default::default(),
-    };
+    let firewall = Firewall::new(
+        &config.name,
+        &config.interfaces,
+        &config.tun_device,
+        config.mark,
+        config.ike.port,
+    );
     let plan =
         TrafficPlan::for_unregistered_member(closed, config.flows_allowed_before_registration());
+    let mut rules = Rules::new(firewall, plan);
     if closed {
-        let result = check_interfaces_and_install_firewall(&firewall, &plan).await;
+        let result = check_interfaces_and_install_firewall(&mut rules).await;
         if let Err(RunError::Firewall(_)) = &result {
-            block_with_routes(config, &plan).await;
+            block_with_routes(config, &rules).await;
         }
         result?;
-    } else if firewall.is_active()? {
+    } else if is_firewall_active(&rules.firewall)? {
         // Do not replace the existing firewall rules with fail-open rules yet. If startup then
         // failed, the host would be left unprotected.
         check_interfaces(&config.interfaces).await?;
     } else {
-        check_interfaces_and_install_firewall(&firewall, &plan).await?;
+        check_interfaces_and_install_firewall(&mut rules).await?;
     }
-    Ok((firewall, plan))
+    Ok(rules)
 }
 
 /// Blocks traffic on the protected interfaces with routes, as a fallback when the firewall cannot
 /// be installed.
-async fn block_with_routes(config: &Config, plan: &TrafficPlan) {
+async fn block_with_routes(config: &Config, rules: &Rules) {
     let closed = async {
-        let (interfaces, device) = (&config.interfaces, &config.tun_device);
-        let mut network = RoutingManager::open(&config.network, interfaces, device).await?;
-        network.block_with_routes(plan).await
+        let mut network = RoutingManager::open(&config.network, &rules.firewall).await?;
+        network.block_with_routes(&rules.plan).await
     };
     match closed.await {
         Ok(()) => tracing::warn!(
@@ -113,21 +113,25 @@ async fn block_with_routes(config: &Config, plan: &TrafficPlan) {
 /// Returns a [`RunError`]. If an interface is unsuitable, calls [`ensure_fallback_rules`] before
 /// returning.
 pub(crate) async fn check_interfaces_and_install_firewall(
-    firewall: &Firewall,
-    plan: &TrafficPlan,
+    rules: &mut Rules,
 ) -> Result<(), RunError> {
-    if let Err(unsuitable) = check_interfaces(&firewall.interfaces).await {
-        ensure_fallback_rules(firewall, plan).await?;
-        return Err(unsuitable.into());
+    match check_interfaces(&rules.firewall.interfaces).await {
+        Ok(stacked) => rules.firewall.stacked_interfaces = stacked.names(),
+        Err(unsuitable) => {
+            ensure_fallback_rules(rules.clone()).await?;
+            return Err(unsuitable.into());
+        }
     }
-    Ok(firewall.install(plan)?)
+    Ok(install_table(rules, TableId::Firewall)?)
 }
 
 /// Installs fallback firewall rules when the configuration file is invalid. Uses whichever settings
 /// can still be parsed.
-pub async fn install_fallback_firewall(path: &Path) -> Result<(), RunError> {
+pub(crate) async fn install_fallback_firewall(path: &Path) -> Result<(), RunError> {
     match FallbackRules::read(path) {
-        Some(FallbackRules { firewall, plan }) => ensure_fallback_rules(&firewall, &plan).await,
+        Some(FallbackRules { firewall, plan }) => {
+            ensure_fallback_rules(Rules::new(firewall, plan)).await
+        }
         None => {
             tracing::warn!(
                 "the firewall rules are unchanged: the configuration has no valid member name"
@@ -141,16 +145,17 @@ pub async fn install_fallback_firewall(path: &Path) -> Result<(), RunError> {
 ///
 /// Existing rules are kept, because they come from a working configuration. Otherwise, new rules
 /// are installed. If the configured interfaces are invalid, the new rules cover all interfaces.
-async fn ensure_fallback_rules(firewall: &Firewall, plan: &TrafficPlan) -> Result<(), RunError> {
-    if firewall.is_active()? {
+async fn ensure_fallback_rules(mut rules: Rules) -> Result<(), RunError> {
+    if is_firewall_active(&rules.firewall)? {
         tracing::warn!("cannot apply this configuration; the previous firewall rules stay active");
         return Ok(());
     }
-    let mut firewall = firewall.clone();
-    if check_interfaces(&firewall.interfaces).await.is_err() {
-        firewall.interfaces.clear();
+    match check_interfaces(&rules.firewall.interfaces).await {
+        Ok(stacked) => rules.firewall.stacked_interfaces = stacked.names(),
+        Err(_) => rules.firewall.interfaces.clear(),
     }
-    firewall.install(plan)?;
+    install_table(&rules, TableId::Firewall)?;
+    let Rules { firewall, plan, .. } = rules;
     tracing::warn!(
         closed = plan.closed,
         interfaces = if firewall.interfaces.is_empty() {
@@ -169,9 +174,9 @@ async fn ensure_fallback_rules(firewall: &Firewall, plan: &TrafficPlan) -> Resul
 /// # Errors
 ///
 /// On a [`RunError`], the firewall rules stay active.
-pub async fn run(
+pub(crate) async fn run(
     config: Config,
-    (firewall, plan): (Firewall, TrafficPlan),
+    rules: Rules,
     options: RunOptions,
     inputs: RunnerInputs,
     trigger: ShutdownTrigger,
@@ -202,18 +207,12 @@ pub async fn run(
     }
     let health = Health::new();
     health.block_readiness("keys", "not registered yet");
-    inputs.tables.start(&config, health.clone())?;
-    let (device, policies) = (&config.tun_device, config.network_policies.as_ref());
-    network_policies::install_rules(&config.name, device, policies)?;
-    let mut network =
-        RoutingManager::open(&config.network, &config.interfaces, &config.tun_device).await?;
-    let inherited = options.inherited.map(|state| {
-        network.take_over_routing(state.routes);
-        (state.predecessor, state.fds)
-    });
+    let network = RoutingManager::open(&config.network, &rules.firewall).await?;
+    let routes = options.inherited.as_ref().map(|it| it.routes);
+    let inherited = options.inherited.map(|it| (it.predecessor, it.fds));
     let (predecessor, fds) = inherited.unzip();
     check_interfaces(&config.interfaces).await?;
-    if plan.closed {
+    if rules.plan.closed {
         warn_about_other_tunnels(&config.tun_device).await;
     }
     let control = control::bind(&config.control_socket()).map_err(RunError::Endpoint)?;
@@ -221,13 +220,9 @@ pub async fn run(
         tracing::warn!(%error, "continuing with more privileges than needed");
     }
     let data_path = start_data_path(&config, &network, fds).await?;
-    if firewall.restrict_mark_to_ports.is_some() {
-        raw_sockets::block_raw_frames_on_tun(&firewall);
-    }
     if let Some(datagrams) = data_path.take_ike_receiver() {
         ike.enable_nat_t_port(datagrams, data_path.ike_sender());
     }
-    inputs.tables.set_tun_writer(data_path.tun_writer());
     let unknown_spis = data_path.take_unknown_spi_receiver();
 
     let registry = Arc::new(metrics::build_registry(inputs.latest.clone()));
@@ -271,26 +266,18 @@ pub async fn run(
     .with_member_to_member_rules(inputs.operator.is_some())
     .with_fail_open_deadline(options.open_until);
     let interfaces = network.interface_indices().await?;
-    let without_multicast = network.interfaces_without_multicast().await?;
-    let kernel_events = KernelEvents::subscribe(&firewall.member);
-    let tun = data_path.tun_index();
-    let mut enforcement = PolicyEnforcer::new(firewall, plan, &interfaces, tun, health.clone());
-    enforcement.set_ike_ports(ike.ports());
-    enforcement.set_key_server_ports(&key_servers);
     let mut runner = Runner {
         config,
         member,
         ike,
         network,
-        enforcement,
-        tables: inputs.tables,
-        policies_outdated: false,
-        policy_drops: BTreeMap::new(),
-        kernel_events,
+        kernel: Kernel::new(rules.into()),
+        feed: inputs.feed,
+        multicast: MulticastMirror::new(&interfaces, data_path.tun_index()),
+        interfaces,
         operator: inputs.operator,
         data_path,
         event_log: EventLog::default(),
-        without_multicast,
         drain_ticks: 0,
         enforce_at: None,
         health,
@@ -304,19 +291,56 @@ pub async fn run(
     if let Some(predecessor) = predecessor {
         runner.take_over(predecessor).await;
     }
+    let mut reconciler = runner.start_reconciler(routes).await?;
     runner
-        .run_event_loop(unknown_spis, queue, inputs.updates, shutdown)
+        .run_event_loop(
+            &mut reconciler,
+            unknown_spis,
+            queue,
+            inputs.updates,
+            shutdown,
+        )
         .await?;
     match options.successor.and_then(|mut it| it.try_recv().ok()) {
         Some(successor) => Ok(Some(Handover {
             successor,
-            routes: runner.network.routing_ids_in_use(),
+            routes: reconciler.stop(true).await?,
             data_path: runner.data_path,
         })),
         None => runner
-            .shutdown(options.remove_firewall)
+            .shutdown(reconciler, options.remove_firewall)
             .await
             .map(|()| None),
+    }
+}
+
+impl Runner {
+    /// Takes over the tables and routes. The first desired state is complete, because a previous
+    /// process's rules may be carrying traffic.
+    async fn start_reconciler(
+        &mut self,
+        inherited: Option<RoutingIdsInUse>,
+    ) -> Result<ReconcilerHandle, KernelError> {
+        self.feed.start(
+            &self.config,
+            self.kernel.clone(),
+            self.health.clone(),
+            self.data_path.tun_writer(),
+        );
+        self.configure_rules();
+        let (plan, rekey_groups) = (self.prepare_policy(), self.join_rekey_groups());
+        self.kernel
+            .update_rules(|it| (it.plan, it.firewall.rekey_groups) = (plan, rekey_groups));
+        let reconciler = self.kernel.start(ReconcilerOptions {
+            network: self.config.network.clone(),
+            tun_index: self.data_path.tun_index(),
+            inherited,
+            health: self.health.clone(),
+        })?;
+        // The reconciler reports a failure, and retries.
+        let _ = self.feed.flush().await;
+        self.apply_policy_and_keys().await;
+        Ok(reconciler)
     }
 }
 
@@ -358,8 +382,6 @@ async fn start_data_path(
         bytes => bytes,
     };
     let settings = datapath::Config {
-        member: config.name.clone(),
-        interfaces: config.interfaces.clone(),
         tun_name: config.tun_device.clone(),
         link_mtu,
         mark: config.network.mark,

@@ -1,12 +1,16 @@
 //! Helpers that run tests in a separate network namespace, so that the host's rules and routes stay
 //! untouched.
 
+use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::process::Command;
+
+use nix::sched::{CloneFlags, setns, unshare};
 
 /// Runs `work` on a new thread in a new network namespace.
 pub(crate) fn in_new_netns(work: impl FnOnce() + Send + 'static) {
     std::thread::spawn(|| {
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");
+        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace");
         work();
     })
     .join()
@@ -22,4 +26,34 @@ pub(crate) fn runtime() -> tokio::runtime::Runtime {
 pub(crate) fn ip(arguments: &str) {
     let status = Command::new("ip").args(arguments.split(' ')).status();
     assert!(status.expect("ip runs").success(), "ip {arguments}");
+}
+
+/// Applies an `nft` script, as another program would.
+pub(crate) fn nft(script: &str) {
+    crate::netfilter::nft::apply_nft_script(script).expect(script);
+}
+
+/// A network namespace that forwards packets. Creating one moves the thread into it.
+pub(crate) struct Namespace(File);
+
+impl Namespace {
+    pub(crate) fn new() -> Self {
+        unshare(CloneFlags::CLONE_NEWNET).expect("a namespace");
+        for (name, value) in [
+            ("ipv6/conf/default/accept_dad", "0"),
+            ("ipv6/conf/all/forwarding", "1"),
+            ("ipv4/ip_forward", "1"),
+        ] {
+            std::fs::write(format!("/proc/sys/net/{name}"), value).expect("written");
+        }
+        Self(File::open("/proc/thread-self/ns/net").expect("opened"))
+    }
+
+    pub(crate) fn enter(&self) {
+        setns(&self.0, CloneFlags::CLONE_NEWNET).expect("entered");
+    }
+
+    pub(crate) fn path(&self) -> String {
+        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
+    }
 }

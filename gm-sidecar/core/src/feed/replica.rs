@@ -9,15 +9,16 @@
 //!    The new pod sends those pods empty encrypted datagrams (hellos) until they catch up.
 //! 3. The kernel treats the sender of any authenticated packet, such as a hello, as a member for
 //!    [`LEARNED_MEMBER_TIMEOUT`].
-//! 4. Losing the connection to the operator never removes a member. A member that is missing from a
-//!    full snapshot is removed only after a grace period, because a newly elected operator leader
-//!    may not know every pod yet.
+//! 4. Losing the connection to the operator never removes a member. An address that leaves the list
+//!    becomes a [`Peer::Former`], not an outsider.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{FeedState, MigrationStep, Response};
+use crds::feed::{FORMER_MEMBER_TIMEOUT, FeedState, MigrationStep, Response};
+
+use super::SharedMap;
 
 /// The UDP port for connectivity probes and hellos.
 ///
@@ -40,16 +41,27 @@ const INITIAL_HELLO_INTERVAL: Duration = Duration::from_millis(50);
 /// tolerate packet loss.
 const HELLO_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Delay before removing a member that is missing from the operator's full member list.
-const MEMBER_REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(15);
+/// Time by which the expiry of a departed member is delayed, so that one pass handles many.
+const EXPIRY_BATCH_DELAY: Duration = Duration::from_secs(15);
+
+/// What an address is to this pod. If groups disagree, the greater value counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Peer {
+    /// An outsider that has just left the roster at `InboundOnly`. Its flows continue unencrypted.
+    Released,
+    /// The address of a member that left while it encrypted. It gets no plaintext until the feed
+    /// names a new owner, or [`FORMER_MEMBER_TIMEOUT`] has passed.
+    Former,
+    Member(MigrationStep),
+}
 
 /// A local copy of one group's member list and Services, kept up to date by the operator.
 #[derive(Debug, Default)]
 pub struct GroupReplica {
     items: Option<FeedState>,
-    /// Members that are missing from the operator's latest full member list, with their scheduled
-    /// removal times.
-    retained: BTreeMap<IpAddr, Instant>,
+    /// The addresses that this pod saw leave the roster, with their expiry times.
+    departed: BTreeMap<IpAddr, (Peer, Instant)>,
+    next_expiry: Option<Instant>,
     /// This pod's last known [`MigrationStep`], by pod IP. The step determines whether the pod
     /// sends and accepts plaintext.
     ///
@@ -66,10 +78,13 @@ pub struct GroupReplica {
 /// The parts of the local group state that an operator update changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReplicaChanges {
-    /// Whether the whole group state must be treated as changed. If set, ignore the other fields.
+    /// Whether the whole group state must be treated as changed.
     pub everything: bool,
-    /// The addresses of members that joined or left the group.
-    pub members: BTreeSet<IpAddr>,
+    /// The addresses whose [`Peer`] may have changed.
+    pub peers: BTreeSet<IpAddr>,
+    /// Addresses of former members that may now get plaintext. Connections that are left from the
+    /// member must be reset first.
+    pub vacated: BTreeSet<IpAddr>,
     /// The identifiers of the Service ports that changed.
     pub ports: BTreeSet<String>,
     /// Whether a Service port gained or lost a frontend. If not, only endpoints changed.
@@ -119,28 +134,36 @@ impl GroupReplica {
     fn apply_response(&mut self, response: Response, now: Instant) -> Option<ReplicaChanges> {
         match response {
             Response::Snapshot(items) => {
-                let old = self.items.take().unwrap_or_default();
-                self.retained.retain(|it, _| !items.members.contains(it));
-                let missing = old.members.difference(&items.members);
-                let missing =
-                    missing.filter(|it| old.steps.get(it) != Some(&MigrationStep::InboundOnly));
-                self.retained
-                    .extend(missing.map(|address| (*address, now + MEMBER_REMOVAL_GRACE_PERIOD)));
-                self.items = Some(items);
-                Some(ReplicaChanges::new_full_resync())
+                let old = self.items.replace(items).unwrap_or_default();
+                let mut changes = ReplicaChanges::new_full_resync();
+                for address in &old.members {
+                    self.record_departure(*address, old.steps.get(address).copied(), now);
+                }
+                changes.vacated = self.forget_reused(Vec::from_iter(self.departed.keys().copied()));
+                Some(changes)
             }
             Response::Update(update) => {
                 self.items.as_mut()?.apply(&update);
+                for address in &update.remove.members {
+                    self.record_departure(*address, update.remove.steps.get(address).copied(), now);
+                }
                 let mut changes = ReplicaChanges::default();
                 for items in [update.remove, update.add] {
                     changes.addresses |= !(items.nodes.is_empty()
                         && items.service_networks.is_empty()
                         && items.passed.is_empty());
-                    changes.members.extend(items.members);
+                    let peers = [
+                        items.members,
+                        items.former_members,
+                        items.reassigned,
+                        items.nodes,
+                    ];
+                    changes.peers.extend(peers.into_iter().flatten());
+                    changes.peers.extend(items.steps.into_keys());
                     changes.frontends |= items.ports.values().any(|it| !it.frontends.is_empty());
                     changes.ports.extend(items.ports.into_keys());
                 }
-                self.retained.retain(|it, _| !changes.members.contains(it));
+                changes.vacated = self.forget_reused(changes.peers.iter().copied());
                 Some(changes)
             }
             Response::Admitted { behind, .. } => {
@@ -159,16 +182,88 @@ impl GroupReplica {
         self.items.as_ref()
     }
 
-    /// Returns the IP addresses of the group's members.
-    pub fn members(&self) -> impl Iterator<Item = IpAddr> {
-        let listed = self.items.iter().flat_map(|items| &items.members);
-        listed.chain(self.retained.keys()).copied()
+    /// Treats `addresses` as former members unless the feed names their owner. A new process passes
+    /// the addresses that its predecessor protected. Returns [`ReplicaChanges::vacated`].
+    pub fn inherit(&mut self, addresses: &BTreeSet<IpAddr>, now: Instant) -> BTreeSet<IpAddr> {
+        for address in addresses {
+            self.record_departure(*address, None, now);
+        }
+        self.forget_reused(addresses.iter().copied())
+    }
+
+    fn record_departure(&mut self, address: IpAddr, step: Option<MigrationStep>, now: Instant) {
+        let (peer, until) = match step {
+            _ if self.contains_member(address) => return,
+            Some(MigrationStep::InboundOnly) => (Peer::Released, now + LEARNED_MEMBER_TIMEOUT),
+            _ => (Peer::Former, now + FORMER_MEMBER_TIMEOUT),
+        };
+        self.departed.insert(address, (peer, until));
+        self.next_expiry = self.next_expiry.into_iter().chain([until]).min();
+    }
+
+    /// Forgets the departure of those `addresses` that have a new owner, and returns those whose
+    /// owner is an outsider.
+    fn forget_reused(&mut self, addresses: impl IntoIterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
+        let mut vacated = BTreeSet::new();
+        for address in addresses {
+            let is_former = matches!(self.departed.get(&address), Some((Peer::Former, _)));
+            if self.contains_member(address) {
+                self.departed.remove(&address);
+            } else if is_former && self.has_outside_owner(address) {
+                self.departed.remove(&address);
+                vacated.insert(address);
+            }
+        }
+        vacated
+    }
+
+    fn has_outside_owner(&self, address: IpAddr) -> bool {
+        let items = self.items.as_ref();
+        items.is_some_and(|it| it.reassigned.contains(&address) || it.nodes.contains(&address))
+    }
+
+    /// Returns what `address` is to this group, or `None` for an outsider.
+    pub fn peer(&self, address: IpAddr) -> Option<Peer> {
+        let items = self.items.as_ref()?;
+        if items.members.contains(&address) {
+            Some(Peer::Member(
+                items.steps.get(&address).copied().unwrap_or_default(),
+            ))
+        } else if items.former_members.contains(&address) && !self.has_outside_owner(address) {
+            Some(Peer::Former)
+        } else {
+            self.departed.get(&address).map(|(peer, _)| *peer)
+        }
+    }
+
+    /// Updates `peers`, which combines all `replicas`, after `changes` to one of them.
+    pub fn update_peers(
+        replicas: &[&Self],
+        changes: &ReplicaChanges,
+        peers: &mut SharedMap<IpAddr, Peer>,
+    ) {
+        let mut addresses = Vec::from_iter(changes.peers.iter().copied());
+        if changes.everything {
+            addresses.extend(peers.iter().map(|(address, _)| address));
+            for replica in replicas {
+                let listed = replica
+                    .items
+                    .iter()
+                    .flat_map(|it| [&it.members, &it.former_members]);
+                addresses.extend(listed.flatten().chain(replica.departed.keys()));
+            }
+        }
+        for address in addresses {
+            peers.set(
+                address,
+                replicas.iter().filter_map(|it| it.peer(address)).max(),
+            );
+        }
     }
 
     pub fn contains_member(&self, address: IpAddr) -> bool {
         let items = self.items.as_ref();
         items.is_some_and(|it| it.members.contains(&address))
-            || self.retained.contains_key(&address)
     }
 
     /// Returns the [`MigrationStep`] of the member at `address`, which determines whether that
@@ -221,18 +316,22 @@ impl GroupReplica {
         self.behind.as_ref().is_some_and(Vec::is_empty)
     }
 
-    /// Removes members that the operator no longer lists, once their grace period has ended.
+    /// Forgets the members that left long enough ago.
     pub fn remove_expired_members(&mut self, now: Instant) -> ReplicaChanges {
-        let expired = self.retained.extract_if(.., |_, until| *until <= now);
-        ReplicaChanges {
-            members: expired.map(|(address, _)| address).collect(),
-            ..ReplicaChanges::default()
+        let mut changes = ReplicaChanges::default();
+        for (address, (peer, _)) in self.departed.extract_if(.., |_, (_, until)| *until <= now) {
+            changes.peers.insert(address);
+            changes
+                .vacated
+                .extend((peer == Peer::Former).then_some(address));
         }
+        self.next_expiry = self.departed.values().map(|(_, until)| *until).min();
+        changes
     }
 
     /// Returns the time at which [`Self::remove_expired_members`] must next be called.
     pub fn next_member_expiry(&self) -> Option<Instant> {
-        self.retained.values().min().copied()
+        self.next_expiry.map(|it| it + EXPIRY_BATCH_DELAY)
     }
 
     /// Returns the members that are due a hello: an empty encrypted datagram that announces this
@@ -250,7 +349,7 @@ impl GroupReplica {
         self.next_round = Some(now + interval);
         let behind = self.behind.iter().flatten().copied();
         behind
-            .filter(|address| self.contains_member(*address))
+            .filter(|address| self.peer(*address) >= Some(Peer::Former))
             .collect()
     }
 
@@ -291,6 +390,79 @@ mod tests {
             assert_eq!(
                 GroupReplica::migrating_members(&[&replica]).remove(&OWN),
                 step
+            );
+        }
+    }
+
+    const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 2));
+
+    /// Returns replicas that went through `states`, one by snapshots and one by updates.
+    fn follow(states: &[&FeedState], now: Instant) -> [(GroupReplica, ReplicaChanges); 2] {
+        [true, false].map(|uses_snapshots| {
+            let (mut replica, mut changes) = (GroupReplica::default(), None);
+            for &state in states {
+                let response = match replica.group_state().filter(|_| !uses_snapshots) {
+                    Some(old) => Response::Update(crds::feed::Update::diff(old, state)),
+                    None => Response::Snapshot(state.clone()),
+                };
+                changes = replica.handle_response(response, now);
+            }
+            (replica, changes.expect("changes"))
+        })
+    }
+
+    fn listing(list: fn(&mut FeedState) -> &mut BTreeSet<IpAddr>) -> FeedState {
+        let mut state = FeedState::default();
+        list(&mut state).insert(PEER);
+        state
+    }
+
+    #[test]
+    fn an_address_stays_blocked_until_it_is_released_or_has_a_new_owner() {
+        let (member, none) = (&listing(|it| &mut it.members), &FeedState::default());
+        let former = &listing(|it| &mut it.former_members);
+        let (pod, node) = (
+            &listing(|it| &mut it.reassigned),
+            &listing(|it| &mut it.nodes),
+        );
+        let at = |step| FeedState {
+            steps: [(PEER, step)].into(),
+            ..member.clone()
+        };
+        for (states, expected, is_vacated) in [
+            (&[member, none][..], Some(Peer::Former), false),
+            (&[&at(InboundOptional), none], Some(Peer::Former), false),
+            (
+                &[member, &at(InboundOnly), pod],
+                Some(Peer::Released),
+                false,
+            ),
+            (&[former], Some(Peer::Former), false),
+            (&[former, none], None, false),
+            (&[member, former, none], Some(Peer::Former), false),
+            (&[member, former, pod], None, true),
+            (&[member, pod], None, true),
+            (&[member, none, node], None, true),
+            (&[member, pod, none], None, false),
+        ] {
+            for (replica, changes) in follow(states, Instant::now()) {
+                assert_eq!(replica.peer(PEER), expected, "{states:?}");
+                assert_eq!(changes.vacated.contains(&PEER), is_vacated, "{states:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_block_ends_after_the_timeout() {
+        let (member, now) = (listing(|it| &mut it.members), Instant::now());
+        for (mut replica, _) in follow(&[&member, &FeedState::default()], now) {
+            replica.remove_expired_members(now + FORMER_MEMBER_TIMEOUT / 2);
+            assert_eq!(replica.peer(PEER), Some(Peer::Former));
+            let due = replica.next_member_expiry().expect("a deadline");
+            assert_eq!(replica.remove_expired_members(due).vacated, [PEER].into());
+            assert_eq!(
+                (replica.peer(PEER), replica.next_member_expiry()),
+                (None, None)
             );
         }
     }

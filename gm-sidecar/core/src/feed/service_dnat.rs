@@ -4,14 +4,15 @@
 //! that to the node. This module selects the endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 
 use crds::feed::{FeedState, Frontend, PortMapping, SubscriptionSettings};
 use crds::services::{EndpointState, ServiceProtocol};
 
-use super::ReplicaChanges;
+use super::{ReplicaChanges, SharedMap};
 use crate::ip::Family;
+use crate::spd::AddressRange;
 
 /// A Service address, protocol and port that clients connect to. The pod translates it to one of
 /// the Service's endpoints (DNAT).
@@ -24,18 +25,10 @@ pub struct ServiceFrontend {
     pub port: u16,
 }
 
-/// A change to the pod's DNAT entry for one Service address and port.
-///
-/// `before` and `after` list the old and new endpoints. With an empty list, the pod rejects
-/// connections to the Service. With `None`, the pod has no entry and leaves DNAT to the node.
-#[derive(Debug, PartialEq, Eq)]
-pub struct DnatChange {
-    pub target: ServiceFrontend,
-    pub before: Option<Vec<SocketAddr>>,
-    pub after: Option<Vec<SocketAddr>>,
-    /// The endpoints that remain valid for existing UDP flows. A flow to any other endpoint must be
-    /// assigned a new one. `None` leaves all flows unchanged.
-    pub keep_flows: Option<BTreeSet<SocketAddr>>,
+impl Hash for ServiceFrontend {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        (self.address, self.port).hash(hasher);
+    }
 }
 
 /// A pod's current Service DNAT table.
@@ -43,32 +36,41 @@ pub struct DnatChange {
 pub struct DnatTable {
     /// This pod's hash seed for choosing an endpoint when a Service has session affinity.
     seed: String,
-    entries: BTreeMap<ServiceFrontend, DnatEntry>,
+    entries: SharedMap<ServiceFrontend, DnatEntry>,
+    /// The destinations that the policy protects by address.
+    protected: Vec<AddressRange>,
+    /// The external IPs of Services in other namespaces.
+    foreign_addresses: BTreeSet<IpAddr>,
 }
 
-#[derive(Debug)]
-struct DnatEntry {
+/// The endpoints of one frontend. Without an entry, the pod leaves DNAT to the node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DnatEntry {
     /// The identifier of the Service port that this DNAT entry belongs to.
     port: String,
-    /// The endpoints for new connections. The kernel looks them up by index, so updates keep each
-    /// endpoint's index where possible.
-    slots: Vec<SocketAddr>,
+    /// The endpoints for new connections, which are rejected if there is none. The kernel looks
+    /// them up by index, so updates keep each endpoint's index where possible.
+    pub slots: Vec<SocketAddr>,
     /// The endpoints that existing UDP flows may keep using. Empty unless the Service port is UDP.
-    serving: BTreeSet<SocketAddr>,
+    pub serving: BTreeSet<SocketAddr>,
 }
 
 impl DnatTable {
     pub fn new(seed: String) -> Self {
         Self {
             seed,
-            entries: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
-    /// Returns each Service address and port with its DNAT endpoints.
-    pub fn iter(&self) -> impl Iterator<Item = (ServiceFrontend, &[SocketAddr])> {
-        let entries = self.entries.iter();
-        entries.map(|(target, entry)| (*target, entry.slots.as_slice()))
+    pub fn entries(&self) -> &SharedMap<ServiceFrontend, DnatEntry> {
+        &self.entries
+    }
+
+    /// Sets the destinations that the policy protects by address. Returns whether the frontends
+    /// must be synchronized again.
+    pub fn set_protected_ranges(&mut self, ranges: Vec<AddressRange>) -> bool {
+        std::mem::replace(&mut self.protected, ranges) != self.protected
     }
 
     /// Returns the DNAT endpoints for new TCP connections to `address`, or `None` if the table has
@@ -90,7 +92,7 @@ impl DnatTable {
         Some(&find(Some(address.ip())).or_else(node_port)?.slots)
     }
 
-    /// Updates the DNAT table to match the Services in `sources`, and returns the changes.
+    /// Updates the DNAT table to match the Services in `sources`.
     ///
     /// `changed` describes what changed in `sources` since the last call. If several Service ports
     /// share an address, protocol and port number, the first is used.
@@ -99,27 +101,41 @@ impl DnatTable {
         sources: &[&FeedState],
         settings: &SubscriptionSettings,
         changed: &ReplicaChanges,
-    ) -> Vec<DnatChange> {
-        let (mut desired, mut changes) = (BTreeMap::new(), Vec::new());
-        let mut add_frontends = |(key, port)| {
-            for (target, frontend) in dnat_frontends(port, settings) {
-                desired.entry(target).or_insert((key, port, frontend));
-            }
+    ) {
+        let (mut desired, mut foreign) = (BTreeMap::new(), BTreeMap::new());
+        let has_new_owner = match changed.addresses {
+            true => !self.foreign_addresses.is_empty(),
+            false => !self.foreign_addresses.is_disjoint(&changed.peers),
         };
-        if changed.everything || changed.frontends {
-            sources
-                .iter()
-                .flat_map(|it| &it.ports)
-                .for_each(add_frontends);
-            let removed = self
-                .entries
-                .extract_if(.., |it, _| !desired.contains_key(it));
-            changes.extend(removed.map(|(target, entry)| DnatChange {
-                target,
-                before: Some(entry.slots),
-                after: None,
-                keep_flows: (target.protocol == ServiceProtocol::Udp).then(BTreeSet::new),
-            }));
+        if changed.everything || changed.frontends || has_new_owner {
+            for (key, port) in sources.iter().flat_map(|it| &it.ports) {
+                for (target, frontend) in dnat_frontends(port, settings) {
+                    let map = if is_foreign(frontend, settings) {
+                        &mut foreign
+                    } else {
+                        &mut desired
+                    };
+                    map.entry(target).or_insert((key, port, frontend));
+                }
+            }
+            self.foreign_addresses = foreign.keys().filter_map(|it| it.address).collect();
+            for (target, value) in foreign {
+                let has_node_port = desired.contains_key(&ServiceFrontend {
+                    address: None,
+                    ..target
+                });
+                if !target
+                    .address
+                    .is_some_and(|it| self.is_reserved(it, has_node_port, sources, settings))
+                {
+                    desired.entry(target).or_insert(value);
+                }
+            }
+            for (target, _) in self.entries.clone().iter() {
+                if !desired.contains_key(target) {
+                    self.entries.set(*target, None);
+                }
+            }
         } else {
             // Only endpoints changed, so every entry still belongs to the same Service port. Visit
             // the changed ports instead of all ports.
@@ -128,11 +144,14 @@ impl DnatTable {
                     .ports
                     .iter()
                     .filter_map(|it| source.ports.get_key_value(it));
-                ports.for_each(&mut add_frontends);
+                for (key, port) in ports {
+                    for (target, frontend) in dnat_frontends(port, settings) {
+                        if self.entries.get(&target).is_some_and(|it| it.port == *key) {
+                            desired.entry(target).or_insert((key, port, frontend));
+                        }
+                    }
+                }
             }
-            desired.retain(|target, (key, ..)| {
-                self.entries.get(target).is_some_and(|it| it.port == **key)
-            });
         }
         let has_changed = |key: &str| changed.everything || changed.ports.contains(key);
         for (target, (key, port, frontend)) in desired {
@@ -148,26 +167,39 @@ impl DnatTable {
                     .into_iter()
                     .collect();
             }
-            let slots = order_endpoints_stably(old_slots, eligible);
-            let lost_flows = old.is_none_or(|old| !old.serving.is_subset(&serving));
-            let keep_flows =
-                (target.protocol == ServiceProtocol::Udp && lost_flows).then(|| serving.clone());
             let entry = DnatEntry {
                 port: key.clone(),
-                slots: slots.clone(),
+                slots: order_endpoints_stably(old_slots, eligible),
                 serving,
             };
-            let before = self.entries.insert(target, entry).map(|old| old.slots);
-            if before.as_ref() != Some(&slots) || keep_flows.is_some() {
-                changes.push(DnatChange {
-                    target,
-                    before,
-                    after: Some(slots),
-                    keep_flows,
-                });
-            }
+            self.entries.set(target, Some(entry));
         }
-        changes
+    }
+
+    /// Returns whether another namespace must not claim `address` as an external IP.
+    ///
+    /// The pod translates external IPs as kube-proxy would, so that the traffic is encrypted. But a
+    /// Service can list any address, and must not attract traffic that encryption hides from
+    /// kube-proxy or that belongs to another Service.
+    fn is_reserved(
+        &self,
+        address: IpAddr,
+        has_node_port: bool,
+        sources: &[&FeedState],
+        settings: &SubscriptionSettings,
+    ) -> bool {
+        let is_listed = |source: &&FeedState| {
+            source.members.contains(&address)
+                || source.former_members.contains(&address)
+                || source
+                    .service_networks
+                    .iter()
+                    .any(|it| it.contains(&address))
+                || (has_node_port && source.nodes.contains(&address))
+        };
+        sources.iter().any(is_listed)
+            || settings.left_to_node.contains(&address)
+            || self.protected.iter().any(|it| it.contains(address))
     }
 
     /// Selects the endpoint for a Service with session affinity. Keeps the current endpoint if it
@@ -183,6 +215,11 @@ impl DnatTable {
     }
 }
 
+/// Returns whether `frontend` is an external IP of a Service in another namespace.
+fn is_foreign(frontend: &Frontend, settings: &SubscriptionSettings) -> bool {
+    (frontend.namespace.as_ref()).is_some_and(|it| *it != settings.namespace)
+}
+
 /// Returns the addresses of one Service port that this pod must translate to endpoints (DNAT).
 fn dnat_frontends<'a>(
     port: &'a PortMapping,
@@ -190,11 +227,7 @@ fn dnat_frontends<'a>(
 ) -> impl Iterator<Item = (ServiceFrontend, &'a Frontend)> {
     let own = || {
         let all = port.frontends.iter();
-        all.filter(|it| {
-            it.namespace
-                .as_ref()
-                .is_none_or(|name| *name == settings.namespace)
-        })
+        all.filter(|it| !(it.optional && is_foreign(it, settings)))
     };
     let mut optional = own().filter(|it| it.optional).filter_map(|it| it.address);
     let is_left_to_node = optional.any(|address| settings.left_to_node.contains(&address));

@@ -42,8 +42,8 @@ fn select(translations: &mut DnatTable, frontend: &Frontend, ports: &[u16]) -> O
         ..SubscriptionSettings::default()
     };
     translations.sync_service_ports(&[&items], &settings, &ReplicaChanges::new_full_resync());
-    let (_, endpoints) = translations.iter().next()?;
-    Some(endpoints.iter().map(SocketAddr::port).collect())
+    let (_, entry) = translations.entries().iter().next()?;
+    Some(entry.slots.iter().map(SocketAddr::port).collect())
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn endpoints_keep_their_index() {
 }
 
 #[test]
-fn external_addresses_of_other_namespaces_and_optional_exceptions_are_left_to_the_node() {
+fn exceptions_are_left_to_the_node_unless_the_own_namespace_needs_them() {
     let in_namespace = |name: &str| Frontend {
         namespace: Some(name.to_owned()),
         ..frontend()
@@ -102,6 +102,58 @@ fn external_addresses_of_other_namespaces_and_optional_exceptions_are_left_to_th
         (optional, None),
     ] {
         assert_eq!(select(&mut DnatTable::default(), &frontend, &[1]), expected);
+    }
+}
+
+#[test]
+fn external_ip_of_another_namespace_is_translated_unless_it_has_an_owner() {
+    let address = IpAddr::from(CLUSTER_IP);
+    let port = |frontend, host| PortMapping {
+        frontends: [frontend].into(),
+        endpoints: [SocketAddr::from(([10, 244, 0, host], 80)).into()].into(),
+    };
+    let foreign = Frontend {
+        namespace: Some("other".to_owned()),
+        ..frontend()
+    };
+    let before = FeedState {
+        ports: [("a".to_owned(), port(foreign, 1))].into(),
+        nodes: [address].into(),
+        ..FeedState::default()
+    };
+    let is_translated = |protected, change: &dyn Fn(&mut FeedState)| {
+        let (mut replica, mut table) = (GroupReplica::default(), DnatTable::default());
+        table.set_protected_ranges(protected);
+        let mut after = before.clone();
+        change(&mut after);
+        for response in [
+            Response::Snapshot(before.clone()),
+            Response::Update(Update::diff(&before, &after)),
+        ] {
+            let changes = replica.handle_response(response, std::time::Instant::now());
+            let sources = Vec::from_iter(replica.group_state());
+            table.sync_service_ports(&sources, &Default::default(), &changes.expect("changes"));
+        }
+        table.tcp_endpoints((address, 80).into(), &after.nodes)
+            == Some(&[([10, 244, 0, 1], 80).into()])
+    };
+    assert!(is_translated(vec![], &|_| {}));
+    assert!(!is_translated(
+        vec![gm_core::ip::Family::V4.address_range()],
+        &|_| {}
+    ));
+    assert!(!is_translated(vec![], &|it| it.members = [address].into()));
+    assert!(!is_translated(vec![], &|it| it.service_networks = [address.into()].into()));
+    for owner in [
+        frontend(),
+        Frontend {
+            address: None,
+            ..frontend()
+        },
+    ] {
+        assert!(!is_translated(vec![], &|it| it
+            .ports
+            .extend([("b".to_owned(), port(owner.clone(), 2))])));
     }
 }
 
@@ -132,7 +184,7 @@ fn incremental_update_gives_the_same_table_as_a_full_resync() {
             let sources = Vec::from_iter(replica.group_state());
             table.sync_service_ports(&sources, &SubscriptionSettings::default(), &changes);
         }
-        Vec::from_iter(table.iter().map(|(target, slots)| (target, slots.to_vec())))
+        table.entries().clone()
     };
     for (old, new) in (0..256).map(|bits| (state(bits >> 4), state(bits & 15))) {
         let update = Response::Update(Update::diff(&old, &new));

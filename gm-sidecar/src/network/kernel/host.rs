@@ -17,7 +17,6 @@ use super::{
     LOOPBACK_INDEX, ROUTE_PROTOCOL, RtnetlinkClient, collect_netlink_dump, to_ip_address,
     to_network_error,
 };
-use crate::firewall::UplinkAddresses;
 use crate::network::NetworkError;
 use crate::network::egress_map::{EgressMap, EgressRoute};
 use crate::network::host_routes::{HostRoutes, HostRule};
@@ -27,6 +26,7 @@ use crate::network::routing_plan::{
     is_link_local, subtract_protected_subnets,
 };
 use crate::network::source_addresses::build_source_address_map;
+use crate::nftables::firewall::UplinkAddresses;
 
 /// Preference of the rule for the main table.
 const MAIN_RULE_PREFERENCE: u32 = 32_766;

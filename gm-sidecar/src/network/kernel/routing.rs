@@ -208,7 +208,12 @@ fn build_rule_message(rule: &RoutingRule, preference: u32) -> RuleMessage {
         }
     };
     attributes.push(RuleAttribute::Protocol(ROUTE_PROTOCOL));
-    attributes.extend(rule.mark.map(RuleAttribute::FwMark));
+    if let Some(mark) = rule.mark {
+        attributes.extend([
+            RuleAttribute::FwMark(mark.value),
+            RuleAttribute::FwMask(mark.mask),
+        ]);
+    }
     attributes.extend(rule.input_interface.clone().map(RuleAttribute::Iifname));
     let protocol = rule.protocol.map(IpProtocol::from);
     attributes.extend(protocol.map(RuleAttribute::IpProtocol));

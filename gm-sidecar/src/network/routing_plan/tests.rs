@@ -10,7 +10,7 @@ const PROTECT: FlowAction = FlowAction::Protect {
 
 fn params() -> RoutingParams {
     RoutingParams {
-        mark: 0x47,
+        mark: Mark::own(None),
         table: 7848,
         tun: "getvpn0".to_owned(),
         interfaces: vec!["eth0".to_owned()],
@@ -81,7 +81,7 @@ fn rules_follow_list_order_and_plaintext_uses_main_table() {
         entry_rules(&routing),
         ["any -> 10.1.9.0/24 in 254", "any -> 10.1.0.0/16 in 7848"]
     );
-    assert_eq!(routing.rules[0].mark, Some(0x47));
+    assert_eq!(routing.rules[0].mark, Some(Mark::own(None)));
     assert_eq!(
         routing.routes,
         [Route {

@@ -11,7 +11,6 @@ use super::{
     HostNetwork, MAIN_TABLE_ID, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule,
     build_acl_entry_rules,
 };
-use crate::firewall::fragment_mark;
 
 /// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
@@ -58,7 +57,7 @@ pub(super) fn build_rules(
         // ports, so match them by the fwmark that the firewall sets.
         if family == Family::V4 {
             rules.push(RoutingRule {
-                mark: Some(fragment_mark(params.mark)),
+                mark: Some(params.mark.fragment()),
                 ..intercepted.clone()
             });
         }

@@ -63,13 +63,7 @@ fn enrolment(home: &Path) -> Enrolment {
         on_node: None,
     };
     let operator = OperatorClient::new(home, 0, OperatorTrust::default());
-    Enrolment::new(
-        pod_env,
-        operator,
-        NftablesTables::default(),
-        LatestReport::default(),
-    )
-    .expect("a key")
+    Enrolment::new(pod_env, operator, Feed::default(), LatestReport::default()).expect("a key")
 }
 
 /// Returns a watch response whose configuration uses a pre-shared key in `home`.

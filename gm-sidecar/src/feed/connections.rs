@@ -1,0 +1,198 @@
+//! Decides what happens to the pod's open TCP connections when the feed changes. A connection is
+//! taken over from the node if possible, and reset if it would otherwise continue unencrypted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crds::feed::MigrationStep::InboundOnly;
+
+use super::State;
+use crate::agent_api::{self, Request};
+use crate::netfilter::layout::{NEW_OWNER_FLOW, TableId};
+use crate::netfilter::tcp_conntrack::TcpTuple;
+use crate::open_connections::{self, TcpSockets};
+
+/// Number of TCP keepalives to send, one per tick, after connections switch to plaintext. Conntrack
+/// expires an entry quickly unless it has seen several packets in both directions.
+const KEEPALIVE_ROUNDS: u8 = 5;
+const NODE_AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct OpenConnections {
+    /// Number of changes that can affect open connections, and how many of them are handled.
+    pub(super) revision: u64,
+    handled_revision: u64,
+    /// Connections to Services that the node still translates, each with the endpoints that it may
+    /// lead to.
+    pub(super) unmoved: BTreeMap<TcpTuple, BTreeSet<IpAddr>>,
+    remaining_keepalive_rounds: u8,
+}
+
+impl State {
+    /// Handles the changes up to `revision`, which the kernel has applied. Returns whether there
+    /// were any.
+    pub(super) fn adapt_connections(&mut self, revision: u64) -> bool {
+        if self.connections.handled_revision >= revision || self.settings.is_none() {
+            return false;
+        }
+        self.connections.handled_revision = revision;
+        self.move_nat_entries_into_pod();
+        self.send_keepalives();
+        self.update_report(true);
+        true
+    }
+
+    pub(super) fn tcp_endpoints(&self, service: SocketAddr) -> Option<&[SocketAddr]> {
+        self.translations
+            .tcp_endpoints(service, &self.elements.nodes)
+    }
+
+    fn encrypts_to(&self, address: &IpAddr) -> bool {
+        self.step_with(*address) > Some(InboundOnly)
+    }
+
+    /// Requests that the node agent move the DNAT entries of open connections into the pod. The
+    /// node cannot translate encrypted packets.
+    pub(super) fn move_nat_entries_into_pod(&mut self) {
+        let unmoved = match self.try_move_nat_entries_into_pod() {
+            Ok(unmoved) => unmoved,
+            Err(error) => {
+                return tracing::warn!(%error, "cannot list the pod's open connections; they may be reset");
+            }
+        };
+        let mut known = std::mem::take(&mut self.connections.unmoved);
+        for connection in unmoved {
+            let endpoints = known.remove(&connection).unwrap_or_else(|| {
+                // A working connection leads to an endpoint that takes plaintext, if there is one.
+                let all = self
+                    .tcp_endpoints(connection.destination)
+                    .unwrap_or_default();
+                let (encrypting, others): (BTreeSet<_>, _) = all
+                    .iter()
+                    .map(SocketAddr::ip)
+                    .partition(|it| self.encrypts_to(it));
+                if others.is_empty() {
+                    encrypting
+                } else {
+                    others
+                }
+            });
+            self.connections.unmoved.insert(connection, endpoints);
+        }
+        self.publish();
+    }
+
+    fn try_move_nat_entries_into_pod(&self) -> io::Result<Vec<TcpTuple>> {
+        let open = TcpSockets::list()?.open;
+        let is_to_service = |it: &TcpTuple| self.tcp_endpoints(it.destination).is_some();
+        let is_with_member = |it: &TcpTuple| {
+            (self.replicas.values()).any(|group| group.contains_member(it.destination.ip()))
+        };
+        let untranslated =
+            open_connections::connections_without_nat(open.iter().copied().filter(is_to_service))?;
+        let is_needed = open
+            .iter()
+            .any(|it| is_to_service(it) || is_with_member(it));
+        let Some(pod) = self.pod.uid_on_node.clone().filter(|_| is_needed) else {
+            return Ok(untranslated);
+        };
+        let services = untranslated.iter().map(|it| it.destination).collect();
+        let request = Request::AdoptConnections { pod, services };
+        Ok(
+            agent_api::call_node_agent(&request, NODE_AGENT_TIMEOUT).unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot take over the pod's open connections from the node");
+                untranslated
+            }),
+        )
+    }
+
+    /// Resets the unmoved connections that may lead to a member to which this pod now encrypts.
+    /// Unless `openConnections` is `Reset`, a migration waits until there is none.
+    pub(super) fn reset_unmoved_connections(&mut self) {
+        let unmoved = self.connections.unmoved.iter();
+        let exposed =
+            unmoved.filter(|(_, endpoints)| endpoints.iter().any(|it| self.encrypts_to(it)));
+        self.reset(exposed.map(|(connection, _)| *connection).collect());
+    }
+
+    /// Resets the connections that are left from the former members at `addresses`. Their mark is
+    /// not enough, because conntrack forgets a half-closed connection after a minute.
+    pub(super) fn reset_connections_to(&mut self, addresses: &BTreeSet<IpAddr>) {
+        if addresses.is_empty() || self.rules.step == InboundOnly {
+            return;
+        }
+        let is_left_over = |(connection, mark): &(TcpTuple, u32)| {
+            let peer = connection.destination.ip();
+            addresses.contains(&peer)
+                && self.step_with(peer).is_none()
+                && mark & NEW_OWNER_FLOW == 0
+        };
+        match open_connections::list_on_wire() {
+            Ok(all) => self.reset(
+                all.into_iter()
+                    .filter(is_left_over)
+                    .map(|it| it.0)
+                    .collect(),
+            ),
+            Err(error) => tracing::warn!(%error, "cannot list the connections to former members"),
+        }
+    }
+
+    fn reset(&mut self, connections: Vec<TcpTuple>) {
+        for connection in connections {
+            self.connections.unmoved.remove(&connection);
+            if Arc::make_mut(&mut self.elements.resets).insert(connection) {
+                let TcpTuple {
+                    source,
+                    destination,
+                } = connection;
+                tracing::info!(%source, %destination, "resetting a connection that cannot be encrypted");
+            }
+        }
+    }
+
+    /// Forgets the connections that have been reset, and makes the idle ones send a packet, to
+    /// which the kernel responds with the reset.
+    pub(super) fn finish_resets(&mut self) {
+        if !self.elements.resets.is_empty()
+            && let Ok(open) = open_connections::list_on_wire()
+        {
+            Arc::make_mut(&mut self.elements.resets).retain(|it| open.contains_key(it));
+            // Without its rule, the packet would make the peer's address look like a member's.
+            let applied = self
+                .running
+                .as_ref()
+                .and_then(|it| it.kernel.status().applied.clone());
+            if let Some(applied) = applied.filter(|it| it.rules.has(TableId::Roster)) {
+                self.trigger_acks(|it| applied.elements.resets.contains(&it));
+            }
+            self.publish();
+        }
+    }
+
+    /// Nodes cannot track a connection while it is encrypted. If connections may switch to
+    /// plaintext, keepalives make the nodes create conntrack entries for the idle ones.
+    pub(super) fn schedule_keepalives(&mut self) {
+        if self.steps.values().any(|it| *it == InboundOnly) {
+            self.connections.remaining_keepalive_rounds = KEEPALIVE_ROUNDS;
+        }
+    }
+
+    pub(super) fn send_keepalives(&mut self) {
+        if let Some(rounds) = self.connections.remaining_keepalive_rounds.checked_sub(1) {
+            self.connections.remaining_keepalive_rounds = rounds;
+            self.trigger_acks(|it| self.step_with(it.destination.ip()) == Some(InboundOnly));
+        }
+    }
+
+    fn trigger_acks(&self, is_selected: impl Fn(TcpTuple) -> bool) {
+        if let Some(running) = &self.running
+            && let Err(error) = open_connections::trigger_acks(&running.tun, is_selected)
+        {
+            tracing::debug!(%error, "cannot send keepalives on the pod's open connections");
+        }
+    }
+}

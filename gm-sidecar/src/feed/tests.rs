@@ -1,0 +1,292 @@
+//! Tests what the feed does to real packets. Each test has its own network namespaces.
+
+mod services;
+
+use std::io::{ErrorKind, Write};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+
+use crds::feed::MigrationStep::{InboundOnly, InboundOptional};
+use crds::feed::{ExposureReason, FORMER_MEMBER_TIMEOUT, Flow, FlowDirection};
+use crds::services::ServiceProtocol::{Tcp, Udp};
+use gm_core::member::traffic_plan::RuleOrigin;
+use test_support::wait_until;
+
+use super::*;
+use crate::netfilter::layout::TableId;
+use crate::netfilter::{conntrack, has_table};
+use crate::test_support::rules::{GROUP, between_members};
+use crate::test_support::test_netns::{Namespace, in_new_netns, ip, nft, runtime};
+use crate::test_support::test_pod::Fate::{Encrypted, Plaintext};
+use crate::test_support::test_pod::{OWN, TestPod, address, socket};
+
+const PEER: &str = "10.1.0.2";
+const SERVICE: &str = "10.96.0.7";
+
+fn remove_peers(items: &mut FeedState) {
+    (items.members, items.steps) = ([address(OWN)].into(), BTreeMap::new());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_encrypted_flow_outlasts_the_block_of_a_former_member() {
+    type End = fn(&mut TestPod, IpAddr);
+    let ends: [End; 3] = [
+        |pod, peer| pod.change(|it| it.reassigned = [peer].into()),
+        |pod, _| {
+            pod.feed
+                .update(|it| it.handle_timeout(clock::now() + FORMER_MEMBER_TIMEOUT))
+        },
+        |pod, peer| {
+            pod.change(|it| {
+                it.members.insert(peer);
+                it.steps.insert(peer, InboundOnly);
+            })
+        },
+    ];
+    for (peer, end_block) in ends
+        .into_iter()
+        .flat_map(|it| [(PEER, it), ("fd01::1", it)])
+    {
+        in_new_netns(move || {
+            let mut pod = TestPod::start(&[peer]);
+            let (old, new) = (socket(), socket());
+            assert_eq!(pod.send(&old, peer), Encrypted);
+            pod.change(remove_peers);
+            assert_eq!([&old, &new].map(|it| pod.send(it, peer)), [Encrypted; 2]);
+            end_block(&mut pod, address(peer));
+            pod.flush();
+            assert_eq!(
+                [&old, &new].map(|it| pod.send(it, peer)),
+                [Encrypted, Plaintext]
+            );
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_new_process_blocks_members_that_left_before_it_started() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[PEER]);
+        for _ in 0..2 {
+            pod.restart(remove_peers);
+            assert_eq!(pod.send(&socket(), PEER), Encrypted);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_migration_step_of_either_pod_releases_an_idle_flow() {
+    for migrating in [PEER, OWN] {
+        in_new_netns(move || {
+            let (mut pod, flow) = (TestPod::start(&[PEER]), socket());
+            pod.change(|it| it.steps = [(address(migrating), InboundOptional)].into());
+            assert_eq!(pod.send(&flow, PEER), Encrypted);
+            pod.change(|it| it.steps = [(address(migrating), InboundOnly)].into());
+            pod.change(|it| {
+                remove_peers(it);
+                it.reassigned = [address(PEER)].into();
+            });
+            assert_eq!(pod.send(&flow, PEER), Plaintext);
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_encrypted_flow_outlasts_its_service() {
+    in_new_netns(|| {
+        let (mut pod, flow) = (TestPod::start(&[PEER]), socket());
+        pod.set_service(Udp, Some(SERVICE), [(address(PEER), 53).into()]);
+        assert_eq!(pod.send(&flow, SERVICE), Encrypted);
+        pod.change(|it| it.ports.clear());
+        assert_eq!(pod.send(&flow, SERVICE), Encrypted);
+    });
+}
+
+/// Opens a connection from the pod to port 53 of `to`, and returns both ends.
+fn connect(pod: &TestPod, to: &str) -> (TcpStream, TcpStream) {
+    let listener = pod
+        .far_away(|| TcpListener::bind((to, 53)))
+        .expect("a server");
+    (
+        TcpStream::connect((to, 53)).expect("connected"),
+        listener.accept().expect("accepted").0,
+    )
+}
+
+/// Waits for the reset of `client`, and asserts that `server` has received no data.
+fn expect_reset(pod: &TestPod, (client, server): &(TcpStream, TcpStream)) {
+    wait_until("the reset", || {
+        pod.feed.lock_state().finish_resets();
+        client.take_error().expect("a socket").is_some()
+    });
+    server.set_nonblocking(true).expect("a socket");
+    assert_eq!(
+        server.peek(&mut [0]).map_err(|it| it.kind()),
+        Err(ErrorKind::WouldBlock)
+    );
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_that_the_node_translates_are_reset_when_encryption_starts() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[PEER, "10.1.0.3"]);
+        pod.change(|it| it.steps = [(address(PEER), InboundOnly)].into());
+        let [idle, mut busy] = [(); 2].map(|()| connect(&pod, SERVICE));
+        pod.set_service(
+            Tcp,
+            Some(SERVICE),
+            [PEER, "10.1.0.3"].map(|it| (address(it), 53).into()),
+        );
+        assert!(pod.feed.lock_state().elements.resets.is_empty());
+        assert_eq!(
+            pod.feed
+                .poll_new_report(&mut None)
+                .expect("a report")
+                .problems
+                .len(),
+            1
+        );
+
+        pod.change(|it| it.steps = [(address(PEER), InboundOptional)].into());
+        busy.0.write_all(b"secret").expect("queued");
+        expect_reset(&pod, &busy);
+        expect_reset(&pod, &idle);
+        pod.feed.lock_state().finish_resets();
+        assert!(pod.feed.lock_state().elements.resets.is_empty());
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_new_owner_can_connect_at_once_and_gets_nothing_from_old_connections() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[]);
+        let mut old = connect(&pod, PEER);
+        pod.change(|it| it.members.extend([address(PEER)]));
+        pod.change(remove_peers);
+        // Conntrack forgets a half-closed connection after a minute.
+        conntrack::delete_matching(|_| true).expect("deleted");
+
+        let listener = TcpListener::bind((OWN, 80)).expect("a server");
+        let new = pod.far_away(|| {
+            ip("route add 10.1.0.9 dev far src 10.1.0.2");
+            TcpStream::connect((OWN, 80)).expect("connected")
+        });
+        let mut accepted = listener.accept().expect("accepted").0;
+        pod.change(|it| it.reassigned = [address(PEER)].into());
+        pod.restart(|_| {});
+        old.0.write_all(b"secret").expect("queued");
+        expect_reset(&pod, &old);
+        accepted.write_all(b"1").expect("written");
+        assert!(accepted.take_error().expect("a socket").is_none());
+        assert_eq!(new.peek(&mut [0]).expect("a response"), 1);
+        assert_eq!(pod.send(&socket(), PEER), Plaintext);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn containers_inside_a_pod_reach_members_encrypted_from_its_address() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[PEER]);
+        pod.set_service(Udp, Some(SERVICE), [(address(PEER), 53).into()]);
+        let _container = Namespace::new();
+        ip(&format!(
+            "link add eth0 up type veth peer docker0 netns {}",
+            pod.own.path()
+        ));
+        ip("address add 172.17.0.2/16 dev eth0");
+        ip("route add default via 172.17.0.1");
+        let inner = socket();
+        pod.own.enter();
+        nft(
+            "table ip docker { chain c { type nat hook postrouting priority 100; oifname eth0 masquerade; }; }; \
+             insert rule inet observer c ip saddr != 10.1.0.9 accept",
+        );
+        ip("address add 172.17.0.1/16 dev docker0");
+        ip("link set docker0 up");
+        wait_until("the pod to forward", || {
+            let rules = pod.kernel.desired_rules();
+            rules.is_forwarding && rules.host_has_snat
+        });
+        pod.flush();
+        for (to, expected) in [(PEER, [1, 0]), (SERVICE, [2, 0]), ("10.1.0.3", [2, 1])] {
+            inner.send_to(b"secret", (to, 53)).expect("sent");
+            wait_until(to, || pod.counts() == expected);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn roster_is_installed_only_while_a_rule_needs_it() {
+    in_new_netns(|| {
+        let (pod, mut plan) = (TestPod::start(&[PEER]), between_members());
+        pod.health
+            .check_readiness()
+            .expect_err("the pod is not admitted yet");
+        let feed = pod.feed.clone();
+        std::thread::spawn(|| runtime().block_on(feed.run_timers()));
+        pod.feed.handle_response(
+            GROUP,
+            Response::Admitted {
+                pod: String::new(),
+                behind: Vec::new(),
+            },
+        );
+        wait_until("readiness", || pod.health.check_readiness().is_ok());
+
+        pod.set_policy(&TrafficPlan::default());
+        assert!(!has_table(&TableId::Roster.name("pod")));
+        assert_eq!(pod.send(&socket(), PEER), Plaintext);
+        assert!(pod.feed.prepare_policy(&plan));
+        assert!(
+            !pod.feed.lock_state().can_send_control_datagrams,
+            "hellos would be unencrypted"
+        );
+        plan.entries[0].origin = RuleOrigin::Group(GROUP + 1);
+        assert!(!pod.feed.prepare_policy(&plan), "this group has no feed");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
+    in_new_netns(|| {
+        let (mut pod, member) = (TestPod::start(&["10.1.0.1"]), address("10.1.0.1"));
+        pod.change(|it| it.steps = [(member, InboundOnly)].into());
+        let client = UdpSocket::bind("0.0.0.0:0").expect("a client");
+        let send = |to: IpAddr, ports: std::ops::Range<u16>| {
+            for port in ports {
+                client.send_to(b"", (to, port)).expect("sent");
+            }
+            pod.feed.lock_state().update_report(true);
+            pod.feed.poll_new_report(&mut None).expect("a report")
+        };
+        let report = send(member, 7..8);
+        let flow = Flow {
+            reason: ExposureReason::Migrating,
+            direction: FlowDirection::Outbound,
+            peer: member,
+            protocol: 17,
+            port: 7,
+        };
+        assert_eq!(
+            (
+                report.flows.len(),
+                report.flows[0].0,
+                report.seconds_since_overflow
+            ),
+            (1, flow, None)
+        );
+        let report = send(address("10.1.0.2"), 1..2000);
+        assert_eq!(report.flows[0].0.reason, ExposureReason::Outsider);
+        assert!(report.seconds_since_overflow.is_some());
+        assert_eq!(report.flows.len() + report.omitted_flows as usize, 512 + 1);
+        assert_eq!(send(member, 8..9).omitted_flows, report.omitted_flows + 1);
+    });
+}

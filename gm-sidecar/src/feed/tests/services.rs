@@ -1,0 +1,133 @@
+//! Tests of Service translation.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use crds::services::ServiceProtocol;
+
+use super::*;
+
+impl TestPod {
+    /// Sets local endpoints, each given as the last byte of its address.
+    fn set_endpoints(
+        &mut self,
+        protocol: ServiceProtocol,
+        frontend: Option<&str>,
+        endpoints: &[u8],
+    ) {
+        self.set_service(protocol, frontend, endpoints.iter().map(|it| endpoint(*it)));
+    }
+}
+
+fn endpoint(last: u8) -> SocketAddr {
+    ([10, 244, 0, last], 5300).into()
+}
+
+/// Returns how many of 400 connections reach each endpoint.
+fn distribution(listener: &TcpListener, to: &str) -> BTreeMap<SocketAddr, usize> {
+    let mut counts = BTreeMap::new();
+    for _ in 0..400 {
+        let _client = TcpStream::connect((to, 53)).expect("connected");
+        let served = listener.accept().and_then(|(it, _)| it.local_addr());
+        *counts.entry(served.expect("accepted")).or_default() += 1;
+    }
+    counts
+}
+
+/// Returns the table's handle, which changes when the table is replaced.
+fn table_handle() -> String {
+    let output = std::process::Command::new("nft")
+        .args(["-a", "list table inet getvpn_pod_services"])
+        .output();
+    let text = String::from_utf8(output.expect("listed").stdout).expect("text");
+    text.lines().next().expect("a line").to_owned()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[]);
+        let listener = TcpListener::bind(("0.0.0.0", 5300)).expect("a server");
+        pod.change(|items| items.nodes = [address("192.0.2.1")].into());
+        pod.set_endpoints(Tcp, None, &[9]);
+        pod.set_endpoints(Tcp, Some("10.96.0.7"), &[1]);
+        let first = table_handle();
+        let many: Vec<u8> = (1..=17).collect();
+        for endpoints in [&[1, 2, 3, 4, 5][..], &[2, 5, 6], &[7], &many] {
+            assert_eq!(table_handle(), first);
+            pod.set_endpoints(Tcp, Some("10.96.0.7"), endpoints);
+            let counts = distribution(&listener, "10.96.0.7");
+            assert!(
+                counts
+                    .keys()
+                    .copied()
+                    .eq(endpoints.iter().map(|it| endpoint(*it))),
+                "{counts:?}"
+            );
+        }
+        assert_ne!(table_handle(), first, "17 endpoints need more rules");
+        assert_eq!(
+            distribution(&listener, "192.0.2.1"),
+            [(endpoint(9), 400)].into()
+        );
+
+        pod.set_endpoints(Tcp, Some("10.96.0.7"), &[]);
+        let refused = TcpStream::connect(("10.96.0.7", 53)).expect_err("no endpoints");
+        assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn endpoint_removal_moves_udp_flow_and_keeps_tcp_connection() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[]);
+        let [removed, replacement] = [3, 4].map(|last| {
+            let server = UdpSocket::bind(endpoint(last)).expect("a server");
+            server
+                .set_read_timeout(Some(Duration::from_secs(30)))
+                .expect("set");
+            server
+        });
+        let listener = TcpListener::bind(endpoint(3)).expect("a server");
+        for protocol in [Udp, Tcp] {
+            pod.set_endpoints(protocol, Some("10.96.0.7"), &[3]);
+        }
+        let client = UdpSocket::bind(("10.244.0.99", 0)).expect("a client");
+        let mut stream = TcpStream::connect(("10.96.0.7", 53)).expect("connected");
+        let (mut served, _) = listener.accept().expect("a connection");
+        let mut byte = [0; 1];
+        client.send_to(b"1", ("10.96.0.7", 53)).expect("sent");
+        removed.recv(&mut byte).expect("the first datagram");
+
+        for protocol in [Udp, Tcp] {
+            pod.set_endpoints(protocol, Some("10.96.0.7"), &[4]);
+        }
+        client.send_to(b"2", ("10.96.0.7", 53)).expect("sent");
+        replacement.recv(&mut byte).expect("the second datagram");
+        assert_eq!(&byte, b"2");
+        stream.write_all(b"3").expect("written");
+        served.read_exact(&mut byte).expect("the old connection");
+        assert_eq!(&byte, b"3");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn packets_to_a_cluster_ip_are_dropped_until_its_service_is_known() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[]);
+        pod.change(|it| it.service_networks = ["10.96.0.0/16".parse().expect("a network")].into());
+        let client = UdpSocket::bind(("10.244.0.99", 0)).expect("a client");
+        let sent = || ["10.96.0.7", "10.96.0.8"].map(|to| client.send_to(b"", (to, 53)).is_ok());
+        assert_eq!(sent(), [false, false]);
+        pod.set_endpoints(Udp, Some("10.96.0.7"), &[3]);
+        assert_eq!(sent(), [true, false]);
+        pod.change(|items| items.passed = [address("10.96.0.8")].into());
+        assert_eq!(sent(), [true, true]);
+        // The kernel accepts the rules for IPv6 too.
+        pod.set_endpoints(Udp, Some("fd00::7"), &[]);
+    });
+}

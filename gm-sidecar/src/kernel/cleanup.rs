@@ -1,0 +1,29 @@
+//! Removes the tables, routes and TUN device that remain after a member exits. Traffic that the
+//! member protected is then sent unencrypted.
+
+use super::KernelError;
+use crate::config::NetworkConfig;
+use crate::netfilter::layout::{TableFamily, TableId};
+use crate::netfilter::nft::{FirewallError, remove_table};
+use crate::{network, open_connections};
+
+/// Requires a tokio runtime.
+pub(crate) async fn remove_kernel_state(
+    member: &str,
+    routing: &NetworkConfig,
+    device: &str,
+) -> Result<(), KernelError> {
+    network::remove_stale_routing(routing).await?;
+    network::remove_stale_tun_device(device).await?;
+    for table in TableId::ALL
+        .into_iter()
+        .filter(|it| *it != TableId::Connections)
+    {
+        match remove_table(&table.name(member)) {
+            // A kernel without this family rejects the command, and has no such table.
+            Err(FirewallError::Rejected(_)) if table.family() == TableFamily::Netdev => {}
+            result => result?,
+        }
+    }
+    Ok(open_connections::stop_connection_tracking(member)?)
+}

@@ -1,0 +1,233 @@
+//! Decides which writes turn the installed state into the desired one. All I/O is behind
+//! [`Backend`].
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::netfilter::layout::TableFamily;
+use crate::netfilter::layout::TableId::{self, Connections, Firewall, Roster, Services};
+use crate::netfilter::set_elements::SetElementBatch;
+use crate::nftables::{Elements, Rules, Ruleset, sets_to_flush};
+
+/// What the member knows about the kernel.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Installed {
+    /// The tables that may exist.
+    pub(super) tables: BTreeMap<TableId, TableState>,
+    /// The rules that the routes were last built for, even if that failed.
+    pub(super) routes: Option<Arc<Rules>>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum TableState {
+    /// Written by this process, and unchanged since.
+    Current(Ruleset),
+    /// Probably intact: an earlier process wrote it, or events were lost.
+    Unknown,
+    /// Changed or deleted by another program.
+    Damaged,
+    /// A `netdev` table that this kernel has never accepted. The member works without it.
+    Unsupported,
+}
+
+impl TableState {
+    pub(super) fn current(&self) -> Option<&Ruleset> {
+        match self {
+            Self::Current(contents) => Some(contents),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Step {
+    /// Brings these tables up to date in one transaction.
+    Tables(Vec<TableId>),
+    Routes,
+}
+
+/// The write that brings one table up to date.
+pub(super) struct Change {
+    pub(super) table: TableId,
+    pub(super) action: Action,
+    pub(super) elements: SetElementBatch,
+    pub(super) is_new: bool,
+}
+
+#[derive(PartialEq)]
+pub(super) enum Action {
+    /// Changes only elements.
+    Keep,
+    /// Replaces the chains and empties the listed sets. Counters and other sets stay.
+    Rewrite {
+        body: String,
+        flush: Vec<String>,
+    },
+    Recreate {
+        body: String,
+    },
+    Remove,
+}
+
+pub(super) trait Backend {
+    /// Applies all changes or none.
+    fn write_tables(&mut self, changes: &[Change], desired: &Ruleset) -> Result<(), String>;
+    async fn write_routes(&mut self, rules: &Rules);
+}
+
+/// Orders the writes so that no packet is dropped or leaks on the way.
+///
+/// To start encrypting a flow, the routes come before the firewall. To stop, they come after it.
+/// The roster's marks exist for as long as the routes use them.
+pub(super) fn plan(installed: &Installed, desired: &Rules) -> Vec<Step> {
+    let (inet, netdev): (Vec<_>, Vec<_>) =
+        (TableId::ALL.into_iter()).partition(|it| it.family() == TableFamily::Inet);
+    let mut steps = Vec::new();
+    if !installed.tables.contains_key(&Connections) {
+        // Conntrack must know the open connections before any other rule enables it.
+        steps.push(Step::Tables(vec![Connections]));
+    }
+    let old = installed.routes.as_deref();
+    if old.is_none_or(|it| !std::ptr::eq(it, desired) && it.plan != desired.plan) {
+        let firewall_first = desired.plan.closed
+            || old.is_some_and(|it| it.plan.may_downgrade_to_plaintext(&desired.plan))
+            || matches!(
+                installed.tables.get(&Firewall),
+                None | Some(TableState::Damaged)
+            );
+        let is_early = |table: &TableId| match table {
+            Firewall => firewall_first,
+            Roster => desired.has(Roster),
+            _ => true,
+        };
+        steps.push(Step::Tables(
+            inet.iter().copied().filter(is_early).collect(),
+        ));
+        steps.push(Step::Routes);
+    }
+    steps.push(Step::Tables(inet));
+    steps.extend(netdev.into_iter().map(|it| Step::Tables(vec![it])));
+    steps
+}
+
+impl Installed {
+    /// Performs the [`plan`], and returns the error of each table that is not up to date.
+    ///
+    /// A failure does not stop the plan: the firewall and the routes each prevent plaintext without
+    /// the other.
+    pub(super) async fn reconcile(
+        &mut self,
+        desired: &Ruleset,
+        backend: &mut impl Backend,
+    ) -> BTreeMap<TableId, String> {
+        let mut errors = BTreeMap::new();
+        for step in plan(self, &desired.rules) {
+            let Step::Tables(tables) = step else {
+                backend.write_routes(&desired.rules).await;
+                continue;
+            };
+            errors.retain(|table, _| !tables.contains(table));
+            if self.write(&tables, desired, false, backend).is_ok() {
+                continue;
+            }
+            // One table that the kernel rejects must not hold up the others.
+            for table in tables {
+                let result = match errors.get(&Roster) {
+                    // A Service could otherwise select an endpoint that is not known as a member.
+                    Some(error) if table == Services => Err(String::clone(error)),
+                    _ => self.write(&[table], desired, true, backend),
+                };
+                if let Err(error) = result {
+                    if table.family() == TableFamily::Netdev {
+                        self.tables.entry(table).or_insert(TableState::Unsupported);
+                    }
+                    errors.insert(table, error);
+                }
+            }
+        }
+        self.routes = Some(Arc::clone(&desired.rules));
+        errors
+    }
+
+    fn write(
+        &mut self,
+        tables: &[TableId],
+        desired: &Ruleset,
+        recreate: bool,
+        backend: &mut impl Backend,
+    ) -> Result<(), String> {
+        let changes = tables
+            .iter()
+            .filter_map(|it| self.change(*it, desired, recreate));
+        let changes: Vec<Change> = changes.collect();
+        if !changes.is_empty() {
+            backend.write_tables(&changes, desired)?;
+        }
+        for &table in tables {
+            match self.tables.get(&table) {
+                Some(TableState::Unsupported) => None,
+                _ if self.needs(table, desired) => self
+                    .tables
+                    .insert(table, TableState::Current(desired.clone())),
+                _ => self.tables.remove(&table),
+            };
+        }
+        Ok(())
+    }
+
+    fn needs(&self, table: TableId, desired: &Ruleset) -> bool {
+        // Open connections rely on conntrack for longer than the rules that translated them.
+        desired.rules.has(table) || (table == Connections && self.tables.contains_key(&table))
+    }
+
+    /// Returns the smallest write for `table`, or with `recreate` one that assumes nothing about it.
+    fn change(&self, table: TableId, desired: &Ruleset, recreate: bool) -> Option<Change> {
+        let old = self.tables.get(&table);
+        let body = || desired.rules.render(table);
+        let all = || desired.diff_elements(table, &Elements::default());
+        let in_place = || sets_to_flush(table).filter(|_| !recreate);
+        let recreated = || (Action::Recreate { body: body() }, all());
+        let (action, elements) = match old {
+            Some(TableState::Unsupported) => return None,
+            _ if !self.needs(table, desired) => {
+                old.map(|_| (Action::Remove, SetElementBatch::default()))?
+            }
+            Some(TableState::Current(old)) => {
+                let keeps_rules = old.rules == desired.rules || old.rules.render(table) == body();
+                let elements = desired.diff_elements(table, &old.elements);
+                match keeps_rules {
+                    true if elements.is_empty() => return None,
+                    true if !recreate => (Action::Keep, elements),
+                    _ if in_place().is_some() => (
+                        Action::Rewrite {
+                            body: body(),
+                            flush: Vec::new(),
+                        },
+                        elements,
+                    ),
+                    _ => recreated(),
+                }
+            }
+            Some(TableState::Unknown) => match in_place() {
+                Some(flush) => (
+                    Action::Rewrite {
+                        body: body(),
+                        flush,
+                    },
+                    all(),
+                ),
+                None => recreated(),
+            },
+            Some(TableState::Damaged) | None => recreated(),
+        };
+        Some(Change {
+            table,
+            action,
+            elements,
+            is_new: old.is_none(),
+        })
+    }
+}

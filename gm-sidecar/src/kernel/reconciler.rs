@@ -1,0 +1,272 @@
+//! The loop that keeps the kernel in the desired state, and reports the result as readiness.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use nix::time::{ClockId, clock_gettime};
+use runtime::health::Health;
+use runtime::log_event;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::events::RulesetWatcher;
+use super::plan::{Backend, Installed, TableState};
+use super::writer::Writer;
+use super::{Kernel, KernelError, ReconcilerOptions, Request, conntrack};
+use crate::netfilter::layout::{TABLE_PREFIX, TableId};
+use crate::netfilter::messages::list_chains;
+use crate::netfilter::nft::FirewallError;
+use crate::network::{NetworkError, NetworkEvents, RoutingIdsInUse, RoutingManager};
+use crate::nftables::Ruleset;
+use crate::{messages, netfilter};
+
+/// Interval for reading the counters and retrying failed writes.
+const TICK_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of ticks between checks of the routes for changes that produced no event.
+const ROUTE_CHECK_TICKS: u64 = 60;
+/// Limit on repairs in one tick, so that a fight with another program cannot use a whole CPU.
+const MAX_REPAIRS_PER_TICK: u32 = 100;
+
+struct Reconciler {
+    kernel: Kernel,
+    health: Health,
+    installed: Installed,
+    writer: Writer,
+    network_events: NetworkEvents,
+}
+
+pub(super) async fn run(
+    kernel: &Kernel,
+    options: ReconcilerOptions,
+    mut requests: mpsc::UnboundedReceiver<Request>,
+) -> Result<RoutingIdsInUse, KernelError> {
+    let mut this = Reconciler::new(kernel, options).await?;
+    let member = kernel.desired_rules().firewall.member.clone();
+    let mut desired = kernel.desired.subscribe();
+    let mut ticker = tokio::time::interval_at(Instant::now() + TICK_INTERVAL, TICK_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut ticks, mut repairs, mut checks_network) = (0_u64, 0, true);
+    let has_successor = loop {
+        this.reconcile(std::mem::take(&mut checks_network)).await?;
+        let may_repair = repairs < MAX_REPAIRS_PER_TICK;
+        let fight = "cannot verify the firewall rules: another program keeps changing them";
+        this.report("guard verification", (!may_repair).then_some(fight));
+        tokio::select! {
+            _ = desired.changed() => {}
+            () = this.writer.watcher.changed(), if may_repair => {
+                repairs += u32::from(this.record_damage());
+                checks_network = this.observe_nat()?;
+            }
+            result = this.network_events.changed() => {
+                result.map_err(NetworkError::Open)?;
+                checks_network = true;
+            }
+            _ = ticker.tick() => {
+                (ticks, repairs) = (ticks + 1, 0);
+                this.writer.read_statistics(&member);
+                let has_new_nat = !kernel.desired_rules().host_has_snat && has_iptables_legacy_nat();
+                checks_network = (has_new_nat && this.observe_nat()?)
+                    || this.writer.routing_error.is_some()
+                    || ticks.is_multiple_of(ROUTE_CHECK_TICKS);
+            }
+            request = requests.recv() => match request {
+                Some(Request::ReadStatistics(_done)) => this.writer.read_statistics(&member),
+                Some(Request::Stop { has_successor }) => break has_successor,
+                None => return Ok(this.writer.network.routing_ids_in_use()),
+            },
+        }
+    };
+    kernel.update_rules(|it| it.has_fast_path = false);
+    this.reconcile(false).await?;
+    if !has_successor {
+        this.writer.network.restore_rp_filters().await;
+    }
+    Ok(this.writer.network.routing_ids_in_use())
+}
+
+impl Reconciler {
+    async fn new(kernel: &Kernel, options: ReconcilerOptions) -> Result<Self, KernelError> {
+        let firewall = &kernel.desired_rules().firewall;
+        // Subscribe before reading the kernel's state, so that no change is missed.
+        let watcher =
+            RulesetWatcher::subscribe(&firewall.member).map_err(FirewallError::Netlink)?;
+        let network_events = NetworkEvents::subscribe().map_err(NetworkError::Open)?;
+        let mut network = RoutingManager::open(&options.network, firewall).await?;
+        if let Some(previous) = options.inherited {
+            network.take_over_routing(previous);
+            // The first tables must already carry the traffic that the pod forwards.
+            let (uplinks, is_forwarding) = network.read_uplinks(options.tun_index).await?;
+            kernel.update_rules(|it| {
+                (it.firewall.uplinks, it.is_forwarding) = (uplinks, is_forwarding)
+            });
+        }
+        let existing = TableId::ALL
+            .into_iter()
+            .filter(|it| netfilter::has_table(&it.name(&firewall.member)));
+        let this = Self {
+            kernel: kernel.clone(),
+            health: options.health,
+            installed: Installed {
+                tables: existing.map(|it| (it, TableState::Unknown)).collect(),
+                routes: None,
+            },
+            writer: Writer {
+                kernel: kernel.clone(),
+                socket: netfilter::connect().map_err(FirewallError::Netlink)?,
+                elements: Default::default(),
+                watcher,
+                network,
+                tun_index: options.tun_index,
+                routing_error: None,
+            },
+            network_events,
+        };
+        this.observe_nat()?;
+        Ok(this)
+    }
+
+    /// Applies the desired state. With `checks_network`, also adapts it to the host's current
+    /// links, addresses and routes. Fails only if the member cannot continue.
+    async fn reconcile(&mut self, checks_network: bool) -> Result<(), KernelError> {
+        if checks_network {
+            let start = thread_cpu_time();
+            self.check_network().await;
+            self.network_events
+                .record_cpu_time(thread_cpu_time().saturating_sub(start));
+        }
+        let (generation, applied) = self.apply().await;
+        if let Some(gone) = self
+            .writer
+            .routing_error
+            .take_if(|it| matches!(it, NetworkError::DeviceGone(_)))
+        {
+            return Err(gone.into());
+        }
+        self.report("routes", self.writer.routing_error.as_ref());
+        let firewall = self.installed.tables.get(&TableId::Firewall);
+        let has_firewall = matches!(firewall, Some(TableState::Current(_)));
+        self.kernel.status.send_modify(|it| {
+            (it.generation, it.applied, it.has_firewall) = (generation, applied, has_firewall)
+        });
+        Ok(())
+    }
+
+    /// Runs one plan. Returns the generation that it was for, and the tables if it succeeded.
+    async fn apply(&mut self) -> (u64, Option<Ruleset>) {
+        let (generation, desired) = self.kernel.desired.borrow().clone();
+        let before = self.installed.tables.clone();
+        let errors = self.installed.reconcile(&desired, &mut self.writer).await;
+        for (table, state) in &self.installed.tables {
+            if let Some(new) = state.current() {
+                conntrack::update(*table, before.get(table).and_then(TableState::current), new);
+            }
+        }
+        let mut failed_checks = BTreeMap::new();
+        for (table, error) in errors {
+            if table == TableId::FastPath {
+                tracing::info!(%error, "raw ESP is received through the IP stack, which is slower");
+            } else if self.installed.tables.get(&table) == Some(&TableState::Unsupported) {
+                log_event!(&messages::PACKET_SOCKETS_OPEN, %error);
+            } else {
+                log_event!(&messages::FIREWALL_FAILED, ?table, %error);
+                failed_checks.entry(readiness_check(table)).or_insert(error);
+            }
+        }
+        for check in TableId::ALL.map(readiness_check) {
+            self.report(check, failed_checks.get(check));
+        }
+        (generation, failed_checks.is_empty().then_some(desired))
+    }
+
+    async fn check_network(&mut self) {
+        let stacked = self.writer.network.protect_stacked_interfaces().await;
+        if let Ok(stacked) = &stacked
+            && self
+                .kernel
+                .update_rules(|it| it.firewall.stacked_interfaces = stacked.names())
+        {
+            tracing::info!(devices = ?stacked.names(), "the firewall also covers devices above the protected interfaces");
+            if let Err(error) = stacked.check() {
+                log_event!(&messages::ROUTES_FAILED, %error);
+            }
+        }
+        // The tables come first, because a large routing table takes long to read.
+        self.apply().await;
+        if let Some(rules) = &self.installed.routes {
+            self.writer.write_routes(rules).await;
+        }
+        let network = &self.writer.network;
+        if let Some(uplinks) = network.uplinks() {
+            self.kernel
+                .update_rules(|it| (it.firewall.uplinks, it.is_forwarding) = uplinks);
+        }
+        let checked = stacked.and_then(|it| it.check());
+        self.report(
+            "interfaces",
+            checked.and_then(|()| network.check_host_routing()).err(),
+        );
+        // Ignore errors here, because the routing update already reports a missing interface.
+        if let Ok(without) = network.interfaces_without_multicast().await {
+            self.kernel
+                .status
+                .send_modify(|it| it.without_multicast = without);
+        }
+    }
+
+    /// Marks the tables that other programs have changed. Returns whether there are any.
+    fn record_damage(&mut self) -> bool {
+        let changes = std::mem::take(&mut self.writer.watcher.changes);
+        let tables = &mut self.installed.tables;
+        if changes.tables.iter().any(|it| tables.contains_key(it)) {
+            log_event!(&messages::FIREWALL_MODIFIED, tables = ?changes.tables);
+        }
+        tables.extend(changes.tables.iter().map(|it| (*it, TableState::Damaged)));
+        if changes.lost_events {
+            let current = tables.values_mut().filter(|it| it.current().is_some());
+            current.for_each(|it| *it = TableState::Unknown);
+        }
+        changes.lost_events || !changes.tables.is_empty()
+    }
+
+    /// Looks for NAT rules of other programs. Returns whether the result is new.
+    fn observe_nat(&self) -> Result<bool, FirewallError> {
+        let chains = list_chains(&self.writer.socket).map_err(FirewallError::Netlink)?;
+        let foreign = chains
+            .iter()
+            .filter(|it| it.table().is_some_and(|it| !it.starts_with(TABLE_PREFIX)));
+        let hooks: Vec<_> = foreign.filter_map(|it| it.nat_hook()).collect();
+        let has_snat = hooks.contains(&libc::NF_INET_POST_ROUTING) || has_iptables_legacy_nat();
+        let has_nat = has_snat || hooks.contains(&libc::NF_INET_PRE_ROUTING);
+        Ok(self
+            .kernel
+            .update_rules(|it| (it.host_has_snat, it.firewall.host_has_nat) = (has_snat, has_nat)))
+    }
+
+    fn report(&self, check: &'static str, problem: Option<impl ToString>) {
+        match problem {
+            Some(problem) => self.health.block_readiness(check, problem.to_string()),
+            None => self.health.unblock_readiness(check),
+        }
+    }
+}
+
+fn readiness_check(table: TableId) -> &'static str {
+    match table {
+        TableId::Roster | TableId::Services | TableId::Connections => "services",
+        TableId::NetworkPolicies => "network_policies",
+        _ => "guard",
+    }
+}
+
+/// Returns whether iptables-legacy has a NAT table. The kernel sends no event when one appears.
+fn has_iptables_legacy_nat() -> bool {
+    ["ip_tables_names", "ip6_tables_names"].iter().any(|file| {
+        let names = std::fs::read_to_string(format!("/proc/thread-self/net/{file}"));
+        names.is_ok_and(|it| it.contains("nat"))
+    })
+}
+
+/// Returns this thread's CPU time, which other load on the host does not inflate.
+fn thread_cpu_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
+}

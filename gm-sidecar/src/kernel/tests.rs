@@ -1,0 +1,283 @@
+//! Tests the reconciler against the real kernel.
+
+use std::net::UdpSocket;
+
+use crds::services::ServiceProtocol::Udp;
+use test_support::wait_until;
+
+use super::*;
+use crate::nftables::EspFlow;
+use crate::test_support::test_netns::{in_new_netns, ip, nft, runtime};
+use crate::test_support::test_pod::Fate::{Dropped, Encrypted, Plaintext};
+use crate::test_support::test_pod::{TestPod, address, socket};
+
+const MEMBER: &str = "10.1.0.2";
+const OUTSIDER: &str = "10.1.0.3";
+const SERVICE: &str = "10.96.0.7";
+
+fn start_with_service() -> TestPod {
+    let mut pod = TestPod::start(&[MEMBER]);
+    pod.set_service(Udp, Some(SERVICE), [(address(MEMBER), 53).into()]);
+    pod
+}
+
+/// Lists a table without its counter values. The words are sorted, because sets have no order.
+fn list(table: TableId) -> Vec<String> {
+    let listing = std::process::Command::new("nft")
+        .args(["--stateless", &format!("list table {}", table.name("pod"))])
+        .output();
+    let listing = String::from_utf8(listing.expect("nft").stdout).expect("text");
+    let mut words = Vec::from_iter(
+        listing
+            .replace(',', " ")
+            .split_whitespace()
+            .map(str::to_owned),
+    );
+    words.sort_unstable();
+    words
+}
+
+#[test]
+#[ignore = "needs root"]
+fn restores_every_table_after_it_is_deleted_flushed_or_edited() {
+    in_new_netns(|| {
+        let mut pod = start_with_service();
+        let other = "table ip other { chain c { type nat hook postrouting priority 100; }; }";
+        nft(other);
+        pod.kernel.update_rules(|it| {
+            it.network_policies = serde_json::from_str(r#"{"ingress": []}"#).expect("policies");
+            it.firewall.restrict_mark_to_ports = Some([848].into());
+            it.has_fast_path = true;
+        });
+        let (source, destination) = ([10, 1, 0, 2].into(), [10, 1, 0, 9].into());
+        pod.kernel.update_elements(|it| {
+            it.esp_flows = Arc::new(
+                [EspFlow {
+                    source,
+                    destination,
+                    spi: 300,
+                }]
+                .into(),
+            )
+        });
+        wait_until("the NAT chain to be seen", || {
+            pod.kernel.desired_rules().host_has_snat
+        });
+        pod.flush();
+        let intact = TableId::ALL.map(list);
+        for (table, intact) in TableId::ALL.iter().zip(&intact) {
+            let (name, body) = (table.name("pod"), pod.kernel.desired_rules().render(*table));
+            let chain = body
+                .rsplit("chain ")
+                .next()
+                .and_then(|it| it.split(' ').next())
+                .expect("a chain");
+            let mut commands = vec![
+                format!("delete table {name}"),
+                format!("flush table {name}"),
+                format!("insert rule {name} {chain} accept"),
+                format!("add chain {name} extra"),
+                format!("add table {name} {{ flags dormant; }}"),
+            ];
+            commands.extend(match table {
+                TableId::Firewall => Some(format!(
+                    "add element {name} sends_plain_ipv4 {{ {MEMBER} }}"
+                )),
+                TableId::Roster => {
+                    Some(format!("delete element {name} members_ipv4 {{ {MEMBER} }}"))
+                }
+                TableId::Services => Some(format!("flush map {name} service_ipv4_targets")),
+                TableId::FastPath => Some(format!("flush set {name} flows")),
+                _ => None,
+            });
+            for command in commands {
+                nft(&command);
+                wait_until(&format!("the repair of `{command}`"), || {
+                    list(*table) == *intact
+                });
+            }
+        }
+        nft(&format!("flush ruleset; {other}"));
+        wait_until("the repair of all tables", || {
+            TableId::ALL.map(list) == intact
+        });
+
+        pod.stop();
+        runtime()
+            .block_on(remove_kernel_state("pod", &Default::default(), "getvpn0"))
+            .expect("removed");
+        assert_eq!(run_nft_list("tables").expect("nft"), "table ip other\n");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn is_not_ready_while_another_program_owns_a_table() {
+    use std::io::Write;
+    use std::process::{Command, Stdio};
+
+    in_new_netns(|| {
+        let pod = start_with_service();
+        let mut owner = Command::new("nft")
+            .arg("-i")
+            .stdin(Stdio::piped())
+            .spawn()
+            .expect("nft");
+        let (mut input, name) = (
+            owner.stdin.take().expect("a pipe"),
+            TableId::Roster.name("pod"),
+        );
+        writeln!(
+            input,
+            "delete table {name}; add table {name} {{ flags owner; }}"
+        )
+        .expect("written");
+        let has_failed = || {
+            pod.health
+                .check_readiness()
+                .is_err_and(|it| it.contains("firewall rules"))
+        };
+        wait_until("the member to report the failure", has_failed);
+        assert_eq!(pod.send(&socket(), MEMBER), Dropped);
+        drop(input);
+        owner.wait().expect("an exit");
+        wait_until("the retry", || !has_failed());
+        assert_eq!(pod.send(&socket(), MEMBER), Encrypted);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn damage_to_one_table_sends_no_plaintext_even_without_a_repair() {
+    in_new_netns(|| {
+        let mut pod = start_with_service();
+        for (command, to_member, to_service) in [
+            ("delete table inet getvpn_pod_roster", Dropped, Dropped),
+            ("flush table inet getvpn_pod_roster", Dropped, Dropped),
+            (
+                "flush set inet getvpn_pod_roster members_ipv4",
+                Dropped,
+                Dropped,
+            ),
+            (
+                "add element inet getvpn_pod_roster sends_plain_ipv4 { 10.1.0.2 }",
+                Dropped,
+                Dropped,
+            ),
+            ("delete table inet getvpn_pod_services", Encrypted, Dropped),
+            ("delete table inet getvpn_pod", Encrypted, Encrypted),
+        ] {
+            pod.stop();
+            nft(command);
+            let fates =
+                |pod: &TestPod| [MEMBER, SERVICE, OUTSIDER].map(|to| pod.send(&socket(), to));
+            assert_eq!(fates(&pod), [to_member, to_service, Plaintext], "{command}");
+            pod.restart(|_| {});
+            assert_eq!(fates(&pod), [Encrypted, Encrypted, Plaintext], "{command}");
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_new_process_removes_old_rules_and_keeps_what_was_learned() {
+    in_new_netns(|| {
+        let mut pod = start_with_service();
+        assert_eq!(pod.send(&socket(), OUTSIDER), Plaintext);
+        pod.stop();
+        nft(
+            "table inet getvpn_pod_roster { chain obsolete { type filter hook output priority 0; drop; }; }; table netdev getvpn_pod_esp",
+        );
+        pod.restart(|_| {});
+        let listing = run_nft_list("ruleset").expect("nft");
+        assert!(
+            !listing.contains("obsolete") && !listing.contains("getvpn_pod_esp"),
+            "{listing}"
+        );
+        assert!(listing.contains("10.1.0.3 . udp . 53"), "{listing}");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn marks_of_other_programs_neither_stop_nor_expose_traffic() {
+    in_new_netns(|| {
+        let pod = start_with_service();
+        let marked = |mark| {
+            let socket = socket();
+            socket2::SockRef::from(&socket)
+                .set_mark(mark)
+                .expect("a mark");
+            socket
+        };
+        let set_mark = |priority: i32, value: &str| {
+            nft(&format!(
+                "table inet other; delete table inet other; table inet other {{ chain c {{ type route hook output priority {priority}; meta mark set {value}; }}; }}"
+            ));
+        };
+        // Calico, Tailscale, kube-proxy, Istio, and Cilium with the cluster ID 0x47.
+        for mark in [
+            0x1_0000,
+            0xffff_0000,
+            0x8_0000,
+            0x4000,
+            0x539,
+            0x111,
+            0x0e00,
+            0x1234_0f47,
+        ] {
+            set_mark(0, "meta mark");
+            assert_eq!(pod.send(&marked(mark), MEMBER), Encrypted, "{mark:#x}");
+            for priority in [-150, 0] {
+                set_mark(priority, &mark.to_string());
+                assert_ne!(pod.send(&socket(), MEMBER), Plaintext, "{mark:#x}");
+                set_mark(priority, &format!("meta mark | {}", mark & !0xfff));
+                assert_eq!(pod.send(&socket(), MEMBER), Encrypted, "{mark:#x}");
+                assert_eq!(
+                    pod.send(&marked(0x47), MEMBER),
+                    Plaintext,
+                    "ESP leaves beside {mark:#x}"
+                );
+            }
+        }
+        nft(
+            "delete table inet other; table inet other { chain c { type filter hook postrouting priority 0; meta mark != 0x1004b drop; }; }",
+        );
+        assert_eq!(
+            pod.send(&marked(0x1_0000), MEMBER),
+            Encrypted,
+            "other bits are kept"
+        );
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_macvlan_device_inherits_the_protection_of_its_parent() {
+    in_new_netns(|| {
+        let pod = start_with_service();
+        ip("link add vrrp.8 link eth0 up type macvlan");
+        ip("address add 10.1.0.254/32 dev vrrp.8");
+        ip("route add 10.1.0.2/31 dev vrrp.8");
+        wait_until("the device to be seen", || {
+            pod.kernel.desired_rules().firewall.uplinks.subnets.len() == 3
+        });
+        pod.flush();
+        assert_eq!(pod.send(&socket(), MEMBER), Encrypted);
+
+        let server = UdpSocket::bind("10.1.0.254:53").expect("a server");
+        ip("link set vrrp.8 address 02:00:00:00:00:08");
+        pod.far_away(|| {
+            ip("neighbour replace 10.1.0.254 lladdr 02:00:00:00:00:08 dev far");
+            for source in [MEMBER, OUTSIDER] {
+                let sent =
+                    UdpSocket::bind((source, 0)).and_then(|it| it.send_to(b"", "10.1.0.254:53"));
+                sent.expect("sent");
+            }
+        });
+        assert_eq!(
+            server.recv_from(&mut []).expect("a datagram").1.ip(),
+            address(OUTSIDER)
+        );
+    });
+}

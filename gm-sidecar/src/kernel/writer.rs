@@ -1,0 +1,136 @@
+//! Performs the writes of a plan.
+
+use std::fmt::Write as _;
+
+use netlink_sys::Socket;
+use runtime::log_event;
+
+use super::Kernel;
+use super::events::RulesetWatcher;
+use super::plan::{Action, Backend, Change};
+use crate::netfilter::layout::{TableId, TableName};
+use crate::netfilter::messages::{list_chains, read_generation};
+use crate::netfilter::nft::{FirewallError, apply_nft_script, format_deletion};
+use crate::netfilter::set_elements::SetElementClient;
+use crate::network::{NetworkError, RoutingManager};
+use crate::nftables::{Rules, Ruleset};
+use crate::{messages, open_connections};
+
+pub(super) struct Writer {
+    pub(super) kernel: Kernel,
+    /// Socket for nftables queries.
+    pub(super) socket: Socket,
+    pub(super) elements: SetElementClient,
+    pub(super) watcher: RulesetWatcher,
+    pub(super) network: RoutingManager,
+    pub(super) tun_index: u32,
+    pub(super) routing_error: Option<NetworkError>,
+}
+
+impl Backend for Writer {
+    fn write_tables(&mut self, changes: &[Change], desired: &Ruleset) -> Result<(), String> {
+        let member = &desired.rules.firewall.member;
+        let replaces_firewall =
+            (changes.iter()).any(|it| it.table == TableId::Firewall && it.action != Action::Keep);
+        if replaces_firewall {
+            self.read_statistics(member);
+        }
+        let starts_tracking = |it: &Change| it.table == TableId::Connections && it.is_new;
+        let result = match changes.iter().any(starts_tracking) {
+            true => open_connections::start_connection_tracking(|| self.commit(member, changes)),
+            false => self.commit(member, changes),
+        };
+        result.map_err(|error| error.to_string())?;
+        if replaces_firewall {
+            self.kernel
+                .status
+                .send_modify(|it| it.statistics.handle_firewall_replaced());
+            tracing::info!(closed = desired.rules.plan.closed, "firewall rules active");
+        }
+        Ok(())
+    }
+
+    async fn write_routes(&mut self, rules: &Rules) {
+        self.network.pod_has_nat = rules.firewall.host_has_nat && rules.firewall.operator.is_some();
+        self.routing_error = self
+            .network
+            .install_routing(&rules.plan, self.tun_index)
+            .await
+            .err();
+        if let Some(error) = &self.routing_error {
+            log_event!(&messages::ROUTES_FAILED, %error);
+        }
+    }
+}
+
+impl Writer {
+    pub(super) fn read_statistics(&self, member: &str) {
+        // Work on a copy, so that the event loop does not wait for the lock while `nft` runs.
+        let mut statistics = self.kernel.status().statistics.clone();
+        match statistics.read(&self.socket, member) {
+            Ok(()) => self
+                .kernel
+                .status
+                .send_modify(|it| it.statistics = statistics),
+            Err(error) => tracing::debug!(%error, "cannot read the firewall's counters"),
+        }
+    }
+
+    fn commit(&mut self, member: &str, changes: &[Change]) -> Result<(), FirewallError> {
+        let names: Vec<TableName> = changes.iter().map(|it| it.table.name(member)).collect();
+        let batches: Vec<_> = names
+            .iter()
+            .zip(changes.iter().map(|it| &it.elements))
+            .collect();
+        // `nft` also takes over if the elements are too many for one netlink message.
+        if changes.iter().all(|it| it.action == Action::Keep)
+            && self.elements.commit(&batches).is_ok()
+        {
+            self.watcher.skip_own_events(self.elements.port(), || false);
+            return Ok(());
+        }
+        let mut script = String::new();
+        for (name, change) in names.iter().zip(changes) {
+            script += &self.render(name, &change.action)?;
+            script += &change.elements.to_nft_commands(name);
+        }
+        let before = read_generation(&self.socket).map_err(FirewallError::Netlink)?;
+        self.watcher.read_pending_events();
+        let process = apply_nft_script(&script)?;
+        let was_alone = || read_generation(&self.socket).ok() == Some(before.wrapping_add(1));
+        self.watcher.skip_own_events(Some(process), was_alone);
+        Ok(())
+    }
+
+    fn render(&self, name: &TableName, action: &Action) -> Result<String, FirewallError> {
+        Ok(match action {
+            Action::Keep => String::new(),
+            Action::Remove => format_deletion(name),
+            Action::Recreate { body } => {
+                format!("{}table {name} {{\n{body}}}\n", format_deletion(name))
+            }
+            Action::Rewrite { body, flush } => {
+                let mut script = format!("table {name}\nflush table {name}\n");
+                let chains = list_chains(&self.socket).map_err(FirewallError::Netlink)?;
+                let chains = chains.iter().filter(|it| it.table() == Some(&name.name));
+                for chain in chains.filter_map(|it| it.chain()) {
+                    if !body.contains(&format!("chain {chain} {{")) {
+                        // Another program may have chosen the name, so it stays out of the script.
+                        if !chain
+                            .bytes()
+                            .all(|it| it.is_ascii_alphanumeric() || it == b'_')
+                        {
+                            return Err(FirewallError::Rejected(format!(
+                                "{name} has an unknown chain"
+                            )));
+                        }
+                        let _ = writeln!(script, "delete chain {name} {chain}");
+                    }
+                }
+                let _ = writeln!(script, "table {name} {{\n{body}}}");
+                script.extend(flush.iter().map(|set| format!("flush set {name} {set}\n")));
+                script
+            }
+        })
+    }
+}

@@ -1,0 +1,186 @@
+//! A member's nftables tables as one value, and the pure functions that render them.
+//!
+//! [`Rules`] change rarely, and a change needs `nft`. [`Elements`] change with every pod, and only
+//! their differences are written. [`crate::netfilter::layout`] shows the order of the chains.
+
+mod devices;
+pub(crate) mod firewall;
+mod match_expressions;
+pub(crate) mod network_policies;
+mod peers;
+pub(crate) mod roster;
+mod services;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crds::feed::MigrationStep;
+use crds::member_config::network_policies::NetworkPolicies;
+use gm_core::feed::{DnatEntry, Peer, ServiceFrontend, SharedMap};
+use gm_core::member::TrafficPlan;
+
+use crate::netfilter::layout::{Hook, TableId};
+use crate::netfilter::set_elements::SetElementBatch;
+use crate::netfilter::tcp_conntrack::TcpTuple;
+pub(crate) use devices::{EspFlow, FAST_PATH_MAX_PACKET_LEN};
+pub(crate) use firewall::Firewall;
+pub(crate) use match_expressions::family_keywords;
+pub(crate) use services::ServiceRules;
+
+/// The desired contents of all tables. Cloning is cheap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Ruleset {
+    pub(crate) rules: Arc<Rules>,
+    pub(crate) elements: Elements,
+}
+
+/// Everything that chains and routes are generated from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Rules {
+    pub(crate) firewall: Firewall,
+    pub(crate) plan: TrafficPlan,
+    pub(crate) pod: PodRules,
+    pub(crate) network_policies: Option<NetworkPolicies>,
+    /// Whether another program has source NAT rules.
+    pub(crate) host_has_snat: bool,
+    pub(crate) is_forwarding: bool,
+    pub(crate) has_fast_path: bool,
+}
+
+/// The part of the rules that follows from the feed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PodRules {
+    pub(crate) step: MigrationStep,
+    pub(crate) denies_outsiders: bool,
+    /// Whether the previous process left a roster. It is kept until the policy is known.
+    pub(crate) inherited_roster: bool,
+    pub(crate) services: ServiceRules,
+}
+
+/// The contents of the sets and maps that the member fills.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Elements {
+    pub(crate) peers: SharedMap<IpAddr, Peer>,
+    /// Connections that are reset because they would continue unencrypted, as they leave the pod.
+    pub(crate) resets: Arc<BTreeSet<TcpTuple>>,
+    pub(crate) frontends: SharedMap<ServiceFrontend, DnatEntry>,
+    pub(crate) nodes: Arc<BTreeSet<IpAddr>>,
+    /// Cluster IPs that are left to the node.
+    pub(crate) passed: Arc<BTreeSet<IpAddr>>,
+    pub(crate) esp_flows: Arc<BTreeSet<EspFlow>>,
+}
+
+impl From<Rules> for Ruleset {
+    fn from(rules: Rules) -> Self {
+        Self {
+            rules: Arc::new(rules),
+            elements: Elements::default(),
+        }
+    }
+}
+
+impl Ruleset {
+    /// Returns the changes that turn the `old` elements of a table into the desired ones.
+    pub(crate) fn diff_elements(&self, table: TableId, old: &Elements) -> SetElementBatch {
+        let (mut batch, new) = (SetElementBatch::default(), &self.elements);
+        match table {
+            TableId::Firewall => {
+                if self.rules.has(TableId::Roster) {
+                    peers::diff_elements(&mut batch, old, new);
+                }
+                firewall::service_guard::diff_elements(&mut batch, &self.rules, old, new);
+            }
+            TableId::Roster => roster::diff_elements(&mut batch, old, new),
+            TableId::Services => services::diff_elements(&mut batch, old, new),
+            TableId::FastPath => devices::diff_elements(&mut batch, old, new),
+            _ => {}
+        }
+        batch
+    }
+}
+
+impl Rules {
+    pub(crate) fn new(firewall: Firewall, plan: TrafficPlan) -> Self {
+        Self {
+            firewall,
+            plan,
+            pod: PodRules::default(),
+            network_policies: None,
+            host_has_snat: false,
+            is_forwarding: false,
+            has_fast_path: false,
+        }
+    }
+
+    /// Returns whether the member needs `table`.
+    pub(crate) fn has(&self, table: TableId) -> bool {
+        use TableId::*;
+        match table {
+            Firewall => true,
+            Connections => self.has(Roster) || self.has(Services) || self.has(NetworkPolicies),
+            Roster => {
+                self.plan.member_to_member_group_ids().next().is_some()
+                    || (self.plan.closed && self.pod.inherited_roster)
+            }
+            // NAT enables conntrack, which slows down every packet, so these two are omitted if
+            // possible.
+            Services => self.pod.services.has_frontends(),
+            SnatExemption => self.host_has_snat,
+            NetworkPolicies => self.network_policies.is_some(),
+            InterfaceFrames | TunFrames => self.firewall.restrict_mark_to_ports.is_some(),
+            FastPath => self.has_fast_path,
+        }
+    }
+
+    /// Returns the declarations and chains of `table`.
+    pub(crate) fn render(&self, table: TableId) -> String {
+        match table {
+            TableId::Firewall => firewall::render(self),
+            TableId::Connections => {
+                format!(
+                    "chain keep {{ {} ct state new accept; }}\n",
+                    Hook::SERVICES_OUT
+                )
+            }
+            TableId::Roster => roster::render(self),
+            TableId::Services => services::render(self),
+            TableId::NetworkPolicies => (self.network_policies.iter())
+                .map(|it| network_policies::render(&self.firewall.device, it))
+                .collect(),
+            // Receivers drop ESP whose source address was rewritten. The kernel translates each
+            // connection only once, so a no-op SNAT keeps the host's rules from applying.
+            TableId::SnatExemption => format!(
+                "chain kept {{ {}\nmeta nfproto ipv4 {own} snat ip to ip saddr\n\
+                 meta nfproto ipv6 {own} snat ip6 to ip6 saddr\n}}\n",
+                Hook::SNAT_EXEMPTION,
+                own = self.firewall.mark,
+            ),
+            TableId::InterfaceFrames => devices::render_interface_filter(&self.firewall),
+            TableId::TunFrames => devices::render_tun_filter(&self.firewall),
+            TableId::FastPath => devices::render_fast_path(&self.firewall),
+        }
+    }
+
+    /// Returns the rule that skips all packets but those of containers or VMs inside the pod.
+    /// Returns `None` unless this is a pod that forwards packets.
+    fn only_from_inside(&self) -> Option<String> {
+        let firewall = &self.firewall;
+        let outside = firewall
+            .protected_interfaces()
+            .chain(["lo", &firewall.device]);
+        let outside = match_expressions::format_interface_set(outside);
+        (self.is_forwarding && firewall.operator.is_some())
+            .then(|| format!("iifname {outside} accept"))
+    }
+}
+
+/// Returns the sets that the member fills in a table that is rewritten in place. Such a table keeps
+/// its counters and what it has learned from traffic. Returns `None` for the other tables.
+pub(crate) fn sets_to_flush(table: TableId) -> Option<Vec<String>> {
+    match table {
+        TableId::Roster => Some(peers::set_names().collect()),
+        TableId::NetworkPolicies | TableId::Connections => Some(Vec::new()),
+        _ => None,
+    }
+}

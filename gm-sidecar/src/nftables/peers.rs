@@ -1,0 +1,145 @@
+//! The sets of members and former members, and the rules that mark the packets to and from them.
+//!
+//! The roster's table and the firewall each have a copy. One routes marked packets into the TUN
+//! device and the other drops them elsewhere, so either alone prevents plaintext.
+
+use std::fmt::Write as _;
+
+use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
+use gm_core::feed::{HELLO_PORT, Peer};
+
+use super::match_expressions::{FAMILIES, ND_AND_MLD_TYPES};
+use super::{Elements, Rules};
+use crate::netfilter::layout::{ENCRYPTED_FLOW, Mark, NEW_OWNER_FLOW, TableId};
+use crate::netfilter::set_elements::{SetElementBatch, set_for_address};
+
+type Contains = fn(Peer) -> bool;
+
+const ADDRESS_SETS: [(&str, Contains); 4] = [
+    ("members", |peer| matches!(peer, Peer::Member(_))),
+    ("sends_plain", |peer| peer == Peer::Member(InboundOnly)),
+    (
+        "accepts_plain",
+        |peer| matches!(peer, Peer::Member(step) if step < Bidirectional),
+    ),
+    ("former", |peer| peer == Peer::Former),
+];
+
+pub(super) fn set_names() -> impl Iterator<Item = String> {
+    let names = ADDRESS_SETS
+        .map(|(name, _)| name)
+        .into_iter()
+        .chain(["resets"]);
+    names.flat_map(|name| FAMILIES.map(|(_, version)| format!("{name}_{version}")))
+}
+
+pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &Elements) {
+    for (address, before, after) in old.peers.diff(&new.peers) {
+        for (set, contains) in ADDRESS_SETS {
+            let [before, after] = [before, after].map(|it| it.copied().is_some_and(contains));
+            if before != after {
+                batch.add_or_remove_address(set, *address, after);
+            }
+        }
+    }
+    batch.diff(&old.resets, &new.resets, |it| {
+        (
+            set_for_address("resets", it.destination.ip()),
+            it.to_set_key(),
+        )
+    });
+}
+
+/// Renders the sets, and the chains `mark_outbound` and `mark_inbound` for `table`.
+pub(super) fn render(rules: &Rules, table: TableId) -> String {
+    let (step, is_roster) = (rules.pod.step, table == TableId::Roster);
+    let mark = format!("{} return", Mark::MEMBER.set());
+    let was_encrypted = format!("ct mark & {ENCRYPTED_FLOW:#x} != 0");
+    let only_if = |condition: bool, rule: String| if condition { rule } else { String::new() };
+    let [mut text, mut members, mut outbound, mut inbound] = [const { String::new() }; 4];
+    for (ip, version) in FAMILIES {
+        for (set, _) in ADDRESS_SETS {
+            let _ = writeln!(text, "set {set}_{version} {{ type {version}_addr; }}");
+        }
+        let record_peer = |field| {
+            let rule = format!("update @peers_{version} {{ {ip} {field} }}\n");
+            only_if(is_roster && step < Bidirectional, rule)
+        };
+        let control =
+            format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} return\nudp dport {HELLO_PORT} {mark}\n");
+        // Nearly all packets match this rule, so it comes first unless peers must be recorded.
+        let known_flow = format!("{was_encrypted} {mark}\n");
+        let to_member = [
+            only_if(step >= Bidirectional, known_flow.clone()),
+            control.clone(),
+            record_peer("daddr"),
+            only_if(step == InboundOnly, "return\n".to_owned()),
+            only_if(step < Bidirectional, known_flow),
+            format!("{ip} daddr @sends_plain_{version} return\n"),
+            // This rule does not match packets that conntrack considers invalid.
+            only_if(
+                is_roster,
+                format!("ct mark set ct mark | {ENCRYPTED_FLOW:#x}\n"),
+            ),
+        ];
+        let from_member = [
+            control,
+            record_peer("saddr"),
+            only_if(
+                step >= Bidirectional,
+                format!("{ip} saddr != @accepts_plain_{version} {mark}\n"),
+            ),
+        ];
+        let _ = writeln!(
+            text,
+            "set resets_{version} {{ type {version}_addr . inet_service . inet_service; }}\n\
+             chain to_member_{version} {{\n{}{mark}\n}}\nchain from_member_{version} {{\n{}}}",
+            to_member.concat(),
+            from_member.concat(),
+        );
+        let _ = writeln!(
+            members,
+            "{ip} daddr @members_{version} goto to_member_{version}"
+        );
+        let _ = writeln!(
+            inbound,
+            "{ip} saddr @members_{version} goto from_member_{version}"
+        );
+        let _ = writeln!(
+            outbound,
+            "{ip} daddr . tcp dport . tcp sport @resets_{version} tcp flags & syn == 0 {}",
+            if is_roster {
+                "reject with tcp reset"
+            } else {
+                "drop"
+            }
+        );
+        if is_roster {
+            let _ = writeln!(
+                outbound,
+                "{ip} daddr @learned_{version} goto to_member_{version}"
+            );
+            let _ = writeln!(
+                inbound,
+                "{ip} saddr @learned_{version} goto from_member_{version}\n\
+                 {ip} saddr @former_{version} ct state new jump from_new_owner"
+            );
+        }
+    }
+    if step > InboundOnly {
+        // Packets to a former member are encrypted instead of dropped. The sender gets no error, as
+        // without getvpn, and a pod that outlives its Pod object stays reachable.
+        let _ = writeln!(
+            outbound,
+            "{was_encrypted} {mark}\nct mark & {NEW_OWNER_FLOW:#x} != 0 return\n\
+             icmpv6 type {{ {ND_AND_MLD_TYPES} }} return\n\
+             ip daddr @former_ipv4 {mark}\nip6 daddr @former_ipv6 {mark}"
+        );
+    }
+    if step >= Bidirectional {
+        let _ = writeln!(inbound, "{was_encrypted} ct state new,established {mark}");
+    }
+    format!(
+        "{text}chain mark_outbound {{\n{members}{outbound}}}\nchain mark_inbound {{\n{inbound}}}\n"
+    )
+}

@@ -1,0 +1,132 @@
+//! The roster's table, which marks packets between members.
+//!
+//! Routing and firewall rules match [`Mark::MEMBER`] instead of individual addresses. When a pod
+//! starts or stops, only set elements change. During a migration, packets that may still be
+//! plaintext get no mark.
+
+pub(crate) mod plaintext_flows;
+
+use std::fmt::Write as _;
+
+use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
+use gm_core::feed::{HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer};
+use gm_core::ip::Family;
+
+use super::match_expressions::{FAMILIES, family_keywords, format_selector_match};
+use super::{Elements, Rules, peers};
+use crate::netfilter::layout::{ENCRYPTED_FLOW, Hook, Mark, NEW_OWNER_FLOW, TableId};
+use crate::netfilter::set_elements::SetElementBatch;
+
+/// Maximum number of member addresses learned from decrypted packets, per IP version.
+const MAX_LEARNED_ADDRESSES: usize = 16_384;
+
+pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &Elements) {
+    peers::diff_elements(batch, old, new);
+    for (address, before, after) in old.peers.diff(&new.peers) {
+        if before.is_some() && !matches!(after, Some(Peer::Member(_))) {
+            batch.add_or_remove_address("learned", *address, false);
+        }
+    }
+}
+
+pub(super) fn render(rules: &Rules) -> String {
+    let (device, own) = (&rules.firewall.device, rules.firewall.mark);
+    let (mut text, seconds) = (
+        plaintext_flows::render_sets(),
+        LEARNED_MEMBER_TIMEOUT.as_secs(),
+    );
+    for (_, version) in FAMILIES {
+        let _ = writeln!(
+            text,
+            "set learned_{version} {{ type {version}_addr; size {MAX_LEARNED_ADDRESSES}; flags dynamic,timeout; timeout {seconds}s; }}"
+        );
+    }
+    // A member never opens a flow unencrypted, so whatever does that from a former member's address
+    // is its new owner. It gets responses before the feed names it.
+    let _ = writeln!(
+        text,
+        "chain from_new_owner {{\ntcp flags & (syn | ack) != syn return\n\
+         ct mark set ct mark | {NEW_OWNER_FLOW:#x}\n}}\n{}{}\
+         chain route {{ {}\n{own} accept\noif lo accept\ngoto mark_outbound\n}}\n\
+         chain inbound {{ {}\niifname \"{device}\" goto decrypted\n\
+         udp dport 4500 accept\nmeta l4proto esp accept\niif lo accept\ngoto mark_inbound\n}}",
+        peers::render(rules, TableId::Roster),
+        render_decrypted_chains(rules),
+        Hook::ROSTER_OUT,
+        Hook::ROSTER_IN,
+    );
+    text.extend(render_forwarding_chains(rules));
+    text + &plaintext_flows::render_chains(rules)
+}
+
+/// Renders the chains that learn members and encrypted flows from decrypted packets.
+fn render_decrypted_chains(rules: &Rules) -> String {
+    let [mut hellos, mut members, mut skip, mut learn, mut remember] = [const { String::new() }; 5];
+    for (ip, version) in FAMILIES {
+        let is_member = format!("{ip} saddr @members_{version}");
+        let update = format!("update @learned_{version} {{ {ip} saddr }}");
+        let is_migrating = match rules.pod.step < Bidirectional {
+            true => is_member.clone(),
+            false => format!("{ip} saddr @accepts_plain_{version}"),
+        };
+        // Mark incoming probes, because the NetworkPolicy rules exempt only marked probes.
+        let _ = writeln!(
+            hellos,
+            "udp length != 8 {is_migrating} {} accept\n{is_member} drop\nudp length 8 {update}",
+            Mark::MEMBER.set()
+        );
+        let _ = writeln!(members, "{is_member} goto remember_flow");
+        // The member writes these packets itself, to wake up the connections that it resets.
+        let _ = writeln!(
+            skip,
+            "{ip} saddr . tcp sport . tcp dport @resets_{version} accept"
+        );
+        let _ = writeln!(learn, "{update}");
+        if rules.pod.step > InboundOnly {
+            let _ = writeln!(
+                remember,
+                "{ip} saddr != @sends_plain_{version} ct mark set ct mark | {ENCRYPTED_FLOW:#x}"
+            );
+        }
+    }
+    // Do not learn from packets that match a subnet-based policy rule. They may come from an
+    // ordinary host behind a gateway.
+    for selector in rules.plan.protected_selectors() {
+        if !selector.is_between_members() {
+            let _ = writeln!(skip, "{} accept", format_selector_match(selector));
+        }
+    }
+    // An ICMP error shares the conntrack entry of the flow that it quotes, which may be with
+    // another host.
+    format!(
+        "chain hello {{\n{hellos}drop\n}}\n\
+         chain remember_flow {{\nct mark & {ENCRYPTED_FLOW:#x} != 0 accept\nct state related accept\n{remember}}}\n\
+         chain decrypted {{\nudp dport {HELLO_PORT} goto hello\n{members}{skip}{learn}goto remember_flow\n}}\n"
+    )
+}
+
+/// Renders the chains that treat the packets of containers or VMs inside the pod like its own.
+///
+/// Other members know only the pod's address. The pod's own masquerade rule may name its interface
+/// and so miss the TUN device, so these chains translate the source as a last resort.
+fn render_forwarding_chains(rules: &Rules) -> Option<String> {
+    let only_from_inside = rules.only_from_inside()?;
+    let [mut to_pod, mut from_pod, mut translate] = [const { String::new() }; 3];
+    for address in rules.firewall.uplinks.subnets.iter().map(|it| it.addr()) {
+        let (ip, version) = family_keywords(Family::from_address(address));
+        let _ = writeln!(to_pod, "{ip} daddr {address} accept");
+        let _ = writeln!(from_pod, "{ip} saddr {address} accept");
+        let _ = writeln!(
+            translate,
+            "meta nfproto {version} {} snat {ip} to {address}",
+            Mark::MEMBER
+        );
+    }
+    Some(format!(
+        "chain forwarded {{ {}\n{only_from_inside}\n{to_pod}goto mark_outbound\n}}\n\
+         chain forwarded_source {{ {}\noifname != \"{}\" accept\n{from_pod}{translate}}}\n",
+        Hook::ROSTER_FORWARDED,
+        Hook::SNAT_FORWARDED,
+        rules.firewall.device,
+    ))
+}

@@ -1,0 +1,223 @@
+//! A pod's feed, reconciler and TUN device on the real kernel, without keys.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::Path;
+
+use crds::feed::{
+    FeedState, Frontend, PortMapping, Response, SubscribedGroup, SubscriptionSettings, Update,
+};
+use crds::services::ServiceProtocol;
+use gm_core::member::TrafficPlan;
+use runtime::health::Health;
+use tokio::runtime::Runtime;
+
+use super::rules::{GROUP, between_members, firewall};
+use super::test_netns::{Namespace, ip, nft, runtime};
+use crate::config::Config;
+use crate::datapath;
+use crate::feed::Feed;
+use crate::kernel::{Kernel, ReconcilerHandle, ReconcilerOptions};
+use crate::netfilter::{connect, messages};
+use crate::nftables::Rules;
+
+pub(crate) const OWN: &str = "10.1.0.9";
+
+const CONFIG: &str = "name: pod
+interfaces: [eth0]
+identity: { type: FQDN, value: pod.example }
+groups:
+- groupID: 7
+  keyServers: ['192.0.2.9:848']
+  keyServerIdentities: [{ type: FQDN, value: server.example }]
+  authentication: { preSharedKeyFile: key }
+";
+
+/// Counts UDP datagrams after all rules of the member, by the device that they leave on.
+pub(crate) const OBSERVER: &str = "table inet observer { counter tun { }; counter wire { }; chain c { \
+    type filter hook postrouting priority 2147483647; meta l4proto != udp accept; \
+    oifname getvpn0 counter name tun; oifname != { lo, getvpn0 } counter name wire; }; }";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Fate {
+    Encrypted,
+    Plaintext,
+    Dropped,
+}
+
+/// All addresses in 10.244.0.0/24 are local to the pod. The namespace `far` has 10.1.0.1 to 3,
+/// fd01::1 and 10.96.0.7.
+pub(crate) struct TestPod {
+    pub(crate) feed: Feed,
+    pub(crate) kernel: Kernel,
+    pub(crate) health: Health,
+    pub(crate) own: Namespace,
+    far: Namespace,
+    items: FeedState,
+    reconciler: Option<ReconcilerHandle>,
+    data_path: datapath::Handle,
+    runtime: Runtime,
+}
+
+pub(crate) fn address(text: &str) -> IpAddr {
+    text.parse().expect("an address")
+}
+
+pub(crate) fn socket() -> UdpSocket {
+    UdpSocket::bind("[::]:0").expect("a socket")
+}
+
+impl TestPod {
+    /// Starts a pod that encrypts to `members`. Moves this thread into the pod's namespace.
+    pub(crate) fn start(members: &[&str]) -> Self {
+        let [own, far] = [(); 2].map(|()| Namespace::new());
+        ip(&format!(
+            "link add far up type veth peer eth0 netns {}",
+            own.path()
+        ));
+        for address in [
+            "10.1.0.1/24",
+            "10.1.0.2/24",
+            "10.1.0.3/24",
+            "fd01::1/64",
+            "10.96.0.7/32",
+        ] {
+            ip(&format!("address add {address} dev far"));
+        }
+        own.enter();
+        for command in [
+            "link set lo up",
+            "link set eth0 up",
+            "address add 10.244.0.99/24 dev lo",
+            "address add 10.1.0.9/24 dev eth0",
+            "address add fd01::9/64 dev eth0 nodad",
+            "route add default via 10.1.0.1",
+        ] {
+            ip(command);
+        }
+        nft(OBSERVER);
+        let mut pod = Self {
+            feed: Feed::default(),
+            kernel: Kernel::new(Rules::new(firewall(), TrafficPlan::default()).into()),
+            health: Health::new(),
+            own,
+            far,
+            items: FeedState::default(),
+            reconciler: None,
+            data_path: datapath::start(Default::default()).expect("a TUN device"),
+            runtime: runtime(),
+        };
+        pod.restart(|it| it.members = members.iter().chain(&[OWN]).map(|it| address(it)).collect());
+        pod
+    }
+
+    /// Leaves the kernel state without an owner, as a crash does.
+    pub(crate) fn stop(&mut self) {
+        if let Some(reconciler) = self.reconciler.take() {
+            self.runtime
+                .block_on(reconciler.stop(false))
+                .expect("stopped");
+        }
+    }
+
+    /// Starts again like a new process. The feed goes through `change` in between.
+    pub(crate) fn restart(&mut self, change: impl FnOnce(&mut FeedState)) {
+        self.stop();
+        change(&mut self.items);
+        let mut rules = Rules::new(
+            firewall(),
+            TrafficPlan::for_unregistered_member(true, Vec::new()),
+        );
+        rules.firewall.operator = Some(([10, 96, 0, 9], 9443).into());
+        (self.feed, self.kernel) = (Feed::default(), Kernel::new(rules.into()));
+        self.feed.set_settings(Some(SubscriptionSettings {
+            groups: vec![SubscribedGroup {
+                group_id: GROUP,
+                name: "shop/wan".to_owned(),
+            }],
+            addresses: vec![address(OWN)],
+            ..SubscriptionSettings::default()
+        }));
+        self.feed
+            .handle_response(GROUP, Response::Snapshot(self.items.clone()));
+        let config = Config::parse(CONFIG, Path::new("gm.yaml")).expect("a configuration");
+        self.feed.start(
+            &config,
+            self.kernel.clone(),
+            self.health.clone(),
+            self.data_path.tun_writer(),
+        );
+        let started = self.kernel.start(ReconcilerOptions {
+            network: Default::default(),
+            tun_index: self.data_path.tun_index(),
+            inherited: None,
+            health: self.health.clone(),
+        });
+        self.reconciler = Some(started.expect("a thread"));
+        self.flush();
+        self.set_policy(&between_members());
+    }
+
+    pub(crate) fn set_policy(&self, plan: &TrafficPlan) {
+        assert!(self.feed.prepare_policy(plan));
+        self.kernel.update_rules(|it| it.plan = plan.clone());
+        self.flush();
+        self.feed.finish_policy(plan, 1400);
+        self.flush();
+    }
+
+    pub(crate) fn flush(&self) {
+        let result = self.runtime.block_on(self.feed.flush());
+        assert!(result.is_ok(), "{:?}", self.health.check_readiness());
+    }
+
+    pub(crate) fn change(&mut self, change: impl FnOnce(&mut FeedState)) {
+        let old = self.items.clone();
+        change(&mut self.items);
+        assert!(
+            self.feed
+                .handle_response(GROUP, Response::Update(Update::diff(&old, &self.items)))
+        );
+        self.flush();
+    }
+
+    /// Sets the endpoints for port 53 of `frontend`, or of the nodes if it is `None`.
+    pub(crate) fn set_service(
+        &mut self,
+        protocol: ServiceProtocol,
+        frontend: Option<&str>,
+        endpoints: impl IntoIterator<Item = SocketAddr>,
+    ) {
+        let port = PortMapping {
+            frontends: [Frontend::new(protocol, frontend.map(address), 53)].into(),
+            endpoints: endpoints.into_iter().map(Into::into).collect(),
+        };
+        self.change(|it| {
+            it.ports
+                .extend([(format!("{protocol:?} {frontend:?}"), port)])
+        });
+    }
+
+    pub(crate) fn far_away<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.far.enter();
+        let result = work();
+        self.own.enter();
+        result
+    }
+
+    pub(crate) fn counts(&self) -> [u64; 2] {
+        let counts = connect().and_then(|it| messages::read_packet_counts(&it, "observer"));
+        let counts = counts.expect("counters");
+        [counts["tun"], counts["wire"]]
+    }
+
+    /// Sends a datagram to port 53 from a socket of the pod. It passes all hooks during the call.
+    pub(crate) fn send(&self, from: &UdpSocket, to: &str) -> Fate {
+        let before = self.counts();
+        let _ = from.send_to(b"secret", (to, 53));
+        match self.counts() {
+            [_, wire] if wire > before[1] => Fate::Plaintext,
+            [tun, _] if tun > before[0] => Fate::Encrypted,
+            _ => Fate::Dropped,
+        }
+    }
+}
