@@ -58,6 +58,7 @@ struct State {
     settings: Option<SubscriptionSettings>,
     replicas: BTreeMap<u32, GroupReplica>,
     configured_services: FeedState,
+    plan: TrafficPlan,
     /// IDs of the groups whose policy has a member-to-member rule, and so needs the roster.
     roster_groups: BTreeSet<u32>,
     /// The step of each member that is not at `Bidirectional`, including this pod.
@@ -249,6 +250,7 @@ impl Feed {
         self.update(|state| {
             let is_new = !groups.is_subset(&state.roster_groups);
             state.roster_groups.extend(&groups);
+            state.plan = plan.clone();
             state.can_send_control_datagrams &= !is_new;
             let protected = plan.protected_selectors().map(|it| it.destination);
             ReplicaChanges {
@@ -447,6 +449,7 @@ impl State {
 
     fn publish(&mut self) {
         self.reset_unmoved_connections();
+        self.rules.has_resets = !self.elements.resets.is_empty();
         if let Some(running) = &self.running {
             running.kernel.set_pod(&self.rules, &self.elements);
         }

@@ -55,6 +55,7 @@ pub(crate) struct PodRules {
     pub(crate) denies_outsiders: bool,
     /// Whether the previous process left a roster. It is kept until the policy is known.
     pub(crate) inherited_roster: bool,
+    pub(crate) has_resets: bool,
     pub(crate) services: ServiceRules,
 }
 
@@ -88,6 +89,8 @@ impl Ruleset {
             TableId::Firewall => {
                 if self.rules.has(TableId::Roster) {
                     peers::diff_elements(&mut batch, old, new);
+                } else if self.rules.pod.has_resets {
+                    peers::diff_resets(&mut batch, old, new);
                 }
                 firewall::service_guard::diff_elements(&mut batch, &self.rules, old, new);
             }

@@ -103,7 +103,7 @@ pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError
                 && it.original.destination != it.reply.source
         })?;
         let open = TcpSockets::list()?.open;
-        io::Result::Ok(connections_without_nat(open.iter().copied())?.len() < open.len())
+        io::Result::Ok(!select_tracked(open.into_iter(), TcpConntrackEntry::has_nat)?.is_empty())
     };
     let name = TableId::Connections.name(member);
     if has_table(&name) && !is_needed().unwrap_or(true) {
@@ -112,13 +112,14 @@ pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError
     Ok(())
 }
 
-/// Returns the `connections` for which the pod's own conntrack table has no NAT mapping.
-pub(crate) fn connections_without_nat(
+/// Returns the `connections` that have a matching entry in the pod's conntrack table.
+pub(crate) fn select_tracked(
     connections: impl Iterator<Item = TcpTuple>,
+    matches: fn(&TcpConntrackEntry) -> bool,
 ) -> io::Result<Vec<TcpTuple>> {
     let (conntrack, mut found) = (ConntrackTable::open()?, Vec::new());
     for connection in connections {
-        if conntrack.get(connection)?.is_none_or(|it| !it.has_nat()) {
+        if conntrack.get(connection)?.as_ref().is_some_and(matches) {
             found.push(connection);
         }
     }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::process::Command;
+use std::time::Duration;
 
 use e2e::rig::Rig;
 use e2e::rig::resources::read_example;
@@ -72,9 +73,11 @@ fn transfers_survive_path_mtu_reduction_with_and_without_icmp() {
 #[ignore = "needs root"]
 fn raw_esp_uses_fast_path_and_survives_path_mtu_reduction() {
     let rig = run_mtu_reduction("ESP");
-    let rules = rig.run("m-2", &["nft", "list", "ruleset"]).expect("rules");
-    let flows = rules.lines().filter(|line| line.contains("expires"));
-    assert!(flows.count() > 0, "{rules}");
+    Rig::wait_for("a flow on the fast path", Duration::from_secs(60), || {
+        let flows = rig.run("m-2", &["nft", "list set netdev getvpn_m-2_esp flows"])?;
+        Ok(flows.contains("elements").then_some(()))
+    })
+    .expect("a flow");
 }
 
 /// Lowers the path MTU during TCP transfers between two sites, first with and then without ICMP

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::feed::MigrationStep::InboundOnly;
+use gm_core::ip::{Family, protocol};
 
 use super::State;
 use crate::agent_api::{self, Request};
-use crate::netfilter::layout::{NEW_OWNER_FLOW, TableId};
+use crate::netfilter::layout::{ENCRYPTED_FLOW, NEW_OWNER_FLOW};
 use crate::netfilter::tcp_conntrack::TcpTuple;
 use crate::open_connections::{self, TcpSockets};
 
@@ -27,7 +28,7 @@ pub(super) struct OpenConnections {
     handled_revision: u64,
     /// Connections to Services that the node still translates, each with the endpoints that it may
     /// lead to.
-    pub(super) unmoved: BTreeMap<TcpTuple, BTreeSet<IpAddr>>,
+    pub(super) unmoved: BTreeMap<TcpTuple, BTreeSet<SocketAddr>>,
     remaining_keepalive_rounds: u8,
 }
 
@@ -50,8 +51,24 @@ impl State {
             .tcp_endpoints(service, &self.elements.nodes)
     }
 
-    fn encrypts_to(&self, address: &IpAddr) -> bool {
-        self.step_with(*address) > Some(InboundOnly)
+    /// Returns whether the policy would encrypt `connection` if it led straight to `endpoint`.
+    fn would_encrypt(&self, connection: &TcpTuple, endpoint: &SocketAddr) -> bool {
+        let (source, step) = (connection.source, self.step_with(endpoint.ip()));
+        let first_match = self.plan.outbound_rules().find(|(_, rule)| {
+            let has_addresses = match rule.is_between_members() {
+                true => {
+                    step > Some(InboundOnly) && rule.family() == Family::from_address(source.ip())
+                }
+                false => {
+                    rule.source.contains(source.ip()) && rule.destination.contains(endpoint.ip())
+                }
+            };
+            has_addresses
+                && rule.protocol.is_none_or(|it| it == protocol::TCP)
+                && rule.source_ports.contains(&source.port())
+                && rule.destination_ports.contains(&endpoint.port())
+        });
+        first_match.is_some_and(|(encrypts, _)| encrypts)
     }
 
     /// Requests that the node agent move the DNAT entries of open connections into the pod. The
@@ -72,8 +89,8 @@ impl State {
                     .unwrap_or_default();
                 let (encrypting, others): (BTreeSet<_>, _) = all
                     .iter()
-                    .map(SocketAddr::ip)
-                    .partition(|it| self.encrypts_to(it));
+                    .copied()
+                    .partition(|it| self.would_encrypt(&connection, it));
                 if others.is_empty() {
                     encrypting
                 } else {
@@ -92,7 +109,9 @@ impl State {
             (self.replicas.values()).any(|group| group.contains_member(it.destination.ip()))
         };
         let untranslated =
-            open_connections::connections_without_nat(open.iter().copied().filter(is_to_service))?;
+            open_connections::select_tracked(open.iter().copied().filter(is_to_service), |it| {
+                !it.has_nat()
+            })?;
         let is_needed = open
             .iter()
             .any(|it| is_to_service(it) || is_with_member(it));
@@ -109,12 +128,15 @@ impl State {
         )
     }
 
-    /// Resets the unmoved connections that may lead to a member to which this pod now encrypts.
+    /// Resets the unmoved connections that may lead to an endpoint to which this pod now encrypts.
     /// Unless `openConnections` is `Reset`, a migration waits until there is none.
     pub(super) fn reset_unmoved_connections(&mut self) {
         let unmoved = self.connections.unmoved.iter();
-        let exposed =
-            unmoved.filter(|(_, endpoints)| endpoints.iter().any(|it| self.encrypts_to(it)));
+        let exposed = unmoved.filter(|(connection, endpoints)| {
+            endpoints
+                .iter()
+                .any(|it| self.would_encrypt(connection, it))
+        });
         self.reset(exposed.map(|(connection, _)| *connection).collect());
     }
 
@@ -128,7 +150,7 @@ impl State {
             let peer = connection.destination.ip();
             addresses.contains(&peer)
                 && self.step_with(peer).is_none()
-                && mark & NEW_OWNER_FLOW == 0
+                && mark & (ENCRYPTED_FLOW | NEW_OWNER_FLOW) != NEW_OWNER_FLOW
         };
         match open_connections::list_on_wire() {
             Ok(all) => self.reset(
@@ -166,7 +188,7 @@ impl State {
                 .running
                 .as_ref()
                 .and_then(|it| it.kernel.status().applied.clone());
-            if let Some(applied) = applied.filter(|it| it.rules.has(TableId::Roster)) {
+            if let Some(applied) = applied {
                 self.trigger_acks(|it| applied.elements.resets.contains(&it));
             }
             self.publish();

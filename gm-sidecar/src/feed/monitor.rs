@@ -69,8 +69,10 @@ impl Feed {
 
     /// Sends probes, responds to other members' probes and generates reports. Never returns.
     pub(crate) async fn run_flow_monitor(self) {
-        self.wait_until(|state| !state.roster_groups.is_empty())
-            .await;
+        self.wait_until(|state| {
+            !(state.roster_groups.is_empty() && state.elements.resets.is_empty())
+        })
+        .await;
         let mut ticker = tokio::time::interval(TICK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut socket, mut ticks) = (None::<ProbeSocket>, 0_u32);
@@ -112,7 +114,9 @@ impl State {
 
     fn handle_tick(&mut self, socket: Option<&ProbeSocket>, is_due: bool) {
         self.send_keepalives();
-        self.finish_resets();
+        if is_due {
+            self.finish_resets();
+        }
         let is_migrating = self.settings.as_ref().is_some_and(|it| it.is_migrating);
         if !is_migrating {
             self.monitor.probes = ProbeTracker::default();
@@ -197,7 +201,7 @@ impl State {
                 port: connection.source.port(),
                 service: connection.destination,
             };
-            for &peer in endpoints {
+            for peer in endpoints.iter().map(|it| it.ip()) {
                 if self.step_with(peer) == Some(MigrationStep::InboundOnly)
                     && reported_peers.insert(peer)
                 {

@@ -14,7 +14,7 @@ use test_support::wait_until;
 use super::*;
 use crate::netfilter::layout::TableId;
 use crate::netfilter::{conntrack, has_table};
-use crate::test_support::rules::{GROUP, between_members};
+use crate::test_support::rules::{GROUP, between_members, protect};
 use crate::test_support::test_netns::{Namespace, in_new_netns, ip, nft, runtime};
 use crate::test_support::test_pod::Fate::{Encrypted, Plaintext};
 use crate::test_support::test_pod::{OWN, TestPod, address, socket};
@@ -157,6 +157,20 @@ fn connections_that_the_node_translates_are_reset_when_encryption_starts() {
         expect_reset(&pod, &idle);
         pod.feed.lock_state().finish_resets();
         assert!(pod.feed.lock_state().elements.resets.is_empty());
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_address_based_rule_also_resets_connections_that_the_node_translates() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[]);
+        pod.set_policy(&protect(&["10.2.0.0/24".parse().expect("a network")]));
+        let connection = connect(&pod, SERVICE);
+        pod.set_service(Tcp, Some(SERVICE), [(address(PEER), 53).into()]);
+        assert!(pod.feed.lock_state().elements.resets.is_empty());
+        pod.set_policy(&protect(&["10.1.0.0/24".parse().expect("a network")]));
+        expect_reset(&pod, &connection);
     });
 }
 

@@ -94,12 +94,10 @@ impl Reconciler {
         let mut network = RoutingManager::open(&options.network, firewall).await?;
         if let Some(previous) = options.inherited {
             network.take_over_routing(previous);
-            // The first tables must already carry the traffic that the pod forwards.
-            let (uplinks, is_forwarding) = network.read_uplinks(options.tun_index).await?;
-            kernel.update_rules(|it| {
-                (it.firewall.uplinks, it.is_forwarding) = (uplinks, is_forwarding)
-            });
         }
+        // The first tables must already carry the traffic that a pod forwards.
+        let uplinks = network.read_uplinks(options.tun_index).await?;
+        kernel.update_rules(|it| (it.firewall.uplinks, it.is_forwarding) = uplinks);
         let existing = TableId::ALL
             .into_iter()
             .filter(|it| netfilter::has_table(&it.name(&firewall.member)));

@@ -136,6 +136,7 @@ impl Hook {
     pub(crate) const BEFORE_CONNTRACK_OUT: Self = Self("filter", "output", -300);
     // -200: conntrack; -100: the redirects of a service mesh
     pub(crate) const SERVICES_OUT: Self = Self("nat", "output", -99);
+    pub(crate) const RESET_CONNECTIONS: Self = Self("filter", "output", -95);
     pub(crate) const ROSTER_OUT: Self = Self("route", "output", -90);
 
     // Leaving packets, local or forwarded, to the TUN device or an interface.

@@ -13,6 +13,8 @@ use super::{Elements, Rules};
 use crate::netfilter::layout::{ENCRYPTED_FLOW, Mark, NEW_OWNER_FLOW, TableId};
 use crate::netfilter::set_elements::{SetElementBatch, set_for_address};
 
+pub(super) const RESET: &str = "reject with tcp reset";
+
 type Contains = fn(Peer) -> bool;
 
 const ADDRESS_SETS: [(&str, Contains); 4] = [
@@ -42,6 +44,10 @@ pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &E
             }
         }
     }
+    diff_resets(batch, old, new);
+}
+
+pub(super) fn diff_resets(batch: &mut SetElementBatch, old: &Elements, new: &Elements) {
     batch.diff(&old.resets, &new.resets, |it| {
         (
             set_for_address("resets", it.destination.ip()),
@@ -50,13 +56,30 @@ pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &E
     });
 }
 
+/// Returns the sets of the connections to reset, and the rules that apply `verdict` to them.
+pub(super) fn render_resets(verdict: &str) -> (String, String) {
+    let render = |(ip, version)| {
+        (
+            format!(
+                "set resets_{version} {{ type {version}_addr . inet_service . inet_service; }}\n"
+            ),
+            format!(
+                "{ip} daddr . tcp dport . tcp sport @resets_{version} tcp flags & syn == 0 {verdict}\n"
+            ),
+        )
+    };
+    FAMILIES.into_iter().map(render).unzip()
+}
+
 /// Renders the sets, and the chains `mark_outbound` and `mark_inbound` for `table`.
 pub(super) fn render(rules: &Rules, table: TableId) -> String {
     let (step, is_roster) = (rules.pod.step, table == TableId::Roster);
     let mark = format!("{} return", Mark::MEMBER.set());
     let was_encrypted = format!("ct mark & {ENCRYPTED_FLOW:#x} != 0");
     let only_if = |condition: bool, rule: String| if condition { rule } else { String::new() };
-    let [mut text, mut members, mut outbound, mut inbound] = [const { String::new() }; 4];
+    // The firewall's hook cannot reject.
+    let (mut text, mut outbound) = render_resets(if is_roster { RESET } else { "drop" });
+    let (mut members, mut inbound) = (String::new(), String::new());
     for (ip, version) in FAMILIES {
         for (set, _) in ADDRESS_SETS {
             let _ = writeln!(text, "set {set}_{version} {{ type {version}_addr; }}");
@@ -92,8 +115,7 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
         ];
         let _ = writeln!(
             text,
-            "set resets_{version} {{ type {version}_addr . inet_service . inet_service; }}\n\
-             chain to_member_{version} {{\n{}{mark}\n}}\nchain from_member_{version} {{\n{}}}",
+            "chain to_member_{version} {{\n{}{mark}\n}}\nchain from_member_{version} {{\n{}}}",
             to_member.concat(),
             from_member.concat(),
         );
@@ -104,15 +126,6 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
         let _ = writeln!(
             inbound,
             "{ip} saddr @members_{version} goto from_member_{version}"
-        );
-        let _ = writeln!(
-            outbound,
-            "{ip} daddr . tcp dport . tcp sport @resets_{version} tcp flags & syn == 0 {}",
-            if is_roster {
-                "reject with tcp reset"
-            } else {
-                "drop"
-            }
         );
         if is_roster {
             let _ = writeln!(

@@ -59,6 +59,13 @@ pub(in crate::nftables) fn render(rules: &Rules) -> String {
         text += &peers::render(rules, TableId::Firewall);
         outbound.push("jump mark_outbound".to_owned());
         inbound.push("jump mark_inbound".to_owned());
+    } else if rules.pod.has_resets {
+        let (sets, resets) = peers::render_resets(peers::RESET);
+        let _ = writeln!(
+            text,
+            "{sets}chain reset_connections {{ {}\n{resets}}}",
+            Hook::RESET_CONNECTIONS
+        );
     }
     text + &rules.firewall.render_policy(&rules.plan, outbound, inbound)
 }

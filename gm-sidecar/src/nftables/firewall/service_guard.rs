@@ -60,7 +60,8 @@ pub(super) fn render(rules: &Rules) -> String {
         let _ = writeln!(lookups, "{condition}{key} @{name}_targets counter drop");
         let _ = writeln!(forwarded, "{condition}{key} @{name}_targets goto refuse");
     }
-    let encrypts = rules.has(TableId::Roster) && rules.pod.step > MigrationStep::InboundOnly;
+    let encrypts = rules.plan.outbound_rules().any(|(encrypts, _)| encrypts)
+        && rules.pod.step > MigrationStep::InboundOnly;
     if rules.has(TableId::Services) {
         // Flows that predate the pod's translation pass here. The member restarts those of UDP, and
         // takes over or resets those of TCP. It can do neither for SCTP.
