@@ -4,6 +4,7 @@
 pub mod cluster_cache;
 pub mod fetch;
 pub mod member_lists;
+pub mod outsiders;
 pub mod reports;
 pub(crate) mod sharing;
 pub mod unwatched_pods;

@@ -350,6 +350,7 @@ fn log_and_count_request(
 
 #[cfg(test)]
 mod tests {
+    mod membership;
     mod threat_model;
 
     use crds::enrolment::{GroupReport, MemberReport};

@@ -13,9 +13,11 @@ use std::time::Duration;
 use crds::node_member::{NODE_LABEL, READY, ROLE};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{is_ready, uses_node_agent};
-use operator_core::injection::build_group_leave_patch;
+use operator_core::feed::POD_START_DELAY_AFTER_ELECTION;
+use operator_core::group_member::pods::{is_leaving, is_ready, uses_node_agent};
+use operator_core::injection::build_label_repair_patch;
 use operator_core::labels;
+use runtime::clock;
 use serde_json::json;
 
 use crate::context::Context;
@@ -27,23 +29,28 @@ use crate::k8s::watch_store::{WatchEvent, wait_for_change};
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before retrying a failed reconcile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval for checking whether a pod that has opted out may leave.
+const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs the node agent controller forever. The controller labels nodes, updates pod readiness
-/// gates, and removes opted-out pods from their groups.
+/// gates and labels, and removes opted-out pods from their groups.
 pub(crate) async fn run_controller(context: Context) {
     let mut members = context.cache.members.subscribe();
+    // Members must reconnect to a new leader before it can announce that a pod leaves.
+    let removes_from = clock::now() + POD_START_DELAY_AFTER_ELECTION;
     loop {
         // Resubscribe to discard queued pod events. The code below reconciles all pods anyway.
         let mut pod_events = context.cache.pods.subscribe();
         let agents_needed = any_member_uses_agents(&context);
-        let gate_result = readiness_gate::update_all_pod_conditions(&context).await;
-        let release_result = running_pods::remove_opted_out_pods(&context)
-            .await
-            .and(gate_result);
-        let delay = match update_node_labels(&context, agents_needed)
-            .await
-            .and(release_result)
-        {
+        let mut outcome = readiness_gate::update_all_pod_conditions(&context).await;
+        if clock::now() >= removes_from {
+            outcome = outcome.and(running_pods::remove_opted_out_pods(&context).await);
+        }
+        outcome = outcome.and(running_pods::repair_labels(&context).await);
+        let delay = match outcome.and(update_node_labels(&context, agents_needed).await) {
+            Ok(()) if context.cache.pods.all().iter().any(|it| is_leaving(it)) => {
+                LEAVE_POLL_INTERVAL
+            }
             Ok(()) => RESYNC_INTERVAL,
             Err(error) => {
                 tracing::warn!(%error, "cannot update nodes with an agent, or their pods; retrying");
@@ -54,7 +61,9 @@ pub(crate) async fn run_controller(context: Context) {
             while let Ok(event) = pod_events.recv().await {
                 let needs_full_pass = match &event {
                     WatchEvent::Applied(pod)
-                        if is_agent(pod) || build_group_leave_patch(pod).is_some() =>
+                        if is_agent(pod)
+                            || is_leaving(pod)
+                            || build_label_repair_patch(pod).is_some() =>
                     {
                         true
                     }

@@ -1503,6 +1503,44 @@ spec:
               observedGeneration: -1
             description: Observed state. Written only by the operator.
             properties:
+              admissions:
+                description: |-
+                  The GroupMembers through which running pods joined the group. Traffic to these pods stays
+                  encrypted if their GroupMember is deleted or their namespace is no longer allowed.
+                items:
+                  description: A GroupMember through which running pods joined the group.
+                  properties:
+                    adoptedPods:
+                      description: |-
+                        UIDs of the GroupMember's pods whose annotation `getvpn.dev/injected` does not name it,
+                        because it selected them later.
+                      items:
+                        maxLength: 64
+                        type: string
+                      maxItems: 5000
+                      type: array
+                      x-kubernetes-list-type: atomic
+                    groupMember:
+                      description: Name of the GroupMember.
+                      maxLength: 253
+                      type: string
+                    namespace:
+                      description: Namespace of the GroupMember.
+                      maxLength: 63
+                      type: string
+                    withdrawnTime:
+                      description: |-
+                        Time at which the GroupMember was found deleted or refused. Pods that were created later are
+                        not members.
+                      format: date-time
+                      type: string
+                  required:
+                  - groupMember
+                  - namespace
+                  type: object
+                maxItems: 5000
+                type: array
+                x-kubernetes-list-type: atomic
               conditions:
                 description: |-
                   Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,

@@ -163,15 +163,21 @@ fn watch_namespaces_also_restricts_webhook() {
     assert!(selector_matches(selector, &namespace_labels("blue")));
     assert!(!selector_matches(selector, &namespace_labels("green")));
     // In unwatched namespaces no sidecar is injected, so the admission policies must not reject
-    // pods there for lacking a sidecar.
+    // pods there for lacking a sidecar. The `…-stay` policies affect only existing members and
+    // their namespaces.
     let policies = filter_by_kind(&objects, "ValidatingAdmissionPolicy");
     let constraints = policies
         .iter()
+        .filter(|policy| {
+            !policy["metadata"]["name"]
+                .as_str()
+                .is_some_and(|it| it.ends_with("-stay"))
+        })
         .map(|policy| &policy["spec"]["matchConstraints"]);
     let pod_constraints: Vec<_> = constraints
         .filter(|constraints| constraints["resourceRules"][0]["resources"][0] == "pods")
         .collect();
-    assert_eq!(pod_constraints.len(), 3);
+    assert_eq!(pod_constraints.len(), 2);
     for constraints in pod_constraints {
         let expected_selector = json!({ "matchExpressions": selector["matchExpressions"] });
         assert_eq!(constraints["namespaceSelector"], expected_selector);

@@ -171,6 +171,12 @@ fn allowed_namespaces_share_a_group_through_services_until_one_is_withdrawn() {
     label(&front, "-");
     wait_for_reason(&front, "NotAllowed");
     wait_for_members(&platform, "2/2", &[&data.name, PLATFORM_NAMESPACE]);
+    let admission =
+        &platform.json(&["getvpngroup", "wan"]).expect("the group")["status"]["admissions"][0];
+    assert!(
+        admission["namespace"] == front.name && admission["withdrawnTime"].is_string(),
+        "{admission}"
+    );
     wait_until_ok("the eviction", || check_unreachable(web, addresses[0]));
     get_via_service(api, db, "20").expect("the remaining members still communicate");
 

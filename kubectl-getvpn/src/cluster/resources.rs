@@ -10,7 +10,6 @@ use kube::ResourceExt;
 use kube::api::ListParams;
 use operator_core::group_member::pods::group_members_for_pod;
 use operator_core::group_sharing::GroupKey;
-use operator_core::labels;
 use operator_core::list_utils::sorted_unique;
 use operator_core::pod_selection::SelectorIndex;
 use serde::Serialize;
@@ -329,8 +328,7 @@ async fn list_member_pods_in_namespace(
     let members: Vec<GroupMember> = connection.list(None, "list GroupMembers").await?;
     let selectors = SelectorIndex::new(&members);
     let in_group = |member: &&GroupMember| GroupKey::from_member(member) == group;
-    let selector = format!("{}={}", labels::ROLE_LABEL, labels::ROLE_MEMBER);
-    let pods = connection.list(Some(&selector), "list pods with a sidecar");
+    let pods = connection.list(None, "list pods");
     let with_member = |pod: Pod| {
         let member = group_members_for_pod(&pod, &selectors)
             .into_iter()

@@ -3,27 +3,30 @@
 //!
 //! The updates contain member addresses and Services. They also tell a new pod when it can start.
 
+mod former_members;
 mod topic;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use crds::feed::{FeedState, Frontend, PortMap, PortMapping};
 use crds::v1alpha1::MigrationStep;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 
+use crate::admissions::{NamespaceAdmissions, current_step};
+use crate::fingerprint;
 use crate::group_member::pods::{
-    all_containers, group_members_for_pod, is_finished, is_finished_or_terminating,
-    pod_ip_addresses,
+    all_containers, is_finished, is_finished_or_terminating, is_leaving, pod_ip_addresses,
+    runs_member,
 };
 use crate::group_sharing::GroupKey;
-use crate::pod_selection::SelectorIndex;
 use crate::services::{StreamedService, parse_protocol, port_number};
-use crate::{fingerprint, labels};
 
-pub use topic::{MembershipTopic, PodState, Subscriber};
+pub use former_members::AddressOwner;
+pub use topic::{MembershipTopic, POD_START_DELAY_AFTER_ELECTION, PodState, Subscriber};
 
 /// The pods, Services and nodes that the operator publishes to group members.
 #[derive(Debug, Default)]
@@ -33,6 +36,12 @@ pub struct ClusterState {
     pub nodes: BTreeSet<IpAddr>,
     /// The cluster's Service CIDRs. Left empty if the operator cannot see every Service.
     pub service_networks: BTreeSet<IpNet>,
+    /// The running pods that have no member.
+    pub outsiders: Vec<Arc<AddressOwner>>,
+    /// Names of the nodes that are ready. The Pod objects of other nodes may be stale.
+    pub ready_nodes: BTreeSet<String>,
+    /// Unix time, in seconds, at which this operator replica became the leader.
+    pub elected_at: i64,
 }
 
 /// One namespace's member pods and Services.
@@ -55,28 +64,30 @@ pub struct PublishedMemberPod {
     pub node: String,
     /// The pod IPs. Empty until the kubelet has reported them.
     pub addresses: Vec<IpAddr>,
+    /// See [`AddressOwner::started_at`].
+    pub started_at: i64,
+    /// The pod as a new owner of its addresses, for the groups that it is not in.
+    pub owner: Option<AddressOwner>,
+    /// Whether the pod has opted out, and waits for its member to be removed.
+    pub is_leaving: bool,
     /// The pod's groups as `NAMESPACE/NAME`, each with the pod's progress in the migration from
     /// plaintext to encryption.
-    ///
-    /// A group stays in this list even if it no longer allows the pod's namespace. The pod then
-    /// loses connectivity to the group. If the group were omitted, its members would treat the pod
-    /// as a non-member and send it plaintext.
     pub groups: Vec<(String, MigrationStep)>,
+    /// The groups that admitted the pod through a GroupMember that is now deleted or refused. Their
+    /// members keep encrypting what they send to the pod.
+    pub withdrawn_groups: Vec<String>,
     pub host_ports: Vec<(String, PortMapping)>,
 }
 
 impl PublishedMemberPod {
     /// Extracts the pod details that the operator publishes to other members. Returns `None` for
     /// non-member, finished and `hostNetwork` pods.
-    ///
-    /// `members` indexes the GroupMembers in the pod's namespace.
-    pub fn new(pod: &Pod, members: &SelectorIndex<'_>) -> Option<Self> {
+    pub fn new(pod: &Pod, admissions: &NamespaceAdmissions<'_>) -> Option<Self> {
         let spec = pod.spec.as_ref()?;
-        let is_member = labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER);
-        if !is_member || is_finished(pod) || spec.host_network == Some(true) {
+        if !runs_member(pod) || is_finished(pod) {
             return None;
         }
-        let groups = group_members_for_pod(pod, members).into_iter();
+        let admitted = admissions.for_pod(pod);
         Some(Self {
             uid: pod.metadata.uid.clone()?,
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
@@ -84,13 +95,15 @@ impl PublishedMemberPod {
             is_terminating: is_finished_or_terminating(pod),
             node: spec.node_name.clone().unwrap_or_default(),
             addresses: pod_ip_addresses(pod),
-            groups: groups
-                .map(|it| {
-                    (
-                        GroupKey::from_member(it).to_string(),
-                        it.migration().map(|it| it.step).unwrap_or_default(),
-                    )
-                })
+            started_at: former_members::last_start_time(pod),
+            // A pod without a group may be in one whose GroupMember is not cached yet.
+            owner: AddressOwner::from_pod(pod).filter(|_| !admitted.accepted.is_empty()),
+            is_leaving: is_leaving(pod),
+            groups: (admitted.accepted.iter())
+                .map(|it| (GroupKey::from_member(it).to_string(), current_step(it)))
+                .collect(),
+            withdrawn_groups: (admitted.withdrawn.iter())
+                .map(|(group, _)| GroupKey::from_group(group).to_string())
                 .collect(),
             host_ports: build_host_port_mappings(pod),
         })
@@ -135,6 +148,14 @@ fn build_host_port_mappings(pod: &Pod) -> Vec<(String, PortMapping)> {
 }
 
 impl ClusterState {
+    /// Returns the pods that can be trusted to hold their addresses.
+    fn address_owners(&self) -> impl Iterator<Item = &AddressOwner> {
+        let members = self.namespaces.values().flat_map(|it| &it.pods);
+        (members.filter_map(|it| it.owner.as_ref()))
+            .chain(self.outsiders.iter().map(AsRef::as_ref))
+            .filter(|it| self.ready_nodes.contains(&it.node))
+    }
+
     /// Selects the cluster state that one group's members need. Returns this state and the Service
     /// port mappings.
     ///

@@ -27,13 +27,18 @@ use crate::{fingerprint, labels, namespace_protection};
 
 pub use conflict::{MembershipConflict, find_conflict};
 pub use memberships::{PodMemberships, resolve_memberships};
-pub use node_placement::{build_group_join_patch, build_group_leave_patch};
+pub use node_placement::{
+    build_group_join_patch, build_group_leave_patch, build_label_repair_patch,
+};
 pub use patch::PatchOperation;
 pub use resources::{default_sidecar_resources, find_quota_conflict};
 pub use sidecar::{
     InjectionTemplate, OperatorIdentity, SidecarDefect, TunDeviceSource, find_sidecar_defect,
 };
-pub use status_condition::{InjectionInputs, build_injection_allowed_condition, can_inject_pods};
+pub use status_condition::{
+    InjectionInputs, build_injection_allowed_condition, can_inject_pods,
+    detect_removed_namespace_label,
+};
 
 /// Manifests of the ValidatingAdmissionPolicies and their bindings. The policies check API requests
 /// that the injection webhook never sees.
@@ -57,7 +62,7 @@ pub const PROTECT_WEBHOOK_PATH: &str = "/mutate-protected-pods";
 
 /// An index of one namespace's GroupMembers, groups and SecurityAssociations. It avoids a full scan
 /// for each pod.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct ResourceIndex<'a> {
     pub members: SelectorIndex<'a>,
     groups: BTreeMap<GroupKey<'a>, &'a GetVpnGroup>,

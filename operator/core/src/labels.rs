@@ -7,8 +7,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crds::v1alpha1::{LabelOperator, LabelSelector};
 use kube::core::{Expression, Selector};
 
-/// Pod label with the pod's role, such as [`ROLE_KEY_SERVER`] or [`ROLE_MEMBER`]. The operator
-/// watches only pods with this label.
+/// Pod label with the pod's role, such as [`ROLE_KEY_SERVER`] or [`ROLE_MEMBER`]. It serves
+/// selectors, and does not decide membership.
 pub const ROLE_LABEL: &str = "getvpn.dev/role";
 
 /// The [`ROLE_LABEL`] value for key server pods.
@@ -37,6 +37,10 @@ pub const INJECTION_ENABLED: &str = "enabled";
 /// The [`NAMESPACE_INJECTION_LABEL`] value that enables injection and makes the namespace's pods
 /// members of the default GetVpnGroup.
 pub const INJECTION_PROTECT: &str = "protect";
+
+/// The [`NAMESPACE_INJECTION_LABEL`] value that turns injection off on purpose. Without any value,
+/// a namespace that had members refuses the pods that a GroupMember selects.
+pub const INJECTION_DISABLED: &str = "disabled";
 
 /// Label of a namespace: the level that Pod Security Admission enforces.
 pub const POD_SECURITY_ENFORCE_LABEL: &str = "pod-security.kubernetes.io/enforce";
@@ -118,6 +122,11 @@ pub fn annotation<'a>(object: &'a ObjectMeta, name: &str) -> Option<&'a str> {
 /// Returns the value of the pod's [`ROLE_LABEL`].
 pub fn role(pod: &ObjectMeta) -> Option<&str> {
     get(pod, ROLE_LABEL)
+}
+
+/// Returns whether the pod has the label `getvpn.dev/inject=disabled`.
+pub fn has_opted_out(pod: &ObjectMeta) -> bool {
+    get(pod, POD_INJECT_LABEL) == Some(INJECT_DISABLED)
 }
 
 /// Returns whether a namespace's labels enable the injection webhook.

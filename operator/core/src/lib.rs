@@ -16,6 +16,7 @@
     )
 )]
 
+pub mod admissions;
 pub mod association;
 pub mod bypass_pods;
 pub mod conditions;

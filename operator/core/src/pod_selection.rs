@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashMap};
 
 use crds::v1alpha1::{GroupMember, MemberSelector};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::conditions::is_condition_true;
@@ -49,9 +48,15 @@ impl<'a> PodLabels<'a> {
     }
 }
 
-/// Returns whether the pod has the label `member.getvpn.dev/<member>`.
-pub fn has_membership_label(pod: &Pod, member: &str) -> bool {
-    labels::get(&pod.metadata, &labels::membership_label_key(member)).is_some()
+/// Returns the GroupMember names in the pod's `getvpn.dev/injected` annotation.
+pub fn injected_member_names(pod: &ObjectMeta) -> Vec<String> {
+    #[derive(serde::Deserialize)]
+    struct Record {
+        members: Vec<String>,
+    }
+    let record = labels::annotation(pod, labels::INJECTED_ANNOTATION);
+    let record = record.and_then(|it| serde_json::from_str::<Record>(it).ok());
+    record.map(|it| it.members).unwrap_or_default()
 }
 
 /// Returns whether a pod is eligible for injection: it has not opted out and is not a key server.
@@ -100,6 +105,10 @@ impl<'a> SelectorIndex<'a> {
             }
         }
         index
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &'a GroupMember> {
+        self.by_name.values().copied()
     }
 
     pub fn get(&self, name: &str) -> Option<&'a GroupMember> {

@@ -166,7 +166,7 @@ pub const RULES: &[Rule] = &[
         resources: &["pods"],
         names: &[],
         verbs: &["get", "list", "watch", "delete"],
-        reason: "watches key servers, pods with a sidecar and pods selected by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one",
+        reason: "watches key servers, members, pods selected by `bypassPods` and the addresses of other pods; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one",
     },
     Rule {
         scope: Scope::Watched,

@@ -18,6 +18,7 @@ use operator_core::labels;
 use operator_core::list_utils::sorted_unique;
 use tokio::task::JoinSet;
 
+use crate::cache::outsiders::Outsiders;
 use crate::cli::Arguments;
 use crate::k8s::watch_store::{self, IndexKey, WatchStore};
 
@@ -27,8 +28,9 @@ pub struct ClusterCache {
     pub groups: WatchStore<GetVpnGroup>,
     pub associations: WatchStore<SecurityAssociation>,
     pub members: WatchStore<GroupMember>,
-    /// The pods that have the `getvpn.dev/role` label, such as key servers and members.
+    /// The pods that run a member or have the `getvpn.dev/role` label, such as key servers.
     pub pods: WatchStore<Pod>,
+    pub outsiders: Outsiders,
     /// The StatefulSets of key servers.
     pub stateful_sets: WatchStore<StatefulSet>,
     pub owned: OwnedObjectWatches,
@@ -73,14 +75,22 @@ impl ClusterCache {
             "app.kubernetes.io/managed-by={}",
             labels::FIELD_MANAGER
         ));
-        let with_role = watcher::Config::default().labels(labels::ROLE_LABEL);
+        let outsiders = Outsiders::new();
         let for_signer =
             watcher::Config::default().fields(&format!("spec.signerName={}", signer::SIGNER));
         Self {
             groups: watch_store::watch(client, &scopes, &all, tasks),
             associations: watch_store::watch(client, &scopes, &all, tasks),
             members: watch_store::watch(client, &scopes, &all, tasks),
-            pods: watch_store::watch_indexed(client, &scopes, &with_role, pod_index_keys, tasks),
+            pods: watch_store::watch_indexed(
+                client,
+                &scopes,
+                &all,
+                pod_index_keys,
+                |scope| outsiders.build_filter(scope),
+                tasks,
+            ),
+            outsiders,
             stateful_sets: watch_store::watch(client, &scopes, &managed, tasks),
             owned: OwnedObjectWatches {
                 config_maps: watch_store::watch(client, &scopes, &managed, tasks),

@@ -58,9 +58,18 @@ impl UnwatchedPods {
     ) -> Result<Arc<PodListing>, Error> {
         let listing = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
         let fetch = async || {
+            let without_role = || ListParams::default().labels(&format!("!{}", labels::ROLE_LABEL));
             let (active, terminated) = tokio::try_join!(
-                list_pods_without_role(client, namespace, ACTIVE_PODS_FIELD_SELECTOR),
-                list_pods_without_role(client, namespace, TERMINATED_PODS_FIELD_SELECTOR)
+                list_pods(
+                    client,
+                    namespace,
+                    without_role().fields(ACTIVE_PODS_FIELD_SELECTOR)
+                ),
+                list_pods(
+                    client,
+                    namespace,
+                    without_role().fields(TERMINATED_PODS_FIELD_SELECTOR)
+                )
             )?;
             let (cache, namespace) = (self.clone(), namespace.to_owned());
             let ttl = if is_watched && active.is_empty() {
@@ -83,30 +92,23 @@ impl UnwatchedPods {
     }
 }
 
-/// Lists the running pods that lack the `getvpn.dev/role` label. Skips host-network pods.
-pub(crate) async fn list_running_non_member_pods(
+/// Lists the running pods. Skips host-network pods.
+pub(crate) async fn list_running_pods(
     client: &Client,
     namespace: &str,
 ) -> Result<Vec<ObjectMeta>, Error> {
-    list_pods_without_role(
-        client,
-        namespace,
-        "status.phase=Running,spec.hostNetwork=false",
-    )
-    .await
+    let running = ListParams::default().fields("status.phase=Running,spec.hostNetwork=false");
+    list_pods(client, namespace, running).await
 }
 
-async fn list_pods_without_role(
+async fn list_pods(
     client: &Client,
     namespace: &str,
-    fields: &str,
+    parameters: ListParams,
 ) -> Result<Vec<ObjectMeta>, Error> {
-    let parameters = ListParams::default()
-        .labels(&format!("!{}", labels::ROLE_LABEL))
-        .fields(fields)
-        // Allow a stale response from the API server's watch cache to reduce load. Pods are listed
-        // often, so stale data is soon replaced.
-        .match_any();
+    // Allow a stale response from the API server's watch cache to reduce load. Pods are listed
+    // often, so stale data is soon replaced.
+    let parameters = parameters.match_any();
     let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
     let pods = api.list_metadata(&parameters).await;
     let pods = pods.api_context(|| format!("list the pods of {namespace}"))?;

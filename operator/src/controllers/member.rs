@@ -15,7 +15,8 @@ use operator_core::conditions::{ConditionUpdate, find_condition};
 use operator_core::group_member::events::build_status_change_events;
 use operator_core::group_member::gateway;
 use operator_core::group_member::pods::{
-    MemberPod, belongs_to_group_member, count_uninjectable_pods, uninjected_pod_names,
+    MemberPod, belongs_to_group_member, count_uninjectable_pods, is_finished, runs_member,
+    uninjected_pod_names, uses_host_network,
 };
 use operator_core::group_member::policy_coverage::{self, PodAddresses};
 use operator_core::group_member::selector;
@@ -25,9 +26,10 @@ use operator_core::group_member::status::{
 use operator_core::group_sharing::GroupKey;
 use operator_core::injection::{
     InjectionInputs, build_injection_allowed_condition, can_inject_pods,
+    detect_removed_namespace_label,
 };
 use operator_core::labels;
-use operator_core::pod_selection::{SelectorIndex, has_membership_label};
+use operator_core::pod_selection::{SelectorIndex, injected_member_names};
 use runtime::lock;
 
 use super::shared_state::ControllerState;
@@ -85,8 +87,9 @@ pub(super) async fn reconcile(
             let mut view = MemberPod::new(pod)?;
             // Without a member list from the key servers, a ready pod is assumed to be registered.
             // However, the readiness probe covers only the groups that the pod joined at creation.
-            // The pod's membership label shows whether this group is one of them.
-            view.ready &= registered.is_some() || has_membership_label(pod, &name);
+            // The pod's annotation shows whether this group is one of them.
+            view.ready &=
+                registered.is_some() || injected_member_names(&pod.metadata).contains(&name);
             if view.on_node
                 && view
                     .node
@@ -141,7 +144,15 @@ pub(super) async fn reconcile(
         None => None,
     };
     let mut without_sidecar = unwatched.as_ref().map_or_else(Vec::new, |other_pods| {
-        uninjected_pod_names(&other_pods.active, &name, members)
+        // The list goes by the role label, which a member can lose and any pod can have.
+        let unlabelled = other_pods.active.iter().filter(|pod| {
+            let name = pod.name.as_deref().unwrap_or_default();
+            cache.pods.get(&member_namespace, name).is_none()
+        });
+        let labelled = (watched_pods.iter())
+            .filter(|pod| !runs_member(pod) && !uses_host_network(pod) && !is_finished(pod))
+            .map(|pod| &pod.metadata);
+        uninjected_pod_names(unlabelled.chain(labelled), &name, members)
     });
     let injection = compute_injection_allowed_condition(context, members, &object, &pods);
     let accepted = match (rejection, group_object.as_deref(), policy) {
@@ -268,6 +279,12 @@ fn compute_injection_allowed_condition(
     let namespaces = context.cache.namespaces.as_ref();
     let namespace =
         namespaces.and_then(|namespaces| namespaces.get_cluster_scoped(&member_namespace));
+    if let Some(namespace) = &namespace
+        && let Some(removed) =
+            detect_removed_namespace_label(member, namespace.labels(), !pods.is_empty())
+    {
+        return removed;
+    }
     let quota_conflict = context
         .cache
         .find_quota_conflict(&member_namespace, &member.spec.sidecar.resources);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota};
 use kube::ResourceExt;
-use operator_core::group_member::pods::group_members_for_pod;
+use operator_core::group_member::pods::{group_members_for_pod, runs_member};
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::pod_selection::SelectorIndex;
@@ -51,9 +51,10 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
         queues.groups.push(group.namespace, group.name);
     });
     // Enqueue the group when a GroupMember's migration progresses. The group's `Migrated` condition
-    // summarizes all of its GroupMembers.
-    let mut changed =
-        watch_store::build_change_filter(|it: &GroupMember| it.migration().map(|it| it.from));
+    // summarizes all of its GroupMembers, and `status.admissions` depends on their steps.
+    let mut changed = watch_store::build_change_filter(|it: &GroupMember| {
+        it.migration().map(|it| (it.step, it.from))
+    });
     listeners.spawn_listener(cache.members.subscribe(), move |queues, _, event| {
         if changed(&event) && event.object().migration().is_some() {
             let group = GroupKey::from_member(event.object());
@@ -158,7 +159,7 @@ fn enqueue_objects_affected_by_pod(queues: &WorkQueues, cache: &ClusterCache, po
             .members
             .push_all(cache.members.in_namespace(&namespace));
     }
-    if role == Some(labels::ROLE_MEMBER) {
+    if runs_member(pod) {
         let all = cache.members.in_namespace(&namespace);
         let all = SelectorIndex::new(all.iter().map(AsRef::as_ref));
         for member in group_members_for_pod(pod, &all) {

@@ -12,6 +12,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use crds::feed::{self, IDLE_TIMEOUT, MAX_REQUEST_BYTES, Request};
 use hyper_util::rt::TokioIo;
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
@@ -25,6 +26,7 @@ use super::caller::{self, AuthenticatedSubscriber};
 use super::{ChangeNotifier, EnrolmentError, EnrolmentState, log_and_count_request, member_config};
 use crate::cache::sharing;
 use crate::context::Context;
+use crate::k8s::watch_store::{build_change_filter, wait_for_change};
 use namespaces::NamespaceStateBuilder;
 
 /// Minimum interval between batches of pod and Service updates. The first change after an idle
@@ -67,7 +69,10 @@ impl FeedHandle {
         let server = FeedServer {
             context,
             elected_at: clock::now(),
-            cluster: ClusterState::default(),
+            cluster: ClusterState {
+                elected_at: crate::status::now().0.as_second(),
+                ..ClusterState::default()
+            },
             reader: NamespaceStateBuilder::default(),
             streams: BTreeMap::new(),
             stale_namespaces: None,
@@ -187,6 +192,11 @@ fn participating_namespaces(context: &Context, group: &str) -> Option<BTreeSet<S
     Some(sharing::group_namespaces(&context.cache, &group))
 }
 
+fn is_node_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
+    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+}
+
 struct FeedServer {
     context: Context,
     elected_at: Instant,
@@ -212,21 +222,26 @@ impl FeedServer {
     ) {
         let (mut next_batch, mut next_list) = (clock::now(), clock::now());
         let mut received = Vec::new();
+        let mut outsiders = self.context.cache.outsiders.subscribe_to_addresses();
+        let mut nodes = self.context.cache.nodes.subscribe();
+        let mut has_readiness_changed = build_change_filter(is_node_ready);
         loop {
             if clock::now() >= next_list {
                 self.refresh_service_cidrs().await;
                 next_list = clock::now() + SERVICE_CIDR_POLL_INTERVAL;
             }
             let now = clock::now();
+            self.needs_publish |= self.next_publish().is_some_and(|it| it <= now);
             if self.needs_publish && now >= next_batch {
                 self.publish_cluster_updates(now);
                 next_batch = now + UPDATE_BATCH_INTERVAL;
             }
             self.flush_pending_updates(now);
+            let next_publish = self.next_publish();
             let deadline = lock(&self.context.topics)
                 .values()
                 .map(|topic| topic.next_timeout(now))
-                .chain(self.needs_publish.then_some(next_batch))
+                .chain(self.needs_publish.then_some(next_batch).or(next_publish))
                 .fold(next_list, Instant::min);
             tokio::select! {
                 _ = events.recv_many(&mut received, EVENT_QUEUE_CAPACITY) => {
@@ -239,9 +254,21 @@ impl FeedServer {
                         _ => self.stale_namespaces = None,
                     }
                 }
+                Ok(()) = outsiders.changed() => self.needs_publish |= next_publish.is_some(),
+                () = wait_for_change(&mut nodes, &mut has_readiness_changed) => {
+                    self.needs_publish |= next_publish.is_some();
+                }
                 () = tokio::time::sleep_until(deadline.into()) => {}
             }
         }
+    }
+
+    fn next_publish(&self) -> Option<Instant> {
+        let topics = lock(&self.context.topics);
+        topics
+            .values()
+            .filter_map(MembershipTopic::next_publish)
+            .min()
     }
 
     fn handle_stream_event(&mut self, id: u64, event: StreamEvent) {
@@ -303,6 +330,9 @@ impl FeedServer {
             self.reader
                 .rebuild_namespace_state(&self.context, &mut self.cluster, name);
         }
+        self.cluster.outsiders = cache.outsiders.address_owners();
+        let ready = cache.nodes.all().into_iter().filter(|it| is_node_ready(it));
+        self.cluster.ready_nodes = ready.map(|it| it.name_any()).collect();
         let mut topics = lock(&self.context.topics);
         // Publish each group's updates. If a group was deleted, close its streams without a final
         // update. Its members then keep their current state.

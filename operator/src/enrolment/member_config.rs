@@ -13,9 +13,10 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
+use operator_core::admissions::NamespaceAdmissions;
 use operator_core::bypass_pods::{MAX_NETWORKS_PER_FLOW, convert_bypass_pods_to_cidrs};
 use operator_core::group_member::pods::{
-    MemberPod as MemberState, pod_ip_addresses, uses_node_agent,
+    MemberPod as MemberState, pod_ip_addresses, runs_member, uses_node_agent,
 };
 use operator_core::group_sharing::{GroupKey, requires_node_agent};
 use operator_core::injection::{PodMemberships, ResourceIndex, resolve_memberships};
@@ -89,7 +90,14 @@ pub(super) fn build_config_and_subscribe(
     let pod: &Pod = &caller.pod;
     let validated = context.validations.for_namespace(cache, namespace);
     let catalog = &validated.borrow_dependent().catalog;
-    let joined = resolve_memberships(pod, &find_members_selecting_pod(catalog, pod)?, catalog);
+    let all_groups = cache.groups.all();
+    let admissions =
+        NamespaceAdmissions::new(namespace, catalog, all_groups.iter().map(AsRef::as_ref));
+    let members = admissions.configuring_members(pod);
+    if members.is_empty() {
+        return Err(not_selected_error(catalog, pod));
+    }
+    let joined = resolve_memberships(pod, &members, catalog);
     if let Some(member) = joined.skipped.first()
         && (joined.members.is_empty()
             || would_remove_pod_from_group(current_group_ids, &joined, catalog))
@@ -108,6 +116,16 @@ pub(super) fn build_config_and_subscribe(
     let groups =
         groups.map(|member| resolve_group_and_key_server_owner(cache, catalog, pod, member));
     let groups = groups.collect::<Result<Vec<_>, _>>()?;
+    // The pod's peers in a withdrawn group still encrypt, so the pod must keep that group's rules.
+    for (group, admission) in admissions.for_pod(pod).withdrawn {
+        if current_group_ids.contains(&group.spec.group_id.cast_unsigned()) {
+            return Err(EnrolmentError::service_unavailable(format!(
+                "the pod joined GetVpnGroup `{}` through GroupMember `{}`, which was deleted; restore it, or recreate the pod",
+                GroupKey::from_group(group),
+                admission.group_member
+            )));
+        }
+    }
     let mut depends_on_pods = !caller.follows_feed;
     for (member, (group, _)) in joined.members.iter().zip(&groups) {
         subscription.subscribe(ChangeScope::Settings(
@@ -255,7 +273,7 @@ pub(super) fn list_dnat_service_candidates(
     let pods = cache.pods.in_namespace(namespace);
     let in_group: Vec<MemberPod<'_>> = pods
         .iter()
-        .filter(|pod| labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER))
+        .filter(|pod| runs_member(pod))
         .map(|pod| MemberPod {
             labels: pod.labels(),
             addresses: pod_ip_addresses(pod),
@@ -304,21 +322,14 @@ fn would_remove_pod_from_group(
         .any(|group_id| !is_joined(*group_id))
 }
 
-/// Returns the GroupMembers that currently select the pod. Fails if no GroupMember does; having a
-/// sidecar is not enough.
-fn find_members_selecting_pod<'a>(
-    catalog: &ResourceIndex<'a>,
-    pod: &Pod,
-) -> Result<Vec<&'a GroupMember>, EnrolmentError> {
-    let message = match catalog
+fn not_selected_error(catalog: &ResourceIndex<'_>, pod: &Pod) -> EnrolmentError {
+    let selected = catalog
         .members
-        .members_for_pod(PodLabels::from_metadata(&pod.metadata))
-    {
-        Ok(members) if !members.is_empty() => return Ok(members),
-        Ok(_) => "no GroupMember in the namespace selects this pod".to_owned(),
-        Err(message) => message,
-    };
-    Err(EnrolmentError::forbidden("NotSelected", message))
+        .members_for_pod(PodLabels::from_metadata(&pod.metadata));
+    let message = selected
+        .err()
+        .unwrap_or_else(|| "no GroupMember in the namespace selects this pod".to_owned());
+    EnrolmentError::forbidden("NotSelected", message)
 }
 
 /// Returns two groups: the GroupMember's own group, and the group that provides the key servers

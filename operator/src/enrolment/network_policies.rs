@@ -5,8 +5,7 @@ use std::net::IpAddr;
 
 use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
-use operator_core::group_member::pods::{is_finished, pod_ip_addresses};
-use operator_core::labels;
+use operator_core::group_member::pods::{is_finished, pod_ip_addresses, runs_member};
 use operator_core::network_policies::{
     NetworkPolicyPodInfo, compute_allowed_traffic, depends_on_namespace,
 };
@@ -66,9 +65,7 @@ pub(super) fn resolve_policies_for_pod<'a>(
     let pods: Vec<(_, _, Vec<IpAddr>)> = all_pods
         .iter()
         .filter_map(|pod| Some((pod, namespaces.get(pod.metadata.namespace.as_deref()?)?)))
-        .filter(|(pod, _)| {
-            labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER) && !is_finished(pod)
-        })
+        .filter(|(pod, _)| runs_member(pod) && !is_finished(pod))
         .map(|(pod, namespace)| (pod, namespace, pod_ip_addresses(pod)))
         .collect();
     let members: Vec<NetworkPolicyPodInfo<'_>> = pods

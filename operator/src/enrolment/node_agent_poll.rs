@@ -16,11 +16,13 @@ use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::{
     is_finished_or_terminating, pod_ip_addresses, uses_node_agent,
 };
+use operator_core::labels;
 
 use super::change_notifier::ChangeScope;
 use super::{EnrolmentError, EnrolmentState, caller, log_and_count_request};
 use crate::context::Context;
 use crate::k8s::watch_store::IndexKey;
+use crate::node_agents::running_pods::find_members_to_join;
 
 /// Request body limit, large enough for 500 pods with names of maximum length.
 pub(super) const MAX_REQUEST_BYTES: usize = 256 << 10;
@@ -86,7 +88,10 @@ async fn compute_membership_changes(
         // be stale.
         let pods: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
         match pods.get_opt(&pod.name).await {
-            Ok(Some(current)) if should_stop_encrypting(&current, pod, node) => {
+            Ok(Some(current))
+                if should_stop_encrypting(&current, pod, node)
+                    && has_left_on_purpose(context, &current) =>
+            {
                 changes.leave.push(pod.clone())
             }
             Ok(None) => deleted.push(pod.clone()),
@@ -119,6 +124,17 @@ fn is_member_on_node(pod: &Pod, node: &str) -> bool {
 /// `current` is the latest Pod object. Returns `false` if its name or UID differs from `pod`.
 fn should_stop_encrypting(current: &Pod, pod: &PodName, node: &str) -> bool {
     pod_name(current) == *pod && is_on_node(current, node) && !is_member_on_node(current, node)
+}
+
+/// Returns whether a pod without its `getvpn.dev/node-member` annotation has opted out. Without the
+/// admission policies, any tool can remove that annotation.
+///
+/// The opt-out label may be gone again when an agent polls, as after `unprotect`.
+fn has_left_on_purpose(context: &Context, pod: &Pod) -> bool {
+    labels::has_opted_out(&pod.metadata)
+        || (labels::role(&pod.metadata).is_none()
+            && labels::annotation(&pod.metadata, labels::INJECTED_ANNOTATION).is_none()
+            && find_members_to_join(context, &pod.metadata).is_empty())
 }
 
 /// Builds the message that tells a node agent to start encrypting for a pod. Returns `None` if the

@@ -11,7 +11,7 @@ use std::fmt::Debug;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::{Arc, Mutex};
 
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use k8s_openapi::ClusterResourceScope;
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::reflector::{ObjectRef, Store, store};
@@ -236,23 +236,30 @@ pub fn watch<K: NamespacedResource>(
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
 ) -> WatchStore<K> {
-    watch_indexed(client, scopes, config, |_| Vec::new(), tasks)
+    watch_indexed(client, scopes, config, |_| Vec::new(), |_| Some, tasks)
 }
 
 /// Starts watches like [`watch()`], and also indexes the objects for [`WatchStore::list_by_index`].
-pub(crate) fn watch_indexed<K: NamespacedResource>(
+/// `build_filter` returns, for a scope, a function that may change or drop each event.
+pub(crate) fn watch_indexed<K: NamespacedResource, F>(
     client: &Client,
     scopes: &[Option<String>],
     config: &watcher::Config,
     keys: IndexFn<K>,
+    build_filter: impl Fn(Option<&str>) -> F,
     tasks: &mut JoinSet<()>,
-) -> WatchStore<K> {
+) -> WatchStore<K>
+where
+    F: FnMut(Event<K>) -> Option<Event<K>> + Send + 'static,
+{
     spawn_reflectors(scopes, keys, tasks, |scope| {
         let api = match scope {
             Some(namespace) => Api::namespaced(client.clone(), namespace),
             None => Api::all(client.clone()),
         };
+        let mut filter = build_filter(scope);
         watch_objects(api, config.clone())
+            .try_filter_map(move |event| std::future::ready(Ok(filter(event))))
     })
 }
 
@@ -350,7 +357,10 @@ async fn run_reflector<K: StaticResource>(
             Event::InitDone => reader.state(),
             Event::Init | Event::InitApply(_) => Vec::new(),
         };
-        let before = affected();
+        let mut before = affected();
+        if matches!(event, Event::Delete(_)) && before.is_empty() {
+            continue;
+        }
         {
             // Hold the index lock while updating the store, so that readers never see a stale
             // index.
@@ -367,7 +377,11 @@ async fn run_reflector<K: StaticResource>(
                     drop(events.send(WatchEvent::Applied(stored)));
                 }
             }
-            Event::Delete(object) => drop(events.send(WatchEvent::Deleted(Arc::new(object)))),
+            Event::Delete(_) => {
+                if let Some(stored) = before.pop() {
+                    drop(events.send(WatchEvent::Deleted(stored)));
+                }
+            }
             Event::InitDone => {
                 sync_state
                     .send_if_modified(|scopes| scopes.insert(scope.clone(), true) != Some(true));

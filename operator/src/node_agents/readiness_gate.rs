@@ -6,9 +6,8 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::{
-    REASON_NODE_AGENT_UNAVAILABLE, is_finished_or_terminating,
+    REASON_NODE_AGENT_UNAVAILABLE, is_finished_or_terminating, is_leaving,
 };
-use operator_core::injection::build_group_leave_patch;
 use serde_json::json;
 
 use super::nodes_with_running_agent;
@@ -64,7 +63,7 @@ pub(super) async fn update_all_pod_conditions(context: &Context) -> Result<(), E
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
         let desired = node_name_if_readiness_gated(&pod)
-            .map(|node| running.contains(node) || build_group_leave_patch(&pod).is_some());
+            .map(|node| running.contains(node) || is_leaving(&pod));
         if let Some(open) = desired.filter(|_| desired != readiness_gate_status(&pod)) {
             outcome = outcome.and(set_gate_condition(context, &pod, open).await);
         }

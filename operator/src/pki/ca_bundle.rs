@@ -12,6 +12,7 @@ use k8s_openapi::api::admissionregistration::v1::{MutatingWebhook, MutatingWebho
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
+use operator_core::group_member::pods::has_sidecar;
 use operator_core::injection::WEBHOOK_CONFIGURATIONS;
 use operator_core::{labels, names};
 use serde_json::json;
@@ -237,7 +238,10 @@ fn namespaces_with_injection_enabled(context: &Context) -> Vec<String> {
     };
     let mut all = namespaces.all();
     all.retain(|namespace| {
-        labels::is_injection_enabled(namespace.labels())
+        // Sidecars still read the ConfigMap after their namespace has lost its label.
+        let pods = || context.cache.pods.in_namespace(&namespace.name_any());
+        (labels::is_injection_enabled(namespace.labels())
+            || pods().iter().any(|it| has_sidecar(it)))
             && namespace.metadata.deletion_timestamp.is_none()
     });
     all.iter().map(|namespace| namespace.name_any()).collect()

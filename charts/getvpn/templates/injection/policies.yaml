@@ -145,7 +145,7 @@ spec:
     parameterNotFoundAction: Allow
 ---
 # Protects the `getvpn.dev/node-member` annotation. A rebooted node reads the annotation again, and would start the pod
-# without its member if the annotation were gone.
+# without its member if the annotation were gone. It applies in every namespace, because a namespace can lose its label.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -154,8 +154,6 @@ metadata:
 spec:
   failurePolicy: Fail
   matchConstraints:
-    namespaceSelector:
-      {{- include "getvpn.namespaceSelector" . | nindent 6 }}
     resourceRules:
     - apiGroups: [""]
       apiVersions: [v1]
@@ -182,4 +180,73 @@ metadata:
 spec:
   policyName: getvpn-node-members-stay
   validationActions: [Deny]
+---
+# The webhook does not see the pods of a namespace that has lost its label. This policy refuses those that a GroupMember
+# selects. It ignores failures, because a missing CRD would otherwise block the pods of all unrelated namespaces.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-namespaces-stay
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  failurePolicy: Ignore
+  paramKind:
+    apiVersion: getvpn.dev/v1alpha1
+    kind: GroupMember
+  matchConstraints:
+    namespaceSelector:
+      matchExpressions:
+      - { key: getvpn.dev/injection, operator: DoesNotExist }
+      - { key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-node-lease, kube-public, kube-system] }
+    resourceRules:
+    - apiGroups: [""]
+      apiVersions: [v1]
+      operations: [CREATE]
+      resources: [pods]
+  variables:
+  - name: labels
+    expression: "has(object.metadata.labels) ? object.metadata.labels : {}"
+  - name: annotations
+    expression: "has(object.metadata.annotations) ? object.metadata.annotations : {}"
+  # The pod count applies before the operator has seen the change, and if it cannot read namespaces.
+  - name: encrypts
+    expression: >-
+      has(params.status) && !(has(params.status.migration) && params.status.migration.step == 'InboundOnly')
+      && ((has(params.status.pods) && params.status.pods.injected > 0)
+      || (has(params.status.conditions) && params.status.conditions.exists(it, it.reason == 'NamespaceLabelRemoved')))
+  - name: exempt
+    expression: >-
+      (has(object.spec.hostNetwork) && object.spec.hostNetwork) || 'kubernetes.io/config.mirror' in variables.annotations
+      || ('getvpn.dev/inject' in variables.labels && variables.labels['getvpn.dev/inject'] == 'disabled')
+      || ('getvpn.dev/role' in variables.labels && variables.labels['getvpn.dev/role'] == 'key-server')
+      || (has(object.spec.initContainers) && object.spec.initContainers.exists(it, it.name == 'getvpn'))
+  - name: named
+    expression: >-
+      'getvpn.dev/group-members' in variables.annotations
+      && variables.annotations['getvpn.dev/group-members'].split(',').exists(it, it.trim() == params.metadata.name)
+  - name: selected
+    expression: >-
+      has(params.spec.podSelector)
+      && (!has(params.spec.podSelector.matchLabels) || params.spec.podSelector.matchLabels.all(label,
+      label in variables.labels && variables.labels[label] == params.spec.podSelector.matchLabels[label]))
+      && (!has(params.spec.podSelector.matchExpressions) || params.spec.podSelector.matchExpressions.all(it,
+      (it.operator in ['In', 'Exists']) == (it.key in variables.labels
+      && (it.operator in ['Exists', 'DoesNotExist'] || variables.labels[it.key] in it.values))))
+  validations:
+  - expression: "!variables.encrypts || variables.exempt || !(variables.named || variables.selected)"
+    messageExpression: >-
+      'GroupMember `' + params.metadata.name + '` selects this pod, but the namespace has lost its label `getvpn.dev/injection`; set it to `enabled`, or to `disabled` to let new pods start unencrypted'
+    reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-namespaces-stay
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  policyName: getvpn-namespaces-stay
+  validationActions: [Deny]
+  paramRef:
+    selector: {}
+    parameterNotFoundAction: Allow
 {{- end }}

@@ -198,7 +198,7 @@ rules:
     verbs:
       - get
       - patch
-  # Watches key servers, pods with a sidecar and pods selected by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
+  # Watches key servers, members, pods selected by `bypassPods` and the addresses of other pods; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
   - apiGroups:
       - ""
     resources:
@@ -408,7 +408,7 @@ rules:
     verbs:
       - get
       - patch
-  # Watches key servers, pods with a sidecar and pods selected by `bypassPods`; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
+  # Watches key servers, members, pods selected by `bypassPods` and the addresses of other pods; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
   - apiGroups:
       - ""
     resources:

@@ -63,6 +63,12 @@ pub struct GetVpnGroupStatus {
     #[schemars(length(max = 1000), inner(length(max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub namespaces: Option<Vec<String>>,
+    /// The GroupMembers through which running pods joined the group. Traffic to these pods stays
+    /// encrypted if their GroupMember is deleted or their namespace is no longer allowed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 5000))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub admissions: Option<Vec<Admission>>,
     /// Backup of the list of evicted members, which are banned from registering again. The operator
     /// restores the bans if the key servers lose their state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -328,4 +334,27 @@ pub struct SigningKeyStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "date_time_schema")]
     pub created_time: Option<Time>,
+}
+
+/// A GroupMember through which running pods joined the group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Admission {
+    /// Namespace of the GroupMember.
+    #[schemars(length(max = 63))]
+    pub namespace: String,
+    /// Name of the GroupMember.
+    #[schemars(length(max = 253))]
+    pub group_member: String,
+    /// UIDs of the GroupMember's pods whose annotation `getvpn.dev/injected` does not name it,
+    /// because it selected them later.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 5000), inner(length(max = 64)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub adopted_pods: Vec<String>,
+    /// Time at which the GroupMember was found deleted or refused. Pods that were created later are
+    /// not members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "date_time_schema")]
+    pub withdrawn_time: Option<Time>,
 }

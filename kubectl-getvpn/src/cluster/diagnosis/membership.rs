@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use operator_core::group_member::pods::{is_orphaned, uninjected_pod_names};
 use operator_core::labels;
 use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
-use operator_core::pod_selection::SelectorIndex;
+use operator_core::pod_selection::{SelectorIndex, injected_member_names};
 
 use super::finding::{Finding, FindingRecorder};
 use super::snapshot::NamespaceSnapshot;
@@ -37,10 +37,12 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
         );
     }
     check_orphaned_pods(snapshot, &selectors, findings);
+    let uninjected = (snapshot.other_pods.iter())
+        .filter(|pod| labels::annotation(pod, labels::INJECTED_ANNOTATION).is_none());
     for member in &members {
         let name = member.name_any();
         let conditions = || member.status.iter().flat_map(|status| &status.conditions);
-        let pods: Vec<String> = uninjected_pod_names(&snapshot.other_pods, &name, &selectors)
+        let pods: Vec<String> = uninjected_pod_names(uninjected.clone(), &name, &selectors)
             .into_iter()
             .map(|pod| format!("`{pod}`"))
             .filter(|pod| !conditions().any(|condition| condition.message.contains(pod)))
@@ -75,10 +77,8 @@ fn check_orphaned_pods(
     let mut orphans: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let pods = snapshot.pods.iter();
     for pod in pods.filter(|pod| is_orphaned(pod, members)) {
-        let names = pod.labels().keys();
-        for member in names.filter_map(|label| label.strip_prefix(labels::MEMBERSHIP_LABEL_PREFIX))
-        {
-            let pods = orphans.entry(member.to_owned()).or_default();
+        for member in injected_member_names(&pod.metadata) {
+            let pods = orphans.entry(member).or_default();
             pods.push(format!("`{}`", pod.name_any()));
         }
     }
@@ -145,9 +145,11 @@ mod tests {
 
     #[test]
     fn pods_whose_group_member_is_gone_are_named_until_another_one_selects_them() {
-        let joined = json!({"getvpn.dev/role": "member", "member.getvpn.dev/all": ""});
+        let joined = json!({"getvpn.dev/node-member": "{}", "getvpn.dev/injected": r#"{"members":["all"]}"#});
         let pod = |name: &str, phase: &str| {
-            parse(json!({"metadata": metadata(name, "web", &joined), "status": {"phase": phase}}))
+            let mut metadata = metadata(name, "web", &json!({}));
+            metadata["annotations"] = joined.clone();
+            parse(json!({"metadata": metadata, "status": {"phase": phase}}))
         };
         let check_with = |members: &[&str]| {
             summarize(&NamespaceSnapshot {

@@ -19,6 +19,7 @@ use crds::feed::{
 use crds::v1alpha1::MigrationStep;
 
 use super::ClusterState;
+use super::former_members::FormerMembers;
 pub use reports::PodState;
 
 /// Maximum time to wait for existing members to acknowledge a new pod's addresses. After the
@@ -29,7 +30,7 @@ const ADDRESS_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// The API server can lag behind the node agents, so a new leader may not know all pod addresses.
 /// The delay gives the agents time to connect and report them.
-const POD_START_DELAY_AFTER_ELECTION: Duration = Duration::from_secs(3);
+pub const POD_START_DELAY_AFTER_ELECTION: Duration = Duration::from_secs(3);
 
 /// Interval for rechecking which members have not yet acknowledged a new pod's addresses.
 const LAGGING_MEMBERS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +58,7 @@ pub struct MembershipTopic {
     pods: HashMap<String, MemberPodEntry>,
     /// The group's member pods, by namespace.
     namespaces: BTreeMap<String, member_pods::NamespaceMemberPods>,
+    former_members: FormerMembers,
     /// UIDs of the pods with unpublished changes to their addresses or migration step. The flag is
     /// `true` if the pod has a new address.
     changed: Vec<(String, bool)>,
@@ -81,6 +83,10 @@ struct MemberPodEntry {
     namespace: String,
     name: String,
     is_terminating: bool,
+    is_withdrawn: bool,
+    /// Time at which the pod's opt-out was published.
+    leaving_since: Option<Instant>,
+    started_at: i64,
     step: MigrationStep,
     /// Sequence number of the first membership update that contained the current value of `step`.
     step_since: u64,
@@ -117,6 +123,7 @@ impl MembershipTopic {
             streams: BTreeMap::new(),
             pods: HashMap::new(),
             namespaces: BTreeMap::new(),
+            former_members: FormerMembers::new(elected + POD_START_DELAY_AFTER_ELECTION),
             changed: Vec::new(),
             joins: BTreeMap::new(),
             pending_address_acks: BTreeMap::new(),
@@ -218,6 +225,12 @@ impl MembershipTopic {
         if self.namespaces.values().any(|it| it.has_migrating_pods) {
             items.steps = self.migration_steps_by_address();
         }
+        self.former_members.fill(
+            &mut items,
+            cluster.address_owners(),
+            cluster.elected_at,
+            now,
+        );
         let line = match self.publisher.published_state() {
             None => Some(self.publisher.publish_snapshot(
                 Update::diff_with_ports(&FeedState::default(), &items, ports).add,
@@ -238,6 +251,24 @@ impl MembershipTopic {
                 }
             }
         }
+    }
+
+    /// Returns when [`Self::publish`] must be called even if the cluster is unchanged. While this
+    /// is `None`, changes to [`ClusterState::outsiders`] do not affect the group.
+    pub fn next_publish(&self) -> Option<Instant> {
+        self.former_members.next_change()
+    }
+
+    /// Returns whether a pod that has opted out may lose its member. Its peers must first have seen
+    /// it at `InboundOnly`, or they would keep encrypting their open flows to it.
+    pub fn has_released(&self, uid: &str, now: Instant) -> bool {
+        let Some(entry) = self.pods.get(uid) else {
+            return self.publisher.published_state().is_some();
+        };
+        let has_applied = |id| self.publisher.last_acked_sequence(id) >= entry.step_since;
+        entry.leaving_since.is_some_and(|since| {
+            now >= since + ADDRESS_ACK_TIMEOUT || self.publisher.subscribers().all(has_applied)
+        })
     }
 
     fn broadcast(&mut self, line: Option<EncodedMessage>, now: Instant) {

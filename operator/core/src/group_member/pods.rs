@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::labels;
-use crate::pod_selection::{PodLabels, SelectorIndex};
+use crate::pod_selection::{PodLabels, SelectorIndex, injected_member_names, is_gateway};
 
 /// Grace period in seconds during which a new pod may be without keys.
 const STARTUP_GRACE_SECONDS: i64 = 60;
@@ -44,20 +44,32 @@ pub struct MemberPod {
     pub no_tun_device: bool,
 }
 
-/// Returns the GroupMembers that `pod` belongs to.
-///
-/// At injection, the webhook records the pod's GroupMembers in the pod's labels. The result
-/// includes those. If the pod has the member role label, the result also includes every GroupMember
-/// whose selector now matches the pod.
+/// Returns whether a sidecar or the node agent runs a member for the pod.
+pub fn runs_member(pod: &Pod) -> bool {
+    (uses_node_agent(pod) || has_sidecar(pod)) && !uses_host_network(pod)
+}
+
+/// Returns whether the pod has opted out and still has its member. A sidecar cannot leave.
+pub fn is_leaving(pod: &Pod) -> bool {
+    uses_node_agent(pod) && labels::has_opted_out(&pod.metadata)
+}
+
+pub fn uses_host_network(pod: &Pod) -> bool {
+    pod.spec
+        .as_ref()
+        .is_some_and(|it| it.host_network == Some(true))
+}
+
+/// Returns the GroupMembers that `pod` was injected for, and those that select it now. The result
+/// is empty if the pod runs no member.
 pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
-    let mut matched = if labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER) {
-        find_members_selecting_pod(&pod.metadata, members)
-    } else {
-        Vec::new()
-    };
-    let labels = pod.metadata.labels.iter().flatten();
-    let injected_for = labels.filter_map(|(label, _)| labels::parse_membership_label_key(label));
-    matched.extend(injected_for.filter_map(|name| members.get(name)));
+    if !runs_member(pod) {
+        return Vec::new();
+    }
+    let mut matched = find_members_selecting_pod(&pod.metadata, members);
+    let injected_for = injected_member_names(&pod.metadata).into_iter();
+    let injected_for = injected_for.filter_map(|name| members.get(&name));
+    matched.extend(injected_for.filter(|it| !is_gateway(it)));
     matched.sort_by_key(|member| member.metadata.name.as_deref());
     matched.dedup_by_key(|member| member.metadata.name.as_deref());
     matched
@@ -73,7 +85,7 @@ pub fn belongs_to_group_member(pod: &Pod, member: &str, members: &SelectorIndex<
 /// Returns whether all GroupMembers of a member pod have been deleted. Such a pod stays in the
 /// group until the pod restarts.
 pub fn is_orphaned(pod: &Pod, members: &SelectorIndex<'_>) -> bool {
-    labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER)
+    runs_member(pod)
         && !is_finished_or_terminating(pod)
         && group_members_for_pod(pod, members).is_empty()
 }
@@ -177,9 +189,7 @@ pub fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 /// Returns whether the pod is no longer a member, because it has finished or has opted out while
 /// running.
 pub fn is_former_member(pod: &Pod) -> bool {
-    let inject = labels::get(&pod.metadata, labels::POD_INJECT_LABEL);
-    let has_left = labels::role(&pod.metadata).is_none() && inject == Some(labels::INJECT_DISABLED);
-    has_left || is_finished(pod)
+    (!runs_member(pod) && labels::has_opted_out(&pod.metadata)) || is_finished(pod)
 }
 
 /// Returns whether the pod's restart policy lets it run to completion.
@@ -219,7 +229,7 @@ pub fn count_uninjectable_pods<'a>(
         .count()
 }
 
-/// Lists the pods that the named GroupMember selects but the injection webhook never saw. The names
+/// Lists the pods that the named GroupMember selects among `pods`, which run no member. The names
 /// are sorted.
 ///
 /// Such pods send unencrypted traffic. They predate either the GroupMember or the namespace's
@@ -231,11 +241,12 @@ pub fn uninjected_pod_names<'a>(
 ) -> Vec<String> {
     let mut names: Vec<String> = pods
         .into_iter()
-        .filter(|pod| labels::role(pod).is_none() && pod.deletion_timestamp.is_none())
+        .filter(|pod| pod.deletion_timestamp.is_none())
         .filter(|pod| member_selects_pod(member, members, pod))
         .filter_map(|pod| pod.name.clone())
         .collect();
     names.sort_unstable();
+    names.dedup();
     names
 }
 

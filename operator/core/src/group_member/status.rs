@@ -295,6 +295,11 @@ fn build_registered_condition(
         count => (format!("{count} pods have no sidecar and send"), "them"),
     };
     let remedy = match inputs.member.spec.placement {
+        _ if inputs.injection.reason == "WebhookDisabled" => format!(
+            "label the namespace `{}: {}` first",
+            labels::NAMESPACE_INJECTION_LABEL,
+            labels::INJECTION_ENABLED
+        ),
         MemberPlacement::Sidecar => format!("restart {pronoun} (`kubectl rollout restart`)"),
         MemberPlacement::Node => {
             "pods join when the group's key servers respond and their node has a ready agent, so check both".to_owned()

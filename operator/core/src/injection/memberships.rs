@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::ResourceIndex;
 use crate::group::creation_order_key;
 use crate::group_member::pods::all_containers;
-use crate::pod_selection::{group_member_name, has_membership_label};
+use crate::pod_selection::{group_member_name, injected_member_names};
 
 /// The GroupMembers that select a running pod. Those in `members` take effect, and those in
 /// `skipped` do not.
@@ -29,9 +29,10 @@ pub fn resolve_memberships<'a>(
     selecting: &[&'a GroupMember],
     catalog: &ResourceIndex<'_>,
 ) -> PodMemberships<'a> {
+    let injected = injected_member_names(&pod.metadata);
     let (mut members, mut later): (Vec<&GroupMember>, Vec<&GroupMember>) = selecting
         .iter()
-        .partition(|member| has_membership_label(pod, &group_member_name(member)));
+        .partition(|member| injected.contains(&group_member_name(member)));
     later.sort_by_cached_key(|member| creation_order_key(&member.metadata));
     let mut skipped = Vec::new();
     for member in later {

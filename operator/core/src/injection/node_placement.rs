@@ -15,8 +15,9 @@ use super::{
     InjectionDecision, InjectionTemplate, ResourceIndex, decide_injection,
     format_injection_annotation, sidecar,
 };
+use crate::group_member::pods::{is_finished_or_terminating, is_leaving, runs_member};
 use crate::labels;
-use crate::pod_selection::group_member_name;
+use crate::pod_selection::{group_member_name, injected_member_names};
 
 /// Default user ID of the injected init container. Used if the pod does not specify a non-root
 /// user.
@@ -77,11 +78,7 @@ pub fn build_group_join_patch(
 /// Deleting the pod's GroupMembers is not enough, because an accidental deletion must not disable
 /// encryption.
 pub fn build_group_leave_patch(pod: &Pod) -> Option<Value> {
-    let pod_labels = pod.metadata.labels.as_ref()?;
-    let is_on_node = pod.metadata.annotations.as_ref()?.contains_key(ANNOTATION);
-    if !is_on_node || pod_labels.get(labels::POD_INJECT_LABEL)? != labels::INJECT_DISABLED {
-        return None;
-    }
+    let pod_labels = pod.metadata.labels.as_ref().filter(|_| is_leaving(pod))?;
     let is_member_label = |label: &&String| {
         *label == labels::ROLE_LABEL || labels::parse_membership_label_key(label).is_some()
     };
@@ -96,6 +93,20 @@ pub fn build_group_leave_patch(pod: &Pod) -> Option<Value> {
         removed.collect(),
         Map::from_iter(annotations),
     ))
+}
+
+/// Builds the merge patch that restores the labels of a member pod, or returns `None` if it has
+/// them. NetworkPolicies, monitoring and older operators select members by these labels.
+pub fn build_label_repair_patch(pod: &Pod) -> Option<Value> {
+    if !runs_member(pod) || is_leaving(pod) || is_finished_or_terminating(pod) {
+        return None;
+    }
+    let missing: Map<_, _> = patch::build_member_pod_labels(&injected_member_names(&pod.metadata))
+        .into_iter()
+        .filter(|(key, _)| labels::get(&pod.metadata, key).is_none())
+        .map(|(key, value)| (key, json!(value)))
+        .collect();
+    (!missing.is_empty()).then(|| build_metadata_patch(pod, missing, Map::new()))
 }
 
 /// Builds a metadata merge patch that applies only if the pod's `resourceVersion` is unchanged.

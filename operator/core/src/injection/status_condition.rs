@@ -3,9 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::conditions::ConditionUpdate;
+use crds::v1alpha1::{GroupMember, MigrationStep};
+
+use crate::conditions::{ConditionUpdate, find_condition};
 use crate::group_member::status::CONDITION_INJECTION_ALLOWED;
 use crate::labels::{self, POD_SECURITY_ENFORCE_LABEL};
+
+const REASON_WEBHOOK_DISABLED: &str = "WebhookDisabled";
+/// The admission policy `getvpn-namespaces-stay` refuses pods while a GroupMember has this reason.
+const REASON_LABEL_REMOVED: &str = "NamespaceLabelRemoved";
 
 /// The inputs for a GroupMember's `InjectionAllowed` condition.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +39,36 @@ pub struct InjectionInputs<'a> {
 
 /// Returns whether an `InjectionAllowed` condition permits injecting at least some pods.
 pub fn can_inject_pods(condition: &ConditionUpdate) -> bool {
-    matches!(condition.reason, "Allowed" | "NoTunDevice" | "HostNetwork")
+    matches!(
+        condition.reason,
+        "Allowed" | "NoTunDevice" | "HostNetwork" | REASON_LABEL_REMOVED
+    )
+}
+
+/// Returns the `InjectionAllowed` condition for a GroupMember whose namespace has lost its injection
+/// label. Returns `None` if it never had the label, or if a migration has turned encryption off.
+pub fn detect_removed_namespace_label(
+    member: &GroupMember,
+    namespace: &BTreeMap<String, String>,
+    has_pods: bool,
+) -> Option<ConditionUpdate> {
+    let previous = find_condition(
+        &member.status.as_ref()?.conditions,
+        CONDITION_INJECTION_ALLOWED,
+    )?;
+    let had_label = has_pods
+        || previous.reason == REASON_LABEL_REMOVED
+        || (member.spec.pod_selector.is_some() && previous.reason != REASON_WEBHOOK_DISABLED);
+    let encrypts = member
+        .migration()
+        .is_none_or(|it| it.step > MigrationStep::InboundOnly);
+    let label = labels::NAMESPACE_INJECTION_LABEL;
+    (had_label && encrypts && !namespace.contains_key(label)).then(|| {
+        let message = format!(
+            "the namespace has lost its label `{label}`, so new pods cannot start as members; set it to `enabled`, or to `disabled` to let them start unencrypted"
+        );
+        ConditionUpdate::new(CONDITION_INJECTION_ALLOWED, false, REASON_LABEL_REMOVED, message)
+    })
 }
 
 /// Builds the `InjectionAllowed` condition. If there are several problems, prefers to report one
@@ -56,7 +91,7 @@ pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> Condit
                 labels::NAMESPACE_INJECTION_LABEL,
                 labels::INJECTION_ENABLED
             );
-            return deny("WebhookDisabled", message);
+            return deny(REASON_WEBHOOK_DISABLED, message);
         }
         if let Some(level @ ("baseline" | "restricted")) = value(POD_SECURITY_ENFORCE_LABEL)
             && !inputs.on_node

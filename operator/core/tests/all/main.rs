@@ -20,6 +20,7 @@ mod network_policies;
 mod policy;
 mod protection;
 mod rollout;
+mod roster;
 mod services;
 mod sharing;
 mod versions;

@@ -267,17 +267,18 @@ fn finds_uninjected_pods_unless_terminating_or_opted_out() {
     ));
     let members = SelectorIndex::new(&objects.members);
     let pod = |name: &str, labels: Value| -> Pod {
-        let metadata = json!({ "name": name, "labels": labels });
+        let annotations = (name == "member").then(|| json!({ "getvpn.dev/node-member": "{}" }));
+        let metadata = json!({ "name": name, "labels": labels, "annotations": annotations });
         serde_json::from_value(json!({ "metadata": metadata })).expect("a pod")
     };
     let mut terminating = pod("leaving", json!({ "app": "phone" }));
     terminating.metadata.deletion_timestamp = time_from_millis(0);
     let pods = [
-        pod("old-2", json!({ "app": "phone" })),
+        pod("member", json!({ "app": "phone" })),
         pod("old-1", json!({ "app": "phone", "getvpn.dev/inject": "" })),
         pod("other", json!({ "app": "fax" })),
         pod(
-            "member",
+            "old-2",
             json!({ "app": "phone", "getvpn.dev/role": "member" }),
         ),
         pod(
@@ -296,7 +297,11 @@ fn finds_uninjected_pods_unless_terminating_or_opted_out() {
         ["member"],
         "a pod injected for another GroupMember is adopted"
     );
-    let found = uninjected_pod_names(pods.iter().map(|pod| &pod.metadata), "phones", &members);
+    let found = uninjected_pod_names(
+        pods[1..].iter().map(|pod| &pod.metadata),
+        "phones",
+        &members,
+    );
     assert_eq!(found, ["old-1", "old-2"]);
 }
 

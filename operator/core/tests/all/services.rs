@@ -9,12 +9,13 @@ use crds::services::{EndpointState, ServiceProtocol, Services};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use operator_core::admissions::NamespaceAdmissions;
 use operator_core::feed::{
     ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
 };
+use operator_core::injection::ResourceIndex;
 use operator_core::labels;
 use operator_core::member::MemberEnvironment;
-use operator_core::pod_selection::SelectorIndex;
 use operator_core::services::{
     MemberPod, PodLocation, build_pod_dnat_table, build_streamed_services, dnat_exempt_addresses,
     find_services_for_dnat, rule_networks,
@@ -436,7 +437,7 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
     );
     let endpoints = slice("web", json!([{ "addresses": ["10.244.0.3"] }]));
     let pod = json!({
-        "metadata": { "uid": "1", "labels": { "getvpn.dev/role": "member" } },
+        "metadata": { "uid": "1", "annotations": { "getvpn.dev/node-member": "{}" } },
         "spec": { "containers": [{ "name": "main", "ports": [
             { "containerPort": 80, "hostPort": 8000 },
             { "containerPort": 80, "hostPort": 8001, "hostIP": "198.51.100.1" },
@@ -445,7 +446,7 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
     });
     let pod = PublishedMemberPod::new(
         &serde_json::from_value(pod).expect("a pod"),
-        &SelectorIndex::default(),
+        &NamespaceAdmissions::new("shop", &ResourceIndex::default(), []),
     );
     let pod = PublishedMemberPod {
         groups: vec![("shop/wan".to_owned(), Default::default())],

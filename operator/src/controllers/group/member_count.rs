@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember};
+use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember};
 use kube::ResourceExt;
+use operator_core::admissions::{NamespaceAdmissions, truncate_for_status};
 use operator_core::group_member::pods::{MemberPod, group_members_for_pod, is_orphaned};
 use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::status::MemberCounts;
@@ -24,7 +25,10 @@ pub(super) fn count_members(
 ) -> MemberCounts {
     let (cache, key, now) = (&context.cache, GroupKey::from_group(group), now());
     let belongs_to_group = |member: &&GroupMember| GroupKey::from_member(member) == key;
-    let mut counts = MemberCounts::default();
+    let mut counts = MemberCounts {
+        admissions: list_admissions(context, group),
+        ..MemberCounts::default()
+    };
     let mut identities = BTreeSet::new();
     let mut registered_pods = 0;
     for namespace in sharing::group_namespaces(cache, group) {
@@ -78,4 +82,31 @@ pub(super) fn count_members(
         .by_key_server
         .clone_from(&group_state.members_by_key_server);
     counts
+}
+
+fn list_admissions(context: &Context, group: &GetVpnGroup) -> Vec<Admission> {
+    let (cache, now) = (&context.cache, now());
+    let recorded = group.status.iter().flat_map(|it| &it.admissions).flatten();
+    let members = sharing::find_members_by_group_ref(cache, |it| it == GroupKey::from_group(group));
+    let namespaces: BTreeSet<&String> = (members.iter().flat_map(|it| &it.metadata.namespace))
+        .chain(recorded.clone().map(|it| &it.namespace))
+        .collect();
+    let mut entries = Vec::new();
+    for namespace in namespaces {
+        if !cache.is_namespace_synced(namespace) {
+            entries.extend(
+                recorded
+                    .clone()
+                    .filter(|it| it.namespace == *namespace)
+                    .cloned(),
+            );
+            continue;
+        }
+        let validated = context.validations.for_namespace(cache, namespace);
+        let admissions =
+            NamespaceAdmissions::new(namespace, &validated.borrow_dependent().catalog, [group]);
+        let pods = cache.pods.in_namespace(namespace);
+        entries.extend(admissions.build_status(group, pods.iter().map(AsRef::as_ref), &now));
+    }
+    truncate_for_status(entries)
 }

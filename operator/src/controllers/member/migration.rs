@@ -65,7 +65,7 @@ impl AcceptedMember<'_> {
                 .migration()
                 .is_none_or(|it| it.step == MigrationStep::InboundOnly)
         {
-            let running = unwatched_pods::list_running_non_member_pods(
+            let running = unwatched_pods::list_running_pods(
                 &context.client,
                 &member.namespace().unwrap_or_default(),
             )

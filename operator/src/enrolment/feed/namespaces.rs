@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use operator_core::admissions::NamespaceAdmissions;
 use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod};
 use operator_core::services::build_streamed_services;
 
@@ -45,12 +46,12 @@ impl NamespaceStateBuilder {
             .map(Arc::as_ptr)
             .zip(old_pods)
             .collect();
+        let (catalog, groups) = (&validated.borrow_dependent().catalog, cache.groups.all());
+        let admissions = NamespaceAdmissions::new(&name, catalog, groups.iter().map(AsRef::as_ref));
         let convert = |pod: Arc<Pod>| {
             let cached = unchanged.remove(&Arc::as_ptr(&pod));
             Some((
-                cached.or_else(|| {
-                    PublishedMemberPod::new(&pod, &validated.borrow_dependent().catalog.members)
-                })?,
+                cached.or_else(|| PublishedMemberPod::new(&pod, &admissions))?,
                 pod,
             ))
         };

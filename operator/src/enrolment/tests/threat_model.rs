@@ -19,11 +19,11 @@ use crate::test_support::fake_api_server::FakeApiServer;
 use crate::test_support::threat_model;
 
 const THREAT_MODEL_SECTION: &str = "## Access to member certificates";
-const CORE_API_PATH: &str = "/api/v1/namespaces/wan";
-const GETVPN_API_PATH: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
+pub(super) const CORE_API_PATH: &str = "/api/v1/namespaces/wan";
+pub(super) const GETVPN_API_PATH: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
 
 /// Builds an unsigned service account token for the pod `name`.
-fn token(name: &str, audience: &str) -> String {
+pub(super) fn token(name: &str, audience: &str) -> String {
     let claims = json!({ "aud": [audience], "exp": 9_999_999_999_u64, "sub": name });
     let claims = json!(ByteString(claims.to_string().into_bytes()));
     let claims = claims.as_str().expect("text").trim_end_matches('=');
@@ -33,7 +33,7 @@ fn token(name: &str, audience: &str) -> String {
 
 /// Sets up an API server with the group `news`, a key server, GroupMembers, pods and their
 /// TokenReview responses. Also returns the name of a pod whose member runs in the node agent.
-fn set_up_cluster() -> (FakeApiServer, String) {
+pub(super) fn set_up_cluster() -> (FakeApiServer, String) {
     let server = FakeApiServer::default();
     let put = |path: String, object: Value| drop(server.put(&path, object));
     let resource = |kind: &str, name: &str, spec: Value| {
@@ -162,7 +162,7 @@ fn credentials_for(caller: &str) -> (Option<String>, &'static str) {
 }
 
 /// Starts the enrolment endpoint, which runs until the returned tasks are dropped.
-async fn start_endpoint(server: &FakeApiServer) -> (Client, JoinSet<()>) {
+pub(super) async fn start_endpoint(server: &FakeApiServer) -> (Client, JoinSet<()>) {
     let arguments = "operator --webhook disabled --watch-namespace wan";
     let arguments = Arguments::parse_from(arguments.split(' '));
     let (metrics, _) = Metrics::new(|_| {});

@@ -9,6 +9,7 @@ use crds::feed::{JoinRequest, PortMapping};
 use crds::v1alpha1::MigrationStep;
 
 use super::{ADDRESS_ACK_TIMEOUT, MemberPodEntry, MembershipTopic, PendingAddressAck, Subscriber};
+use crate::feed::former_members::FormerMember;
 use crate::feed::{ClusterState, PublishedMemberPod};
 
 /// A group's member pods in one namespace.
@@ -26,6 +27,17 @@ pub(super) struct NamespaceMemberPods {
 /// Pending requests to join the group, keyed by pod UID. Each request is paired with the ID of the
 /// stream that carried it.
 type PendingJoins = HashMap<String, Vec<(u64, JoinRequest)>>;
+
+impl MemberPodEntry {
+    fn to_former_member(&self, uid: &str, now: Instant) -> FormerMember {
+        FormerMember {
+            uid: uid.to_owned(),
+            started_at: self.started_at,
+            left_at: now,
+            is_blocked: self.step > MigrationStep::InboundOnly,
+        }
+    }
+}
 
 impl MembershipTopic {
     /// Updates the list of member pods from `cluster` and processes pending join requests. Returns
@@ -71,7 +83,12 @@ impl MembershipTopic {
         }
         removed.extend(old.into_values().flat_map(|it| it.uids));
         for uid in &removed {
-            self.pods.remove(uid);
+            if let Some(entry) = self.pods.remove(uid) {
+                for address in &entry.addresses {
+                    self.former_members
+                        .insert(*address, entry.to_former_member(uid, now));
+                }
+            }
         }
         removed
     }
@@ -83,14 +100,15 @@ impl MembershipTopic {
         joins: &mut PendingJoins,
         now: Instant,
     ) {
-        // Keep the pod in the member list even if its GroupMembers were deleted. The pod still has
-        // the group's keys and rules.
-        let stays = pod.groups.is_empty() && self.pods.contains_key(&pod.uid);
         let memberships = pod.groups.iter().filter(|(group, _)| *group == self.group);
         let step = memberships
             .map(|(_, step)| MigrationStep::Bidirectional.min(*step))
             .max();
-        if step.is_none() && !stays {
+        // A pod that encrypts stays, also if the group's status has not recorded it yet.
+        let stays = self.pods.get(&pod.uid).is_some_and(|known| {
+            known.step > MigrationStep::InboundOnly || pod.groups.is_empty() || pod.is_leaving
+        });
+        if step.is_none() && !stays && !pod.withdrawn_groups.contains(&self.group) {
             return;
         }
         let entry = self
@@ -119,10 +137,20 @@ impl MembershipTopic {
             .iter()
             .filter(|it| !pod.addresses.contains(it));
         let addresses: Vec<IpAddr> = pod.addresses.iter().chain(claimed).copied().collect();
-        let (step, has_new_address) = (
-            step.unwrap_or(entry.step),
-            addresses.iter().any(|it| !entry.addresses.contains(it)),
-        );
+        let has_new_address = addresses.iter().any(|it| !entry.addresses.contains(it));
+        for address in entry.addresses.iter().filter(|it| !addresses.contains(it)) {
+            self.former_members
+                .insert(*address, entry.to_former_member(&pod.uid, now));
+        }
+        entry.is_withdrawn = step.is_none();
+        let step = match step {
+            _ if pod.is_leaving => MigrationStep::InboundOnly,
+            Some(step) => step,
+            None if entry.leaving_since.is_some() => MigrationStep::Bidirectional,
+            None => entry.step,
+        };
+        entry.leaving_since = pod.is_leaving.then(|| entry.leaving_since.unwrap_or(now));
+        entry.started_at = entry.started_at.max(pod.started_at);
         if has_new_address || step != entry.step {
             self.changed.push((pod.uid.clone(), has_new_address));
         }

@@ -87,12 +87,14 @@ impl MembershipTopic {
         })
     }
 
-    /// Returns the states of all pods, sorted by name.
+    /// Returns the states of the pods that take part in migrations, sorted by name. Pods whose
+    /// GroupMember is deleted or refused do not, because they may never confirm a step.
     pub fn pod_states(&self, now: Instant) -> Vec<PodState<'_>> {
         let mut pods: Vec<_> = self
             .pods
-            .keys()
-            .filter_map(|uid| self.pod_state(uid, now))
+            .iter()
+            .filter(|(_, it)| !it.is_withdrawn)
+            .filter_map(|(uid, _)| self.pod_state(uid, now))
             .collect();
         pods.sort_unstable_by_key(|it| (it.namespace, it.name));
         pods

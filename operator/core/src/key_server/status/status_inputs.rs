@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::admin::status::GroupStatus;
 use crds::enrolment::MemberReport;
-use crds::v1alpha1::{EvictedStatus, GetVpnGroup, GetVpnGroupStatus, MemberSelector};
+use crds::v1alpha1::{Admission, EvictedStatus, GetVpnGroup, GetVpnGroupStatus, MemberSelector};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::group_member::pods::MemberPod;
@@ -93,6 +93,7 @@ pub struct MemberCounts {
     pub versions: BTreeMap<String, String>,
     /// The namespaces that participate in the group.
     pub namespaces: BTreeSet<String>,
+    pub admissions: Vec<Admission>,
 }
 
 impl MemberCounts {

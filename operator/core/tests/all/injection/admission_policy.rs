@@ -2,7 +2,9 @@
 
 use crds::v1alpha1::GroupMember;
 use kube::core::cel::{KubeCelExt, cel};
-use operator_core::injection::{ADMISSION_POLICIES, InjectionDecision, find_sidecar_defect};
+use operator_core::injection::{
+    ADMISSION_POLICIES, InjectionDecision, detect_removed_namespace_label, find_sidecar_defect,
+};
 use operator_core::pod_selection::build_status_pod_selectors;
 use serde_json::{Value, json};
 
@@ -39,7 +41,11 @@ fn evaluate(expression: &Value, bindings: &[(&str, Value)]) -> cel::Value {
 fn violations(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Option<Vec<String>> {
     let selectors = build_status_pod_selectors(member, "voice");
     let group = json!({ "status": { "podSelectors": selectors } });
-    let mut bindings = vec![("object", pod.clone()), ("params", group)];
+    violations_with_params(policy, pod, group)
+}
+
+fn violations_with_params(policy: &Value, pod: &Value, params: Value) -> Option<Vec<String>> {
+    let mut bindings = vec![("object", pod.clone()), ("params", params)];
     let list = |field: &str| {
         policy["spec"][field]
             .as_array()
@@ -251,6 +257,10 @@ fn node_member_pod_needs_node_selector_and_must_keep_its_annotation() {
     );
 
     let stays = policy("getvpn-node-members-stay");
+    assert_eq!(
+        stays["spec"]["matchConstraints"].get("namespaceSelector"),
+        None
+    );
     let allows_update = |after: &Value| {
         let bindings = [("oldObject", pod.clone()), ("object", after.clone())];
         evaluate(&stays["spec"]["validations"][0]["expression"], &bindings)
@@ -262,4 +272,72 @@ fn node_member_pod_needs_node_selector_and_must_keep_its_annotation() {
     assert!(!allows_update(&without));
     without["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
     assert!(allows_update(&without), "the pod has opted out");
+}
+
+/// Returns a GroupMember for all pods, with the given reason of `InjectionAllowed`.
+fn member_with_status(reason: &str, pods: u32, step: &str) -> Value {
+    let time = "2030-01-01T00:00:00Z";
+    json!({
+        "metadata": { "name": "phones" },
+        "spec": { "groupRef": { "name": "voice" }, "podSelector": {} },
+        "status": {
+            "conditions": [{ "type": "InjectionAllowed", "status": "False", "reason": reason, "message": "", "lastTransitionTime": time }],
+            "pods": { "injected": pods },
+            "migration": { "step": step, "sinceTime": time },
+        },
+    })
+}
+
+fn is_refused_without_label(pod: &Value, member: &Value) -> bool {
+    violations_with_params(&policy("getvpn-namespaces-stay"), pod, member.clone()) != Some(vec![])
+}
+
+#[test]
+fn namespace_without_label_refuses_pods_only_if_it_was_encrypting() {
+    for (previous, pods, step, expected) in [
+        ("Allowed", 1, "Bidirectional", true),
+        ("Allowed", 0, "Bidirectional", true),
+        ("NamespaceLabelRemoved", 0, "Bidirectional", true),
+        ("WebhookDisabled", 0, "Bidirectional", false),
+        ("Allowed", 1, "InboundOnly", false),
+    ] {
+        let member =
+            serde_json::from_value(member_with_status(previous, pods, step)).expect("a member");
+        let removed = detect_removed_namespace_label(&member, &[].into(), pods > 0);
+        assert_eq!(removed.is_some(), expected, "{previous} {pods} {step}");
+        let reason = removed.map_or("WebhookDisabled", |it| it.reason);
+        assert_eq!(
+            is_refused_without_label(&phone(), &member_with_status(reason, pods, step)),
+            expected
+        );
+        let disabled = [("getvpn.dev/injection".to_owned(), "disabled".to_owned())];
+        assert!(detect_removed_namespace_label(&member, &disabled.into(), pods > 0).is_none());
+    }
+}
+
+#[test]
+fn namespace_without_label_refuses_only_selected_pods() {
+    let mut member = member_with_status("Allowed", 1, "Bidirectional");
+    let expression = |key, operator, values: &[&str]| json!({ "matchExpressions": [{ "key": key, "operator": operator, "values": values }] });
+    for (selector, expected) in [
+        (json!({ "matchLabels": { "app": "phone" } }), true),
+        (json!({ "matchLabels": { "app": "fax" } }), false),
+        (expression("app", "In", &["phone"]), true),
+        (expression("app", "NotIn", &["phone"]), false),
+        (expression("zone", "NotIn", &["a"]), true),
+        (expression("app", "Exists", &[]), true),
+        (expression("app", "DoesNotExist", &[]), false),
+    ] {
+        member["spec"]["podSelector"] = selector;
+        assert_eq!(
+            is_refused_without_label(&phone(), &member),
+            expected,
+            "{member}"
+        );
+    }
+    let mut named = phone();
+    named["metadata"]["annotations"] = json!({ "getvpn.dev/group-members": "files, phones" });
+    assert!(is_refused_without_label(&named, &member));
+    named["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
+    assert!(!is_refused_without_label(&named, &member));
 }

@@ -1,0 +1,165 @@
+//! Tracks the addresses that a group's pods have given up, and finds their new owners (ADR 21).
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use crds::feed::{FORMER_MEMBER_TIMEOUT, FeedState};
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::group_member::pods::{is_active_and_has_ip, pod_ip_addresses, uses_host_network};
+use crate::labels;
+
+/// Time for which a new owner is announced. A member that was disconnected starts its own timer
+/// late, so this is longer than the block.
+const TRACKING_PERIOD: Duration = FORMER_MEMBER_TIMEOUT.saturating_add(Duration::from_secs(120));
+
+/// The pod condition that is true while the pod's network exists.
+const SANDBOX_CONDITION: &str = "PodReadyToStartContainers";
+
+/// A pod that holds addresses of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressOwner {
+    pub uid: String,
+    pub node: String,
+    pub addresses: Vec<IpAddr>,
+    /// Unix time, in seconds, of the last start of the pod or one of its containers. If two Pod
+    /// objects have the same address, the one that started earlier is stale.
+    pub started_at: i64,
+    pub has_opted_out: bool,
+}
+
+impl AddressOwner {
+    /// Returns `None` if the pod has no address of its own, or may have released it.
+    pub fn from_pod(pod: &Pod) -> Option<Self> {
+        let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+        let has_stopped =
+            conditions.any(|it| it.type_ == SANDBOX_CONDITION && it.status == "False");
+        if has_stopped || !is_active_and_has_ip(pod) || uses_host_network(pod) {
+            return None;
+        }
+        Some(Self {
+            uid: pod.metadata.uid.clone()?,
+            node: pod.spec.as_ref()?.node_name.clone()?,
+            addresses: pod_ip_addresses(pod),
+            started_at: last_start_time(pod),
+            has_opted_out: labels::has_opted_out(&pod.metadata),
+        })
+    }
+}
+
+pub(super) fn last_start_time(pod: &Pod) -> i64 {
+    let status = || pod.status.iter();
+    let sandbox = (status().flat_map(|it| &it.conditions).flatten())
+        .filter(|it| it.type_ == SANDBOX_CONDITION && it.status == "True")
+        .filter_map(|it| it.last_transition_time.as_ref());
+    let containers = (status().flat_map(|it| &it.container_statuses).flatten())
+        .filter_map(|it| it.state.as_ref()?.running.as_ref()?.started_at.as_ref());
+    let times = sandbox
+        .chain(containers)
+        .chain(&pod.metadata.creation_timestamp);
+    times.map(|it| it.0.as_second()).max().unwrap_or_default()
+}
+
+/// The member that last held an address.
+#[derive(Debug)]
+pub(super) struct FormerMember {
+    pub(super) uid: String,
+    pub(super) started_at: i64,
+    pub(super) left_at: Instant,
+    /// Whether members must still send the address no plaintext.
+    pub(super) is_blocked: bool,
+}
+
+impl FormerMember {
+    fn is_succeeded_by(&self, owner: &AddressOwner) -> bool {
+        if owner.uid == self.uid {
+            owner.has_opted_out || !self.is_blocked
+        } else {
+            owner.started_at > self.started_at
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct FormerMembers {
+    by_address: HashMap<IpAddr, FormerMember>,
+    /// The time in which members may block addresses that only an earlier leader saw leave.
+    takeover: Range<Instant>,
+    next_change: Option<Instant>,
+}
+
+impl FormerMembers {
+    /// Creates an empty list for a leader that knows all member addresses from `complete_at` on.
+    pub(super) fn new(complete_at: Instant) -> Self {
+        Self {
+            by_address: HashMap::new(),
+            takeover: complete_at..complete_at + TRACKING_PERIOD,
+            next_change: None,
+        }
+    }
+
+    pub(super) fn insert(&mut self, address: IpAddr, member: FormerMember) {
+        // A stale Pod object can outlast the member that held the address after it.
+        let known = self.by_address.get(&address);
+        let member = FormerMember {
+            started_at: known.map_or(member.started_at, |it| it.started_at.max(member.started_at)),
+            is_blocked: member.is_blocked
+                || known.is_some_and(|it| it.is_blocked && it.started_at > member.started_at),
+            ..member
+        };
+        self.by_address.insert(address, member);
+    }
+
+    /// Returns when the lists next change by themselves, or `None` if no new owner is awaited.
+    pub(super) fn next_change(&self) -> Option<Instant> {
+        self.next_change
+    }
+
+    /// Sets `former_members` and `reassigned` in `state`. `elected_at` is a Unix time in seconds.
+    pub(super) fn fill<'a>(
+        &mut self,
+        state: &mut FeedState,
+        owners: impl Iterator<Item = &'a AddressOwner>,
+        elected_at: i64,
+        now: Instant,
+    ) {
+        self.by_address
+            .retain(|_, it| now < it.left_at + TRACKING_PERIOD);
+        self.next_change = (self.by_address.values())
+            .flat_map(|it| {
+                [
+                    it.left_at + FORMER_MEMBER_TIMEOUT,
+                    it.left_at + TRACKING_PERIOD,
+                ]
+            })
+            .chain([self.takeover.start, self.takeover.end])
+            .filter(|it| *it > now)
+            .min();
+        if self.next_change.is_none() {
+            return;
+        }
+        let recent = elected_at.saturating_sub_unsigned(TRACKING_PERIOD.as_secs());
+        for owner in owners {
+            for address in owner
+                .addresses
+                .iter()
+                .filter(|it| !state.members.contains(it))
+            {
+                match self.by_address.get_mut(address) {
+                    Some(former) if former.is_succeeded_by(owner) => former.is_blocked = false,
+                    None if self.takeover.contains(&now)
+                        && (owner.started_at >= recent || owner.has_opted_out) => {}
+                    _ => continue,
+                }
+                state.reassigned.insert(*address);
+            }
+        }
+        state.former_members = (self.by_address.iter())
+            .filter(|(_, it)| it.is_blocked && now < it.left_at + FORMER_MEMBER_TIMEOUT)
+            .map(|(address, _)| *address)
+            .filter(|it| !state.members.contains(it))
+            .collect();
+    }
+}
