@@ -132,6 +132,16 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
     let created = web.json(&["getvpngroups"]).expect("listed");
     assert_eq!(created["items"], json!([]));
 
+    // An interrupted `unprotect` leaves this on a pod.
+    let leave_opt_out = || {
+        let patch = json!({ "metadata": {
+            "labels": { "getvpn.dev/inject": "disabled" },
+            "annotations": { "getvpn.dev/opted-out-by": "unprotect" },
+        } });
+        db.kubectl(&["patch", "pod", &before.0, "-p", &patch.to_string()])
+            .expect("patched");
+    };
+    leave_opt_out();
     for arguments in [
         &[SIDECAR_NAMESPACE, "--placement", "sidecar"][..],
         &[NODE_AGENT_NAMESPACE],
@@ -216,6 +226,18 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
     let allowed =
         &web.json(&["getvpngroup", "all"]).expect("the group")["spec"]["allowedNamespaces"];
     assert_eq!(allowed["names"], json!([SIDECAR_NAMESPACE]));
+
+    // `unprotect` finishes a run that was interrupted after it deleted the GroupMember.
+    leave_opt_out();
+    for expected in [0, 2] {
+        let (code, output, error) =
+            plugin.run(&["unprotect", "namespace", NODE_AGENT_NAMESPACE], None);
+        assert_eq!(code, expected, "{output}{error}");
+    }
+    let opted_out = db
+        .json(&["pods", "-l", "getvpn.dev/inject"])
+        .expect("listed");
+    assert_eq!(opted_out["items"], json!([]));
 }
 
 #[test]
@@ -313,8 +335,17 @@ fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
         .expect("deleted");
     wait_for(&policies, "/items", json!([]));
 
-    // The pods stay encrypted when the namespace label is removed.
+    // The pods stay encrypted when the namespace label is removed, and new pods are refused.
     label(&db, "-");
+    Cluster::wait_for("new pods to be refused", TIMEOUT, || {
+        let created = db.kubectl(&["run", "late", "--image", TOOLS_IMAGE, "--dry-run=server"]);
+        ensure!(
+            format!("{created:?}").contains("has lost its label"),
+            "{created:?}"
+        );
+        Ok(Some(()))
+    })
+    .expect("refused");
     wait_until_reachable(&db, &web);
     let captured = watch.finish().expect("a complete capture");
     assert!(

@@ -2,6 +2,8 @@
 //! Both are safe to rerun after a failure or a timeout.
 
 mod progress;
+mod summary;
+mod undo;
 mod workloads;
 
 use std::collections::BTreeSet;
@@ -10,22 +12,17 @@ use std::process::ExitCode;
 use crds::v1alpha1::{
     GetVpnGroup, GroupMember, MemberDirection, MemberPlacement, SecurityAssociation,
 };
-use k8s_openapi::api::core::v1::{Namespace, Pod};
-use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use k8s_openapi::api::core::v1::Namespace;
+use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::uses_node_agent;
-use operator_core::group_sharing::GroupKey;
+use operator_core::group_member::pods::runs_member;
 use operator_core::labels;
-use operator_core::namespace_protection::{
-    CREATED_BY_LABEL, DEFAULT_GROUP_MEMBER_NAME, build_disallow_namespace_patch,
-    is_created_by_namespace_protection, managed_namespace_names,
-};
+use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use runtime::clock;
 use serde_json::{Value, json};
 
 use super::ClusterSession;
-use crate::cli::{NamespaceArgs, ProtectArgs};
+use crate::cli::ProtectArgs;
 use crate::cluster::connection::{Connection, NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
 use crate::cluster::protect_preflight;
@@ -35,7 +32,7 @@ use progress::{
     check_all_pods_registered, check_condition, fetch_current_status, wait_for_migrations,
     wait_until,
 };
-use workloads::{format_pod_recreation_hint, is_member, list_eligible_pods, restart_workloads};
+use workloads::{remove_temporary_opt_outs, restart_workloads};
 
 impl ClusterSession {
     pub(super) async fn protect(&self, arguments: ProtectArgs) -> Result<ExitCode, CommandError> {
@@ -114,6 +111,8 @@ impl ClusterSession {
             return Ok(exit_code_for_checks(false));
         }
         for namespace in &namespaces {
+            // Do this first, so that the migration waits for these pods.
+            remove_temporary_opt_outs(&connection.with_namespace(namespace)).await?;
             create_if_missing::<GroupMember>(
                 connection,
                 &plan.build_group_member_manifest(namespace),
@@ -149,7 +148,7 @@ impl ClusterSession {
             if !wait_until(&format!("injection in {namespace}"), deadline, is_allowed).await? {
                 return Ok(exit_code_for_checks(false));
             }
-            restart_workloads(&namespaced, |pod| !is_member(pod)).await?;
+            restart_workloads(&namespaced, |pod| !runs_member(pod)).await?;
         }
         let mut done = true;
         for namespace in &namespaces {
@@ -160,109 +159,8 @@ impl ClusterSession {
             .await?;
         }
         done = done && wait_for_migrations(connection, &namespaces, deadline).await?;
-        if done {
-            try_println!("Traffic between the pods of {subject} is encrypted.");
-        }
+        done = done && summary::print_summary(connection, &plan.group, &namespaces).await?;
         Ok(exit_code_for_checks(done))
-    }
-
-    pub(super) async fn unprotect(&self, targets: NamespaceArgs) -> Result<ExitCode, CommandError> {
-        let (connection, deadline) = (&self.connection, clock::now() + targets.timeout);
-        let mut members = Vec::new();
-        for namespace in &targets.namespaces {
-            protect_preflight::get_namespace(connection, namespace).await?;
-            let found: Vec<GroupMember> = connection
-                .with_namespace(namespace)
-                .list(None, "list GroupMembers")
-                .await?;
-            let member = found.into_iter().find(|it| {
-                it.name_any() == DEFAULT_GROUP_MEMBER_NAME
-                    && is_created_by_namespace_protection(&it.metadata)
-            });
-            members.push(member.ok_or_else(|| {
-                CommandError::usage_error(format!(
-                    "nothing to undo: `protect` was not used on namespace `{namespace}`.\nNothing was changed."
-                ))
-            })?);
-        }
-        let migrating = members.iter().filter(|it| it.migration().is_some());
-        let migrating: BTreeSet<String> = migrating.filter_map(ResourceExt::namespace).collect();
-        for namespace in &migrating {
-            set_encryption_direction(
-                &connection.with_namespace(namespace),
-                MemberDirection::InboundOnly,
-            )
-            .await?;
-        }
-        if !wait_for_migrations(connection, &migrating, deadline).await? {
-            return Ok(exit_code_for_checks(false));
-        }
-        // Disable sidecar injection so that new pods do not join the group. The GroupMember is
-        // deleted later, after the existing pods have left the group.
-        for namespace in &targets.namespaces {
-            let namespaced = connection.with_namespace(namespace);
-            label_namespace(connection, namespace, None).await?;
-            restart_workloads(&namespaced, |pod| is_member(pod) && !uses_node_agent(pod)).await?;
-        }
-        for (namespace, member) in targets.namespaces.iter().zip(&members) {
-            let (namespaced, mut labelled) =
-                (connection.with_namespace(namespace), BTreeSet::new());
-            let have_left = async || {
-                let mut pods = list_eligible_pods(&namespaced).await?;
-                pods.retain(is_member);
-                for pod in pods.iter().filter(|it| uses_node_agent(it)) {
-                    if labelled.insert(pod.name_any()) {
-                        label_pod(&namespaced, &pod.name_any(), Some(labels::INJECT_DISABLED))
-                            .await?;
-                    }
-                }
-                Ok(pods.first().map_or(Ok(()), |first| {
-                    Err(format!(
-                        "{} pods are still members{}",
-                        pods.len(),
-                        format_pod_recreation_hint(first)
-                    ))
-                }))
-            };
-            if !wait_until(&format!("pods of {namespace}"), deadline, have_left).await? {
-                return Ok(exit_code_for_checks(false));
-            }
-            let deleted = namespaced
-                .namespaced_api::<GroupMember>()
-                .delete(DEFAULT_GROUP_MEMBER_NAME, &DeleteParams::default())
-                .await;
-            deleted.map_err(ClusterError::wrap_api_error("delete the GroupMember"))?;
-            let created_by_plugin = ListParams::default()
-                .labels(&format!("{}={}", CREATED_BY_LABEL.0, CREATED_BY_LABEL.1));
-            let policies = namespaced.namespaced_api::<NetworkPolicy>();
-            let deleted = policies
-                .delete_collection(&DeleteParams::default(), &created_by_plugin)
-                .await;
-            deleted.map_err(ClusterError::wrap_api_error(
-                "delete the NetworkPolicies that this plugin generated",
-            ))?;
-            for pod in &labelled {
-                label_pod(&namespaced, pod, None).await?;
-            }
-            let key = GroupKey::from_member(member);
-            let group_connection = connection.with_namespace(key.namespace);
-            let group = patch_group(&group_connection, key.name, |it| {
-                build_disallow_namespace_patch(it, namespace)
-            })
-            .await?;
-            if group
-                .as_ref()
-                .and_then(managed_namespace_names)
-                .is_some_and(|names| names.is_empty())
-            {
-                try_println!(
-                    "No namespace uses group {key} now. To remove it: kubectl delete getvpngroup,securityassociation {} -n {}",
-                    key.name,
-                    key.namespace
-                );
-            }
-        }
-        Ok(ExitCode::SUCCESS)
     }
 }
 
@@ -351,21 +249,6 @@ async fn label_namespace(
         name,
         patch,
         "label the namespace",
-    )
-    .await
-}
-
-async fn label_pod(
-    namespaced: &Connection,
-    name: &str,
-    value: Option<&str>,
-) -> Result<(), ClusterError> {
-    let patch = json!({ "metadata": { "labels": { labels::POD_INJECT_LABEL: value } } });
-    merge_patch(
-        &namespaced.namespaced_api::<Pod>(),
-        name,
-        patch,
-        "label a pod",
     )
     .await
 }

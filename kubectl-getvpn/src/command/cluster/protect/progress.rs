@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use operator_core::conditions::CONDITION_MIGRATED;
-use operator_core::group_member::pods::is_finished_or_terminating;
+use operator_core::group_member::pods::{is_finished_or_terminating, is_leaving, runs_member};
 use operator_core::group_member::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use runtime::clock;
 use serde_json::{Value, json};
 
-use super::workloads::{format_pod_recreation_hint, is_member, list_eligible_pods};
+use super::workloads::{format_pod_recreation_hint, list_eligible_pods};
 use crate::cluster::addresses::replace_ips_with_pod_names;
 use crate::cluster::connection::{Connection, NamespacedResource};
 use crate::cluster::error::ClusterError;
@@ -162,7 +162,7 @@ pub(super) async fn check_all_pods_registered(
             .unwrap_or_default()
             .to_owned()));
     }
-    let outsider = pods.iter().find(|pod| !is_member(pod));
+    let outsider = pods.iter().find(|pod| !runs_member(pod) || is_leaving(pod));
     if outsider.is_none() && registered >= total {
         return Ok(Ok(()));
     }

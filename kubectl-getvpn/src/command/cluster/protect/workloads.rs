@@ -1,4 +1,5 @@
-//! Lists the pods of a namespace that are eligible for membership, and restarts their workloads.
+//! Lists the pods of a namespace that are eligible for membership, opts them out, and restarts
+//! their workloads.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,8 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::group_member::pods::{
-    is_finished, is_finished_or_terminating, owning_workload, uses_node_agent,
+    is_finished, is_finished_or_terminating, owning_workload, runs_member, uses_host_network,
+    uses_node_agent,
 };
 use operator_core::labels;
 use operator_core::pod_selection::{PodLabels, is_injectable};
@@ -20,25 +22,65 @@ use crate::command::CommandError;
 /// The annotation that `kubectl rollout restart` sets.
 const RESTARTED_AT_ANNOTATION: &str = "kubectl.kubernetes.io/restartedAt";
 
+/// The annotation of a pod whose opt-out label was set by `unprotect`.
+const OPTED_OUT_BY_ANNOTATION: &str = "getvpn.dev/opted-out-by";
+
 /// Lists the pods of a namespace that can be members. Includes terminating pods, because they still
 /// send traffic.
 pub(super) async fn list_eligible_pods(connection: &Connection) -> Result<Vec<Pod>, ClusterError> {
     let mut pods: Vec<Pod> = connection.list(None, "list pods").await?;
-    let has_own_network = |pod: &Pod| {
-        pod.spec
-            .as_ref()
-            .is_some_and(|it| it.host_network != Some(true))
-    };
-    pods.retain(|pod| {
-        !is_finished(pod)
-            && has_own_network(pod)
-            && (is_member(pod) || is_injectable(PodLabels::from_metadata(&pod.metadata)))
-    });
+    pods.retain(|pod| !is_finished(pod) && reason_for_leaving_out(pod).is_none());
     Ok(pods)
 }
 
-pub(super) fn is_member(pod: &Pod) -> bool {
-    labels::role(&pod.metadata) == Some(labels::ROLE_MEMBER)
+/// Returns why a pod cannot become a member, or `None` if it can or is one.
+pub(super) fn reason_for_leaving_out(pod: &Pod) -> Option<&'static str> {
+    if uses_host_network(pod) {
+        Some("it uses its node's network")
+    } else if runs_member(pod) || is_injectable(PodLabels::from_metadata(&pod.metadata)) {
+        None
+    } else if labels::has_opted_out(&pod.metadata) {
+        Some("it has the label `getvpn.dev/inject=disabled`")
+    } else {
+        Some("it has the label `getvpn.dev/role=key-server`")
+    }
+}
+
+/// Gives a pod the opt-out label, and records in the same request that the user did not set it.
+pub(super) async fn opt_out_temporarily(
+    connection: &Connection,
+    pod: &Pod,
+) -> Result<(), ClusterError> {
+    patch_opt_out(connection, pod, true).await
+}
+
+pub(super) async fn list_temporary_opt_outs(
+    connection: &Connection,
+) -> Result<Vec<Pod>, ClusterError> {
+    let mut pods: Vec<Pod> = connection.list(None, "list pods").await?;
+    pods.retain(|pod| pod.annotations().contains_key(OPTED_OUT_BY_ANNOTATION));
+    Ok(pods)
+}
+
+/// Removes the opt-out labels that any run of `unprotect` has set.
+pub(super) async fn remove_temporary_opt_outs(connection: &Connection) -> Result<(), ClusterError> {
+    for pod in list_temporary_opt_outs(connection).await? {
+        patch_opt_out(connection, &pod, false).await?;
+    }
+    Ok(())
+}
+
+async fn patch_opt_out(
+    connection: &Connection,
+    pod: &Pod,
+    is_set: bool,
+) -> Result<(), ClusterError> {
+    let patch = json!({ "metadata": {
+        "labels": { labels::POD_INJECT_LABEL: is_set.then_some(labels::INJECT_DISABLED) },
+        "annotations": { OPTED_OUT_BY_ANNOTATION: is_set.then_some("unprotect") },
+    } });
+    let pods = connection.namespaced_api::<Pod>();
+    merge_patch(&pods, &pod.name_any(), patch, "label a pod").await
 }
 
 pub(super) fn format_pod_recreation_hint(pod: &Pod) -> String {
