@@ -100,6 +100,7 @@ fn an_encrypted_flow_outlasts_its_service() {
         let (mut pod, flow) = (TestPod::start(&[PEER]), socket());
         pod.set_service(Udp, Some(SERVICE), [(address(PEER), 53).into()]);
         assert_eq!(pod.send(&flow, SERVICE), Encrypted);
+        pod.set_service(Udp, Some(SERVICE), []);
         pod.change(|it| it.ports.clear());
         assert_eq!(pod.send(&flow, SERVICE), Encrypted);
     });

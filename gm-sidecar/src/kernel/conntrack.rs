@@ -70,6 +70,7 @@ fn delete_stale_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result
         .unwrap_or_default();
     let changes = old.diff(&new.elements.frontends).into_iter();
     let changes = changes.filter(|(_, before, after)| match (before, after) {
+        (Some(before), Some(after)) if before.serving.is_empty() => !after.serving.is_empty(),
         (Some(before), Some(after)) => !before.serving.is_subset(&after.serving),
         (Some(before), None) => !before.serving.is_empty(),
         (None, _) => true,
@@ -104,11 +105,12 @@ fn delete_stale_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result
         };
         Some(
             match (target.protocol, changes.get(&target).or_else(at_node)?) {
-                (ServiceProtocol::Udp, Some(it)) => !it
+                (ServiceProtocol::Udp, Some(it)) if !it.serving.is_empty() => !it
                     .serving
                     .contains(&(reply.source?, reply.source_port?).into()),
-                // Without its entry, an encrypted flow would go to the node unencrypted.
-                (ServiceProtocol::Udp, None) => entry.mark & ENCRYPTED_FLOW == 0,
+                // An encrypted flow keeps its endpoint until there is another. Without its entry, it
+                // would go to the node unencrypted once the pod no longer translates the Service.
+                (ServiceProtocol::Udp, _) => entry.mark & ENCRYPTED_FLOW == 0,
                 _ => !entry.has_seen_reply && reply.source == original.destination,
             },
         )

@@ -156,27 +156,34 @@ impl ClusterState {
             .filter(|it| self.ready_nodes.contains(&it.node))
     }
 
-    /// Selects the cluster state that one group's members need. Returns this state and the Service
-    /// port mappings.
+    /// Adds the nodes and Service addresses to a group's `items`, which already list its pods.
+    /// Returns the Service ports that its members translate.
     ///
-    /// `members` holds the IP addresses of the group's pods. `participants` holds the namespaces
-    /// that use the group.
-    fn build_state_for_group(
+    /// `participants` holds the namespaces that use the group.
+    fn add_services(
         &self,
-        members: BTreeSet<IpAddr>,
+        items: &mut FeedState,
+        published: Option<&FeedState>,
         participants: &BTreeSet<String>,
-    ) -> (FeedState, PortMap<'_>) {
+    ) -> PortMap<'_> {
         let mut ports = PortMap::new();
-        let mut items = FeedState {
-            nodes: self.nodes.clone(),
-            service_networks: self.service_networks.clone(),
-            ..FeedState::default()
+        items.nodes.clone_from(&self.nodes);
+        items.service_networks.clone_from(&self.service_networks);
+        let led_to_members = |key| {
+            let port = published.and_then(|it| it.ports.get(key));
+            port.is_some_and(|it| it.frontends.iter().any(|it| !it.optional))
         };
         for (name, namespace) in &self.namespaces {
             let participates = participants.contains(name);
             for service in &namespace.services {
+                // A Service is not left to the node just because its last member is gone. The node
+                // may still have that endpoint, or learn of the next one first.
                 let targets_members = (participates && service.targets_members)
-                    || service.endpoints.iter().any(|it| members.contains(it));
+                    || service
+                        .endpoints
+                        .iter()
+                        .any(|it| items.members.contains(it) || items.former_members.contains(it))
+                    || (service.endpoints.is_empty() && service.ports.keys().any(led_to_members));
                 if targets_members {
                     ports.extend(
                         service
@@ -204,6 +211,6 @@ impl ClusterState {
                 }
             }
         }
-        (FeedState { members, ..items }, ports)
+        ports
     }
 }

@@ -219,18 +219,23 @@ impl MembershipTopic {
             .values()
             .flat_map(|it| &it.addresses)
             .copied();
-        let (mut items, mut ports) = cluster.build_state_for_group(members.collect(), participants);
-        let host_ports = self.namespaces.values().flat_map(|it| &it.host_ports);
-        ports.extend(host_ports.map(|(key, port)| (key.as_str(), Cow::Borrowed(port))));
-        if self.namespaces.values().any(|it| it.has_migrating_pods) {
-            items.steps = self.migration_steps_by_address();
-        }
+        let mut items = FeedState {
+            members: members.collect(),
+            ..FeedState::default()
+        };
         self.former_members.fill(
             &mut items,
             cluster.address_owners(),
             cluster.elected_at,
             now,
         );
+        let mut ports =
+            cluster.add_services(&mut items, self.publisher.published_state(), participants);
+        let host_ports = self.namespaces.values().flat_map(|it| &it.host_ports);
+        ports.extend(host_ports.map(|(key, port)| (key.as_str(), Cow::Borrowed(port))));
+        if self.namespaces.values().any(|it| it.has_migrating_pods) {
+            items.steps = self.migration_steps_by_address();
+        }
         let line = match self.publisher.published_state() {
             None => Some(self.publisher.publish_snapshot(
                 Update::diff_with_ports(&FeedState::default(), &items, ports).add,

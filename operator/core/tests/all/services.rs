@@ -504,3 +504,49 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
     ];
     assert_eq!(found, expected);
 }
+
+#[test]
+fn service_that_lost_its_last_member_is_translated_until_an_outsider_serves_it() {
+    let now = std::time::Instant::now();
+    let mut topic = MembershipTopic::new("shop/wan".to_owned(), now, now);
+    let mut is_translated = |has_pod: bool, endpoint: Option<&str>| {
+        let pod = has_pod.then(|| PublishedMemberPod {
+            addresses: vec![address("10.244.0.3")],
+            groups: vec![("shop/wan".to_owned(), Default::default())],
+            ..PublishedMemberPod::default()
+        });
+        let endpoints = slice(
+            "web",
+            endpoint
+                .iter()
+                .map(|it| json!({ "addresses": [it] }))
+                .collect(),
+        );
+        let namespace = NamespaceState {
+            pods: Vec::from_iter(pod),
+            services: build_streamed_services(&[&service("web", json!({}))], &[&endpoints], &[]),
+            revision: None,
+        };
+        let cluster = ClusterState {
+            namespaces: [("shop".to_owned(), namespace)].into(),
+            ..ClusterState::default()
+        };
+        topic.publish(&cluster, &["shop".to_owned()].into(), now);
+        topic.subscribe(
+            1,
+            Subscriber::Agent {
+                node: "a".to_owned(),
+            },
+        );
+        let (_, line) = topic.poll(now).pop().expect("a message");
+        let Ok(Response::Snapshot(items)) = serde_json::from_slice(&line) else {
+            panic!("a snapshot")
+        };
+        !items.ports.is_empty()
+    };
+    assert!(!is_translated(true, None));
+    assert!(is_translated(true, Some("10.244.0.3")));
+    assert!(is_translated(false, Some("10.244.0.3")));
+    assert!(is_translated(false, None));
+    assert!(!is_translated(false, Some("10.244.0.4")));
+}
