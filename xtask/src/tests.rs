@@ -28,7 +28,7 @@ const LAB_EXCLUSIVE_FILTER: &str = "binary_id(e2e::lab) & test(/^alone::/)";
 const CLUSTER_FILTER: &str = "binary_id(e2e::cluster) - test(/^(upgrade|production)::/)";
 /// Cluster tests that must run alone, because they disrupt shared components or inspect the effects
 /// of earlier tests.
-const CLUSTER_EXCLUSIVE_FILTER: &str = "binary_id(e2e::cluster) & (test(/^(disruption|node_failures|uninstallation)::/) \
+const CLUSTER_EXCLUSIVE_FILTER: &str = "binary_id(e2e::cluster) & (test(/^(departures|disruption|node_failures|uninstallation)::/) \
     | test(/key_servers_come_go|the_operator_used_every_right/))";
 const UNIT_FILTER: &str = "not binary_id(/^(e2e|simulation)::(pages|worlds|chart|lab|cluster)$/)";
 

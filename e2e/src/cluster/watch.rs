@@ -1,7 +1,7 @@
 //! Captures packets on all bridges and links of the cluster nodes and classifies them as encrypted
 //! or plaintext.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
@@ -26,6 +26,8 @@ pub struct PacketCounts {
     /// The number of packets, between any hosts, that contain the plaintext canary of
     /// [`crate::traffic`].
     pub canary: u64,
+    /// The same packets, by source and destination.
+    pub canary_by_hosts: BTreeMap<(IpAddr, IpAddr), u64>,
     /// The source, destination, protocol and ports of a sample of the unencrypted packets.
     pub examples: BTreeSet<String>,
 }
@@ -110,6 +112,13 @@ impl PacketClassifier {
             return;
         };
         let (source, destination, ports) = (packet.source, packet.destination, packet.ports());
+        if canary {
+            *self
+                .counts
+                .canary_by_hosts
+                .entry((source, destination))
+                .or_default() += 1;
+        }
         let udp_ports = ports.filter(|_| packet.protocol == protocol::UDP);
         let has_udp_port = |port| udp_ports.is_some_and(|(from, to)| from == port || to == port);
         let esp = packet.protocol == protocol::ESP || has_udp_port(NAT_T_PORT);

@@ -5,6 +5,7 @@
 
 mod command_line;
 mod compatibility;
+mod departures;
 mod disruption;
 mod gateway;
 mod injection;
