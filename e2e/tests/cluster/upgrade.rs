@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use e2e::cluster::{
     Cluster, ClusterCapture, Namespace, OPERATOR_NAMESPACE, PodNetns, group_manifest, member_pod,
+    pod_network,
 };
 use e2e::traffic::{Traffic, TrafficConfig, TrafficReport};
 use e2e_cluster::{kubectl, load};
@@ -126,9 +127,9 @@ struct MemberPair<'a> {
 }
 
 impl<'a> MemberPair<'a> {
-    /// Sends traffic while `action` runs, and at least 1,000 packets. Returns the traffic report
-    /// and the number of plaintext packets captured.
-    fn measure_during(&self, action: impl FnOnce()) -> Result<(TrafficReport, u64)> {
+    /// Sends traffic in both directions while `action` runs, and at least 1,000 packets. Returns
+    /// the traffic reports and the number of plaintext packets captured.
+    fn measure_during(&self, action: impl FnOnce()) -> Result<([TrafficReport; 2], u64)> {
         let Self {
             namespace,
             names,
@@ -136,21 +137,24 @@ impl<'a> MemberPair<'a> {
         } = self;
         let addresses = names.map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
         let networks = names.map(|pod| PodNetns::attach(namespace.cluster, &namespace.name, pod));
-        let [from, to] = networks.map(|network| network.expect("its network"));
+        let networks = networks.map(|network| network.expect("its network"));
         let watch = ClusterCapture::start(namespace.cluster, &*NODES)?;
         watch.add_members(addresses);
-        let traffic = Traffic::start(&TrafficConfig {
-            from: (from.name.clone(), addresses[0]),
-            to: (to.name.clone(), addresses[1]),
-            port: *port,
-            rate: 500,
-            size: 200,
-        })?;
+        let start = |from: usize, to: usize| {
+            Traffic::start(&TrafficConfig {
+                from: (networks[from].name.clone(), addresses[from]),
+                to: (networks[to].name.clone(), addresses[to]),
+                port: *port,
+                rate: 500,
+                size: 200,
+            })
+        };
+        let (traffic, back) = (start(0, 1)?, start(1, 0)?);
         action();
         Cluster::wait_for("a thousand packets", TIMEOUT, || {
             Ok((traffic.sent() > 1000).then_some(()))
         })?;
-        let report = traffic.stop()?;
+        let report = [traffic.stop()?, back.stop()?];
         Ok((report, watch.finish()?.plaintext))
     }
 }
@@ -224,10 +228,14 @@ fn installed_tag(cluster: &Cluster) -> String {
     tags.pop_first().expect("a tag")
 }
 
-fn assert_no_loss(step: &str, sent: Result<(TrafficReport, u64)>) {
+fn assert_no_loss(step: &str, sent: Result<([TrafficReport; 2], u64)>) {
     let (report, unencrypted) = sent.expect("sent");
     println!("{step}: {report:?}, {unencrypted} unencrypted");
-    assert_eq!((report.lost(), unencrypted), (0, 0), "{step}: {report:?}");
+    assert_eq!(
+        (report[0].lost(), report[1].lost(), unencrypted),
+        (0, 0, 0),
+        "{step}: {report:?}"
+    );
 }
 
 #[test]
@@ -243,7 +251,13 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
     let (old, new) = (installed_tag(&cluster), &shell.version);
     assert_ne!(&old, new);
 
-    namespace.apply(&group_manifest("wan", 3)).expect("applied");
+    let has_roster = !old.starts_with("0.1.");
+    let mut group = group_manifest("wan", 3);
+    if has_roster {
+        let networks = format!("source: {0}, destination: {0}", pod_network());
+        group = group.replace(&networks, "between: Members");
+    }
+    namespace.apply(&group).expect("applied");
     namespace
         .wait_for_group_ready("wan", TIMEOUT)
         .expect("served");
@@ -310,6 +324,9 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
         );
     });
     assert_no_loss(&format!("from {old} to {new}"), upgraded);
+    if has_agents {
+        assert_no_old_rule(&namespace);
+    }
 
     let rolled_back = pair.measure_during(|| {
         shell.run_guide_block(rollback);
@@ -320,7 +337,48 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
 
     shell.run_guide_block(chart);
     assert_eq!(&installed_tag(&cluster), new);
-    rule_between_members_waits_for_old_sidecars(&namespace);
+    if !has_roster {
+        rule_between_members_waits_for_old_sidecars(&namespace);
+    }
+}
+
+/// Compares the nftables and routing rules of the upgraded pod `right` with those of a new pod.
+fn assert_no_old_rule(namespace: &Namespace<'_>) {
+    let pod = member_pod(
+        "new",
+        group_label_for_node(NODES[1]),
+        NODES[1],
+        &["sleep", "86400"],
+        "",
+    );
+    namespace.apply(&pod).expect("applied");
+    let list = |pod| {
+        let address = namespace.wait_for_pod_ready(pod, TIMEOUT)?;
+        let network = PodNetns::attach(namespace.cluster, &namespace.name, pod)?;
+        // Each update moves the routing rules between two ranges of preferences and tables.
+        let script = "nft --terse --stateless list ruleset; (ip rule; ip -6 rule) | sed -E 's/^[0-9]+://; s/(goto|lookup) [0-9]+//'";
+        let listing = processes::run(
+            processes::build_netns_command(&network.name, "sh").args(["-ec", script]),
+        )?;
+        let mut lines = Vec::from_iter(
+            listing
+                .lines()
+                .map(|it| it.replace(&address.to_string(), "POD")),
+        );
+        lines.sort_unstable();
+        anyhow::Ok(lines)
+    };
+    Cluster::wait_for("the same rules as in a new pod", TIMEOUT, || {
+        let (upgraded, new) = (list("right")?, list("new")?);
+        let different = Vec::from_iter(upgraded.iter().filter(|it| !new.contains(it)));
+        ensure!(upgraded == new, "only in the upgraded pod: {different:#?}");
+        println!(
+            "an upgraded and a new pod have the same {} lines of rules",
+            new.len()
+        );
+        Ok(Some(()))
+    })
+    .expect("no old rule");
 }
 
 fn rule_between_members_waits_for_old_sidecars(namespace: &Namespace<'_>) {
