@@ -1,11 +1,12 @@
 //! Tests the reconciler against the real kernel.
 
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
 
 use crds::services::ServiceProtocol::Udp;
 use test_support::wait_until;
 
 use super::*;
+use crate::netfilter::messages::read_generation;
 use crate::nftables::EspFlow;
 use crate::test_support::test_netns::{in_new_netns, ip, nft, runtime};
 use crate::test_support::test_pod::Fate::{Dropped, Encrypted, Plaintext};
@@ -279,5 +280,23 @@ fn a_macvlan_device_inherits_the_protection_of_its_parent() {
             server.recv_from(&mut []).expect("a datagram").1.ip(),
             address(OUTSIDER)
         );
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_update_beyond_the_netlink_buffers_is_not_mistaken_for_damage() {
+    in_new_netns(|| {
+        let mut pod = start_with_service();
+        let socket_for_queries = crate::netfilter::connect().expect("a socket");
+        let generation = || read_generation(&socket_for_queries).expect("a generation");
+        let before = generation();
+        let many = (0..50_000).map(|it| IpAddr::V4((0x0a02_0000 + it).into()));
+        pod.change(|it| it.members.extend(many));
+        for last in 1..=5 {
+            pod.change(|it| it.members.extend([IpAddr::from([10, 3, 0, last])]));
+        }
+        assert_eq!(pod.send(&socket(), "10.2.195.0"), Encrypted);
+        assert_eq!(generation() - before, 6, "one transaction for each update");
     });
 }
