@@ -66,6 +66,11 @@ pub(super) enum Action {
         body: String,
         flush: Vec<String>,
     },
+    /// Replaces the chains and sets of `old_body`. The counters stay, and so miss no packet.
+    Rebuild {
+        old_body: String,
+        body: String,
+    },
     Recreate {
         body: String,
     },
@@ -207,6 +212,13 @@ impl Installed {
                             flush: Vec::new(),
                         },
                         elements,
+                    ),
+                    _ if table == Firewall && !recreate => (
+                        Action::Rebuild {
+                            old_body: old.rules.render(table),
+                            body: body(),
+                        },
+                        all(),
                     ),
                     _ => recreated(),
                 }

@@ -61,8 +61,10 @@ impl Statistics {
         Ok(())
     }
 
-    pub(super) fn handle_firewall_replaced(&mut self) {
-        self.last_read.clear();
+    pub(super) fn handle_firewall_replaced(&mut self, kept_counters: bool) {
+        if !kept_counters {
+            self.last_read.clear();
+        }
         self.plaintext_sources.update(clock::now(), &[]);
     }
 }

@@ -3,10 +3,11 @@
 use std::net::{IpAddr, UdpSocket};
 
 use crds::services::ServiceProtocol::Udp;
+use gm_core::member::TrafficPlan;
 use test_support::wait_until;
 
 use super::*;
-use crate::netfilter::messages::read_generation;
+use crate::netfilter::messages::{read_generation, read_packet_counts};
 use crate::nftables::EspFlow;
 use crate::test_support::test_netns::{in_new_netns, ip, nft, runtime};
 use crate::test_support::test_pod::Fate::{Dropped, Encrypted, Plaintext};
@@ -298,5 +299,41 @@ fn an_update_beyond_the_netlink_buffers_is_not_mistaken_for_damage() {
         }
         assert_eq!(pod.send(&socket(), "10.2.195.0"), Encrypted);
         assert_eq!(generation() - before, 6, "one transaction for each update");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_firewall_keeps_its_counters_when_its_rules_change() {
+    in_new_netns(|| {
+        let pod = start_with_service();
+        nft("table ip other { chain c { type nat hook postrouting priority 100; }; }");
+        wait_until("the NAT chain to be seen", || {
+            pod.kernel.desired_rules().host_has_snat
+        });
+        pod.flush();
+        let (intact, open) = (
+            list(TableId::Firewall),
+            pod.kernel.desired_rules().plan.clone(),
+        );
+        for drops in 1..=2 {
+            pod.set_policy(&TrafficPlan::for_unregistered_member(true, Vec::new()));
+            assert!(socket().send_to(b"secret", (OUTSIDER, 53)).is_err());
+            pod.set_policy(&open);
+            // The sets of the old and the new rules have the same names.
+            for port in [849, 848] {
+                pod.kernel
+                    .update_rules(|it| it.firewall.ike_ports = vec![port]);
+                pod.flush();
+            }
+            let in_kernel =
+                crate::netfilter::connect().and_then(|it| read_packet_counts(&it, "getvpn_pod"));
+            assert_eq!(in_kernel.expect("counters")["closed_outbound"], drops);
+            assert_eq!(
+                pod.kernel.status().statistics.firewall["closed_outbound"],
+                drops
+            );
+            assert_eq!(list(TableId::Firewall), intact);
+        }
     });
 }

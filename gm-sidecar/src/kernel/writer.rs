@@ -30,9 +30,10 @@ pub(super) struct Writer {
 impl Backend for Writer {
     fn write_tables(&mut self, changes: &[Change], desired: &Ruleset) -> Result<(), String> {
         let member = &desired.rules.firewall.member;
-        let replaces_firewall =
-            (changes.iter()).any(|it| it.table == TableId::Firewall && it.action != Action::Keep);
-        if replaces_firewall {
+        let firewall = changes
+            .iter()
+            .find(|it| it.table == TableId::Firewall && it.action != Action::Keep);
+        if firewall.is_some() {
             self.read_statistics(member);
         }
         let starts_tracking = |it: &Change| it.table == TableId::Connections && it.is_new;
@@ -41,10 +42,11 @@ impl Backend for Writer {
             false => self.commit(member, changes),
         };
         result.map_err(|error| error.to_string())?;
-        if replaces_firewall {
+        if let Some(firewall) = firewall {
+            let kept_counters = matches!(firewall.action, Action::Rebuild { .. });
             self.kernel
                 .status
-                .send_modify(|it| it.statistics.handle_firewall_replaced());
+                .send_modify(|it| it.statistics.handle_firewall_replaced(kept_counters));
             tracing::info!(closed = desired.rules.plan.closed, "firewall rules active");
         }
         Ok(())
@@ -108,6 +110,18 @@ impl Writer {
             Action::Remove => format_deletion(name),
             Action::Recreate { body } => {
                 format!("{}table {name} {{\n{body}}}\n", format_deletion(name))
+            }
+            Action::Rebuild { old_body, body } => {
+                let mut script = format!("flush table {name}\n");
+                for line in old_body.lines() {
+                    let mut words = line.split_whitespace();
+                    if let (Some(kind @ ("chain" | "set" | "map")), Some(object)) =
+                        (words.next(), words.next())
+                    {
+                        let _ = writeln!(script, "delete {kind} {name} {object}");
+                    }
+                }
+                format!("{script}table {name} {{\n{body}}}\n")
             }
             Action::Rewrite { body, flush } => {
                 let mut script = format!("table {name}\nflush table {name}\n");

@@ -100,7 +100,7 @@ impl Firewall {
         // exceptions, and those match a packet's addresses before NAT.
         let has_nat = self.host_has_nat && !plan.closed;
         if has_nat {
-            // The sets learn the uplinks' addresses. A hash of those replaces the table, and so
+            // The sets learn the uplinks' addresses. A hash of those rebuilds the table, and so
             // empties the sets, whenever they change.
             let _ = writeln!(
                 text,
