@@ -162,9 +162,8 @@ pub(crate) fn take_over_node_nat(
             // The node masquerades this connection, which the pod cannot imitate. If it leads back
             // into this pod, it reaches no other host and can stay.
             Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {
-                if is_service && !addresses.contains(&entry.translated.destination.ip()) {
-                    unknown.push(outgoing);
-                }
+                let is_hairpin = addresses.contains(&entry.translated.destination.ip());
+                unknown.extend((is_service && !is_hairpin).then_some(outgoing));
             }
             // Move the NAT entries of both Service and direct pod-to-pod connections. A direct
             // connection has a NAT entry if the node changed its source port to avoid a collision.
