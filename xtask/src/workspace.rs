@@ -150,7 +150,7 @@ pub(crate) fn build_static(
         // must be dynamic libraries.
         .args(["build", "--locked", "--profile", profile])
         .args(["--target", target])
-        .args(["--workspace", "--exclude", "xtask"])
+        .args(["--workspace", "--exclude=xtask", "--exclude=test-support"])
         .args(selected)
         // Static binaries can resolve names without NSS modules, because glibc has had the DNS and
         // `/etc/hosts` backends built in since 2.34. A cluster test verifies this.
