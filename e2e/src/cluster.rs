@@ -18,7 +18,7 @@ use processes::{run, run_with_input};
 use serde_json::Value;
 
 use api::{ApiClient, kind_of};
-pub(crate) use fixtures::find_node;
+pub use fixtures::find_node;
 pub use fixtures::{
     CLUSTER_CONFIG, NODES, Namespace, delete_default_group, delete_test_namespaces, group_manifest,
     member_pod, pod_network,
@@ -83,7 +83,7 @@ impl Cluster {
     }
 
     /// Runs asynchronous requests to the API server.
-    pub(crate) fn with_client<T>(&self, requests: impl AsyncFnOnce(&kube::Client) -> T) -> T {
+    pub fn with_client<T>(&self, requests: impl AsyncFnOnce(&kube::Client) -> T) -> T {
         self.api.runtime.block_on(requests(&self.api.client))
     }
 
@@ -158,7 +158,7 @@ impl Cluster {
     }
 
     /// Returns the operator's pods.
-    pub(crate) fn operator_pods(&self) -> Result<Vec<Value>> {
+    pub fn operator_pods(&self) -> Result<Vec<Value>> {
         let label = "app.kubernetes.io/component=operator";
         self.items(&["-n", OPERATOR_NAMESPACE, "pods", "-l", label])
     }

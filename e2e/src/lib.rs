@@ -4,15 +4,13 @@
 //! They verify the results with independent tools: a packet capture in the core network, tshark,
 //! scapy, strongSwan and OpenSSL.
 
-pub mod bench;
 pub mod cluster;
 pub mod compatibility;
 pub mod gdoi_peer;
-pub mod load;
 pub mod manual;
 pub mod program;
 pub mod rig;
 pub mod strongswan;
 pub mod traffic;
-mod waiting;
+pub mod waiting;
 pub mod wire;

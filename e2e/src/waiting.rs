@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 
 /// Calls `poll` every `interval` until it returns a value. Fails after `timeout` with the last
 /// error.
-pub(crate) fn wait_for<T>(
+pub fn wait_for<T>(
     description: &str,
     timeout: Duration,
     interval: Duration,

@@ -71,6 +71,21 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "benchmarks",
+        &[
+            "crds",
+            "e2e",
+            "e2e-cluster",
+            "gikev2",
+            "gm-sidecar",
+            "keyserver",
+            "operator-core",
+            "processes",
+            "runtime",
+            "testbed",
+        ],
+    ),
+    (
         "simulation",
         &[
             "crds",

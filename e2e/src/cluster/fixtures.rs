@@ -117,7 +117,7 @@ impl<'a> Namespace<'a> {
     }
 
     /// Runs `request` with a client for the pods of this namespace.
-    pub(crate) fn with_pods<T>(&self, request: impl AsyncFnOnce(Api<Pod>) -> T) -> T {
+    pub fn with_pods<T>(&self, request: impl AsyncFnOnce(Api<Pod>) -> T) -> T {
         self.cluster
             .with_client(async |client| request(Api::namespaced(client.clone(), &self.name)).await)
     }
@@ -276,7 +276,7 @@ fn first_nodes() -> [Node; 2] {
 }
 
 /// Returns the addresses of one of the [`NODES`].
-pub(crate) fn find_node(name: &str) -> Result<Node> {
+pub fn find_node(name: &str) -> Result<Node> {
     let node = first_nodes().into_iter().find(|node| node.name == name);
     node.with_context(|| format!("no node is named {name}"))
 }

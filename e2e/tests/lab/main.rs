@@ -13,7 +13,6 @@ mod interop_inband_rekey;
 mod interop_openssl;
 mod interop_strongswan;
 mod interop_strongswan_ikev1;
-mod key_server_load;
 mod manual;
 mod netns_authorization;
 mod netns_directions;

@@ -13,6 +13,7 @@ use crds::feed::{
 };
 use crds::node_member::{CHANGES, Changes, RunningPods};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
+use e2e::cluster::{Cluster, NODES, OPERATOR_NAMESPACE};
 use gm_sidecar::pod::NodeModePod;
 use gm_sidecar::pod::operator::{OperatorClient, OperatorError};
 use runtime::json_lines::{self, SendQueueReceiver, Sender};
@@ -21,7 +22,6 @@ use testbed::namespace::run_in;
 use tokio::task::JoinSet;
 
 use super::objects::{SimulatedCluster, SimulatedPod};
-use crate::cluster::{Cluster, NODES, OPERATOR_NAMESPACE};
 
 /// The interval between a member's flow reports. Member startup is also spread over this period.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);

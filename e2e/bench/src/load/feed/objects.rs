@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use crds::node_member::{PodName, SERVICE_ACCOUNT};
+use e2e::cluster::{OPERATOR_NAMESPACE, TOOLS_IMAGE};
 use futures::{StreamExt, TryStreamExt, stream};
 use kube::Client;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
@@ -12,7 +13,6 @@ use kube::core::Request;
 use serde_json::{Value, json};
 
 use super::TIMEOUT;
-use crate::cluster::{OPERATOR_NAMESPACE, TOOLS_IMAGE};
 
 pub(super) const PODS_PER_NAMESPACE: u32 = 50;
 const PODS_PER_SERVICE: u32 = 10;

@@ -10,13 +10,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::rig::Rig;
 use gikev2::exchange::proposal::KeyExchangeChoice;
 
 use super::credentials::MemberAuthMethod;
 use super::process::ResourceUsage;
 use super::servers::GroupOptions;
 use super::{registrations, rekey};
-use crate::rig::Rig;
 
 /// Name of the lab in which a member runs.
 const LAB_NAME: &str = "growth";

@@ -5,14 +5,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kube::api::{DeleteParams, LogParams};
-use serde_json::json;
-
-use crate::cluster::{
+use e2e::cluster::{
     Cluster, ClusterCapture, NODES, Namespace, PodNetns, group_manifest, member_pod, pod_network,
 };
-use crate::traffic::{Traffic, TrafficConfig};
-use crate::waiting::wait_for;
+use e2e::traffic::{Traffic, TrafficConfig};
+use e2e::waiting::wait_for;
+use kube::api::{DeleteParams, LogParams};
+use serde_json::json;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 /// The group with the rule `between: Members`.

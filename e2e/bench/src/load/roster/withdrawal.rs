@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use e2e::cluster::{NODES, Namespace};
 
 use super::application::{
     Application, GROUP, MEMBERS_PORT, PACKET_RATE, PodKind, TestPod, create_group_members,
     ensure_encrypted, set_allowed,
 };
-use crate::cluster::{NODES, Namespace};
 
 /// The time for which the scenario watches for certificates, rekeys and packets that should not
 /// appear. It exceeds the lifetime of a roster entry that a member learned from traffic.

@@ -90,8 +90,7 @@ impl Drop for MemberPair {
 }
 
 fn script(action: &str) -> Command {
-    let mut command =
-        Command::new(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("bench/product-up.sh"));
+    let mut command = Command::new(PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("product-up.sh"));
     command.args([action, CLIENT.namespace, SERVER.namespace]);
     command
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use e2e::cluster::{Cluster, NODES, OPERATOR_NAMESPACE, find_node};
 use ipnet::IpNet;
 use serde_json::Value;
 use tempfile::TempPath;
@@ -14,7 +15,6 @@ use tempfile::TempPath;
 use super::application::{
     Application, MEMBERS_PORT, PUBLIC_PORT, PodKind, TIMEOUT, TestPod, ensure_encrypted,
 };
-use crate::cluster::{Cluster, NODES, OPERATOR_NAMESPACE, find_node};
 use crate::load::stats::median;
 
 const OUTAGE: Duration = Duration::from_secs(90);
@@ -162,7 +162,7 @@ impl AddressPool {
     fn wait_until_free(&self, address: IpAddr) -> Result<()> {
         let file = self.directory.join(address.to_string());
         let interval = Duration::from_millis(20);
-        crate::waiting::wait_for("a free address", TIMEOUT, interval, || {
+        e2e::waiting::wait_for("a free address", TIMEOUT, interval, || {
             Ok((!file.exists()).then_some(()))
         })
     }

@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use e2e::cluster::{Cluster, Namespace, find_pod_pid, group_manifest, member_pod};
 
-use crate::cluster::{Cluster, Namespace, find_pod_pid, group_manifest, member_pod};
 use crate::load::process::ResourceUsage;
 
 /// The numbers of GroupMembers per namespace to measure.

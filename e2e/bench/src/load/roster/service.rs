@@ -7,11 +7,11 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::cluster::{Cluster, ClusterCapture, NODES};
 use serde_json::json;
 use testbed::namespace::run_in;
 
 use super::application::{Application, PUBLIC_PORT, PodKind, TIMEOUT, TestPod};
-use crate::cluster::{Cluster, ClusterCapture, NODES};
 
 const CONNECTIONS: u32 = 2000;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

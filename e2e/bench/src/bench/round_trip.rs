@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
+use e2e::traffic::is_timeout;
 use runtime::shutdown::Shutdown;
 
 use super::child::check_interrupted;
@@ -12,7 +13,6 @@ use super::datagrams::{bind_in_namespace, with_server_thread};
 use super::measure::SMALL_PAYLOAD;
 use super::{CLIENT, SERVER};
 use crate::load::stats::Latencies;
-use crate::traffic::is_timeout;
 
 /// The UDP port of the echo server.
 const PORT: u16 = 9901;

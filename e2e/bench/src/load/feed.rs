@@ -15,13 +15,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use e2e::cluster::{Cluster, NODES, OPERATOR_NAMESPACE, PodNetns, find_pod_pid, member_pod};
 use futures::{StreamExt, TryStreamExt, stream};
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 use runtime::lock;
 use testbed::namespace::run_in;
 
 use super::process::ResourceUsage;
-use crate::cluster::{Cluster, NODES, OPERATOR_NAMESPACE, PodNetns, find_pod_pid, member_pod};
 use objects::{PARALLEL_REQUESTS, PODS_PER_NAMESPACE, SimulatedCluster};
 
 const TIMEOUT: Duration = Duration::from_secs(600);

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use e2e::load::credentials::MemberAuthMethod;
-use e2e::load::servers::GroupOptions;
-use e2e::load::{registrations, rekey};
+use benchmarks::load::credentials::MemberAuthMethod;
+use benchmarks::load::servers::GroupOptions;
+use benchmarks::load::{registrations, rekey};
 use gikev2::exchange::proposal::KeyExchangeChoice;
 
 const MEMBER_COUNT: usize = 50;

@@ -11,9 +11,9 @@ mod withdrawal;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
+use e2e::cluster::{Cluster, NODES};
 use serde_json::Value;
 
-use crate::cluster::{Cluster, NODES};
 use crate::load::stats::median;
 use application::{Application, PodKind, TestPod};
 

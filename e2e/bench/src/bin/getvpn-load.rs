@@ -14,11 +14,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use benchmarks::load::credentials::{self, MemberAuthMethod};
+use benchmarks::load::registrations::ExternalServers;
+use benchmarks::load::servers::GroupOptions;
+use benchmarks::load::{feed, growth, pods, registrations, rekey, roster};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use e2e::load::credentials::{self, MemberAuthMethod};
-use e2e::load::registrations::ExternalServers;
-use e2e::load::servers::GroupOptions;
-use e2e::load::{feed, growth, pods, registrations, rekey, roster};
 use e2e::program;
 use gikev2::exchange::proposal::KeyExchangeChoice;
 use runtime::shutdown::Shutdown;
@@ -143,7 +143,7 @@ struct ExternalServerArguments {
     #[arg(long, requires = "key_servers")]
     pre_shared_keys: Option<PathBuf>,
     /// Group ID
-    #[arg(long, default_value_t = e2e::load::GROUP_ID)]
+    #[arg(long, default_value_t = benchmarks::load::GROUP_ID)]
     group: u32,
     /// PID of a local key server whose resource usage is reported; may be repeated
     #[arg(long = "process-id", requires = "key_servers")]

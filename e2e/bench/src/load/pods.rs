@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use e2e::cluster::{Cluster, NODES, Namespace, TOOLS_IMAGE, group_manifest, member_pod};
 
-use crate::cluster::{Cluster, NODES, Namespace, TOOLS_IMAGE, group_manifest, member_pod};
 use crate::load::stats::median;
 
 const TIMEOUT: Duration = Duration::from_secs(280);
