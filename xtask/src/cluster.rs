@@ -193,13 +193,13 @@ pub(crate) fn run(action: &Action) -> Result<()> {
                 bail!("no cluster is running; run `cargo xtask cluster up`");
             }
             if !packed {
-                crate::images::pack_all(profile)?;
+                install::build(profile)?;
             }
             install::install(&paths)
         }
         Action::Quickstart { profile, kind } => {
             check_prerequisites()?;
-            crate::images::pack_all(profile)?;
+            install::build(profile)?;
             bring_up(&paths, DEFAULT_NODE_COUNT, kind)?;
             install::install(&paths)?;
             install::quickstart(profile)

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 
-use crate::{programs, root, target_directory};
+use crate::{programs, root, target_directory, workspace};
 use snapshot::Snapshot;
 
 /// Files and directories that the generators write to.
@@ -54,7 +54,10 @@ pub(crate) fn check() -> Result<()> {
 }
 
 fn write() -> Result<()> {
-    crate::workspace::build()?;
+    programs::run_in_foreground(
+        workspace::cargo().args(["build", "--workspace", "--examples", "--locked"]),
+        "failed to build the generators",
+    )?;
     for generator in ["generate", "generate-operator", "reference"] {
         let mut example = Command::new(target_directory().join("debug/examples").join(generator));
         let failure = format!("the generator `{generator}` failed");

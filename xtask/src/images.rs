@@ -115,7 +115,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 fn build_binaries(recipes: &[&ImageRecipe], profile: &str) -> Result<PathBuf> {
     let programs: Vec<&str> = recipes.iter().map(|recipe| recipe.binary).collect();
     if profile == "dev" {
-        build_dev_binaries(&programs, &mut workspace::build_command())
+        build_dev_binaries(&programs, &mut workspace::build_command(&programs))
     } else {
         build_static_binaries(&programs, profile)
     }

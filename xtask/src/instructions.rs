@@ -103,7 +103,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 /// `optimised`, and the test build otherwise.
 fn build(optimised: bool) -> Result<PathBuf> {
     if !optimised {
-        workspace::build()?;
+        workspace::build(&["instructions"])?;
         return Ok(workspace::dev_bin_dir().join("instructions"));
     }
     let arguments = ["build", "--release", "--locked", "-p", "instructions"];

@@ -159,7 +159,7 @@ fn build_binaries(profile: &str, system: &debian::Sysroot) -> Result<PathBuf> {
     if profile == "dev" && system.architecture == Architecture::host()? {
         return images::build_dev_binaries(
             &SHIPPED_BINARIES,
-            workspace::build_command().envs(workspace::version_variables()),
+            workspace::build_command(&SHIPPED_BINARIES).envs(workspace::version_variables()),
         );
     }
     let bin_dir = workspace::build_for_sysroot(profile, &SHIPPED_BINARIES, system)?;

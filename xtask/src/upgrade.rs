@@ -14,8 +14,7 @@ use crate::cluster::{self, TempCluster};
 use crate::nextest::{Nextest, Stage};
 use crate::sbom::SHIPPED_BINARIES;
 use crate::stage::TestRun;
-use crate::workspace::{self, cargo};
-use crate::{images, interrupt, release, root};
+use crate::{images, interrupt, release, root, workspace};
 
 /// Options of `cargo xtask test-upgrade`.
 #[derive(clap::Args)]
@@ -128,12 +127,9 @@ impl Release<'_> {
 
         // The releases share a target directory, because most of their dependencies are the same.
         let target = self.cache.join("target");
-        let mut build = cargo();
+        let mut build = workspace::build_command(&SHIPPED_BINARIES);
         build.current_dir(&sources).env("CARGO_INCREMENTAL", "0");
-        build
-            .args(["build", "--locked", "--workspace", "--target-dir"])
-            .arg(&target);
-        build.args(SHIPPED_BINARIES.map(|name| format!("--bin={name}")));
+        build.arg("--target-dir").arg(&target);
         if !run.check_command(&format!("build {commit}"), &build)? {
             return Ok(false);
         }

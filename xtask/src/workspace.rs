@@ -37,16 +37,16 @@ pub(crate) fn without_cargo_env(mut command: Command) -> Command {
     command
 }
 
-/// Builds binaries and examples with the dev profile and the same features as the tests.
-pub(crate) fn build() -> Result<()> {
-    programs::run_in_foreground(&mut build_command(), "failed to build the workspace")
+/// Builds the binaries in `names` with the dev profile and the same features as the tests.
+pub(crate) fn build(names: &[&str]) -> Result<()> {
+    programs::run_in_foreground(&mut build_command(names), "failed to build the binaries")
 }
 
 /// Returns the cargo command that [`build`] runs.
-pub(crate) fn build_command() -> Command {
+pub(crate) fn build_command(names: &[&str]) -> Command {
     let mut command = cargo();
-    command.args(["build", "--workspace", "--bins", "--examples"]);
-    command.arg("--locked");
+    command.args(["build", "--workspace", "--locked"]);
+    command.args(names.iter().map(|name| format!("--bin={name}")));
     command
 }
 
@@ -77,11 +77,7 @@ pub(crate) fn build_for_demo() -> Result<PathBuf> {
          These are development builds for this machine. Use `cargo xtask build` for production \
          binaries."
     );
-    let names = ["keyserver", "gm-sidecar", "kubectl-getvpn", "getvpn-demo"];
-    let mut command = cargo();
-    command.args(["build", "--workspace", "--locked"]);
-    command.args(names.map(|name| format!("--bin={name}")));
-    programs::run_in_foreground(&mut command, "failed to build the demo binaries")?;
+    build(&["keyserver", "gm-sidecar", "kubectl-getvpn", "getvpn-demo"])?;
     Ok(dev_bin_dir())
 }
 

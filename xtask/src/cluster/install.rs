@@ -7,11 +7,20 @@ use anyhow::Result;
 use e2e_cluster::kubectl;
 use e2e_cluster::paths::ClusterPaths;
 
+use crate::sbom::SHIPPED_BINARIES;
 use crate::{images, root, workspace};
 
 /// Namespace of the operator. The namespace and release name match the chart's documentation.
 const SYSTEM_NAMESPACE: &str = "getvpn-system";
 const RELEASE_NAME: &str = "getvpn";
+
+/// Builds the images, and the programs that use the cluster from the host.
+pub(super) fn build(profile: &str) -> Result<()> {
+    if profile == "dev" {
+        workspace::build(&[&SHIPPED_BINARIES[..], &["getvpn-quickstart"]].concat())?;
+    }
+    images::pack_all(profile)
+}
 
 /// Loads the built images into the nodes and installs or upgrades the chart.
 pub(super) fn install(paths: &ClusterPaths) -> Result<()> {
