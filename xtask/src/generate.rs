@@ -6,23 +6,20 @@ mod snapshot;
 mod template;
 mod values;
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, bail};
 
-use crate::{programs, root, target_directory, workspace};
+use crate::{programs, root, workspace};
 use snapshot::Snapshot;
 
-/// Files and directories that the generators write to.
-const GENERATED_PATHS: &[&str] = &[
-    "charts/getvpn-crds/templates/crds",
-    "charts/getvpn/README.md",
-    "charts/getvpn/templates/crds",
-    "charts/getvpn/templates/injection/policies.yaml",
-    "charts/getvpn/templates/rbac/operator.yaml",
-    "charts/kustomize/base",
+/// Files and directories that the generators read or write.
+const PATHS: &[&str] = &[
+    "charts",
     "crds/generated",
     "docs/reference",
+    chart::ADMISSION_POLICIES,
 ];
 
 /// Options of `cargo xtask generate`.
@@ -35,15 +32,19 @@ pub(crate) struct Arguments {
 
 /// Writes the generated files, or verifies them with `--check`.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    if arguments.check { check() } else { write() }
+    if arguments.check {
+        check()
+    } else {
+        write(root())
+    }
 }
 
-/// Fails with a list of the generated files that are out of date. Leaves all files unchanged.
+/// Runs the generators in a temporary copy, and fails with a list of the files that they change.
 pub(crate) fn check() -> Result<()> {
-    let before = Snapshot::take(root(), GENERATED_PATHS)?;
-    let written = write().and_then(|()| Snapshot::take(root(), GENERATED_PATHS));
-    before.restore(root(), GENERATED_PATHS)?;
-    let stale = before.differences(&written?);
+    let (before, copy) = (Snapshot::take(root(), PATHS)?, tempfile::tempdir()?);
+    before.write_to(copy.path())?;
+    write(copy.path())?;
+    let stale = before.differences(&Snapshot::take(copy.path(), PATHS)?);
     if !stale.is_empty() {
         bail!(
             "generated files are out of date; run `cargo xtask generate`:\n  {}",
@@ -53,16 +54,17 @@ pub(crate) fn check() -> Result<()> {
     Ok(())
 }
 
-fn write() -> Result<()> {
+fn write(root: &Path) -> Result<()> {
     programs::run_in_foreground(
         workspace::cargo().args(["build", "--workspace", "--examples", "--locked"]),
         "failed to build the generators",
     )?;
+    let examples = std::path::absolute(workspace::dev_bin_dir().join("examples"))?;
     for generator in ["generate", "generate-operator", "reference"] {
-        let mut example = Command::new(target_directory().join("debug/examples").join(generator));
+        let mut example = Command::new(examples.join(generator));
         let failure = format!("the generator `{generator}` failed");
-        programs::run_in_foreground(example.current_dir(root()), &failure)?;
+        programs::run_in_foreground(example.current_dir(root), &failure)?;
     }
-    chart::write(root())?;
-    kustomize::write(root())
+    chart::write(root)?;
+    kustomize::write(root)
 }

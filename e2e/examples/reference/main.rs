@@ -13,8 +13,7 @@ use std::path::Path;
 fn main() -> anyhow::Result<()> {
     // Use the plain release version, because the pages document the release.
     runtime::version::set(Some(env!("CARGO_PKG_VERSION")), None);
-    let reference = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
-    fs::create_dir_all(&reference)?;
+    let reference = Path::new("docs/reference");
     fs::write(reference.join("metrics.md"), metrics::page()?)?;
     fs::write(reference.join("messages.md"), messages::page())?;
     fs::write(reference.join("cisco-commands.md"), cisco::page())?;

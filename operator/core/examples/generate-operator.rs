@@ -2,19 +2,17 @@
 
 use std::fmt::Write as _;
 use std::fs;
-use std::path::Path;
 
 use operator_core::rbac::{RULES, Rule, Scope};
 
 const GENERATED_FROM: &str = "operator/core/src/rbac.rs by `cargo xtask generate`. Do not edit.";
 
 fn main() -> std::io::Result<()> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     fs::write(
-        root.join("charts/getvpn/templates/rbac/operator.yaml"),
+        "charts/getvpn/templates/rbac/operator.yaml",
         render_template(),
     )?;
-    fs::write(root.join("docs/reference/rbac.md"), render_reference_page())
+    fs::write("docs/reference/rbac.md", render_reference_page())
 }
 
 /// A Role or ClusterRole to render together with its binding.

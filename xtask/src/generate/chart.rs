@@ -9,6 +9,7 @@ use e2e_cluster::files::read_text;
 use super::template::{TemplateOptions, manifest_to_template};
 use super::values;
 
+pub(super) const ADMISSION_POLICIES: &str = "operator/core/src/injection/admission_policies.yaml";
 const VALUES_BEGIN_MARKER: &str =
     "<!-- values: begin, from the comments in values.yaml by `cargo xtask generate` -->\n";
 const VALUES_END_MARKER: &str = "<!-- values: end -->\n";
@@ -49,10 +50,7 @@ fn write_crds(root: &Path) -> Result<()> {
 
 /// Writes the template for the admission policies that back up the injection webhook.
 fn write_admission_policies(root: &Path) -> Result<()> {
-    let origin = "operator/core/src/injection/admission_policies.yaml";
-    if !root.join(origin).exists() {
-        return Ok(());
-    }
+    let origin = ADMISSION_POLICIES;
     let options = TemplateOptions {
         origin,
         condition: Some(".Values.injection.policy.enabled"),

@@ -1,10 +1,11 @@
-//! In-memory file snapshots, used to detect and undo changes by the generators.
+//! In-memory file snapshots, used to detect changes by the generators.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use e2e_cluster::files;
 
 /// File contents, keyed by path relative to a root directory.
 #[derive(Debug, PartialEq, Eq)]
@@ -20,21 +21,11 @@ impl Snapshot {
         Ok(Self(found))
     }
 
-    /// Restores `paths` to their contents in this snapshot.
-    pub(crate) fn restore(&self, root: &Path, paths: &[&str]) -> Result<()> {
-        let now = Self::take(root, paths)?;
-        for path in now.0.keys().filter(|path| !self.0.contains_key(*path)) {
-            fs::remove_file(root.join(path))?;
-        }
+    pub(crate) fn write_to(&self, root: &Path) -> Result<()> {
         for (path, content) in &self.0 {
-            if now.0.get(path) != Some(content) {
-                let full = root.join(path);
-                if let Some(directory) = full.parent() {
-                    fs::create_dir_all(directory)?;
-                }
-                fs::write(full, content)
-                    .with_context(|| format!("cannot write {}", path.display()))?;
-            }
+            let path = root.join(path);
+            files::create_dir_all(path.parent().unwrap_or(root))?;
+            files::write(&path, content)?;
         }
         Ok(())
     }
@@ -93,17 +84,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_and_restores_changed_files() {
-        let root = std::env::temp_dir().join(format!("getvpn-snapshot-{}", std::process::id()));
+    fn reports_changed_files_and_writes_a_copy() {
+        let [root, copy] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let (root, copy) = (root.path(), copy.path());
         fs::create_dir_all(root.join("kept/below")).expect("directories");
         fs::write(root.join("kept/below/one"), "1").expect("file");
         fs::write(root.join("kept/two"), "2").expect("file");
         let paths = ["kept", "single"];
-        let before = Snapshot::take(&root, &paths).expect("snapshot");
+        let before = Snapshot::take(root, &paths).expect("snapshot");
         fs::write(root.join("kept/below/one"), "changed").expect("file");
         fs::remove_file(root.join("kept/two")).expect("removed");
         fs::write(root.join("single"), "3").expect("file");
-        let after = Snapshot::take(&root, &paths).expect("snapshot");
+        let after = Snapshot::take(root, &paths).expect("snapshot");
         assert_ne!(before.fingerprint(), after.fingerprint());
         assert_eq!(
             before.differences(&after),
@@ -113,9 +105,7 @@ mod tests {
                 "single is missing"
             ]
         );
-        before.restore(&root, &paths).expect("restored");
-        let restored = Snapshot::take(&root, &paths).expect("snapshot");
-        assert_eq!(before, restored);
-        fs::remove_dir_all(&root).expect("removed");
+        before.write_to(copy).expect("written");
+        assert_eq!(before, Snapshot::take(copy, &paths).expect("snapshot"));
     }
 }
