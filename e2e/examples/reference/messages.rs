@@ -52,7 +52,9 @@ pub(crate) fn page() -> String {
             write_row(&mut text, message);
         }
     }
-    text.push_str("\n## Not here\n\n| On Cisco routers | Why not |\n|---|---|\n");
+    text.push_str(
+        "\n## Cisco events without an equivalent\n\n| On Cisco routers | Why not |\n|---|---|\n",
+    );
     for (names, reason) in CISCO_ONLY_MESSAGES {
         let _ = writeln!(text, "| {names} | {reason} |");
     }

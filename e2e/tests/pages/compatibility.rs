@@ -27,16 +27,15 @@ fn source_root() -> PathBuf {
     )
 }
 
-/// Adds the names in the first column of a page's tables to `interface`, prefixed with their
-/// section heading.
+/// Adds the names in the first column of a page's tables to `interface`. An option is prefixed with
+/// its command.
 fn add_names(interface: &mut Interface, kind: &str, page: &str) {
-    let mut heading = "";
+    let mut prefix = String::new();
     for line in page.lines() {
-        if line.starts_with('#') {
-            heading = line.trim_matches(['#', ' ', '`']);
-            if line.contains('`') && kind == "option" {
-                interface.add(format!("command {heading}"));
-            }
+        if kind == "option" && line.starts_with('#') && line.ends_with('`') {
+            let command = line.trim_matches(['#', ' ', '`']);
+            interface.add(format!("command {command}"));
+            prefix = format!("{command}: ");
         }
         let Some((cell, _)) = line.strip_prefix("| `").and_then(|row| row.split_once('`')) else {
             continue;
@@ -46,7 +45,7 @@ fn add_names(interface: &mut Interface, kind: &str, page: &str) {
             .split([' ', ','])
             .filter(|word| kind != "option" || word.starts_with('-'))
         {
-            interface.add(format!("{heading}: {kind} {name}"));
+            interface.add(format!("{prefix}{kind} {name}"));
         }
     }
 }

@@ -5,4 +5,3 @@ mod compatibility;
 mod conformance_page;
 mod documentation;
 mod file_encodings;
-mod words;
