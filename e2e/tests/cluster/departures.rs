@@ -301,48 +301,53 @@ fn remove_servers(all: &[Application<'_>; 3], capture: &ClusterCapture) {
     wait_for_control(&SERVERS);
 }
 
-#[test]
-#[ignore = "needs a cluster"]
-fn no_payload_is_readable_after_its_receiver_is_gone() {
-    let cluster = Cluster::connect().expect("a cluster");
-    let namespace = Namespace::new(&cluster, "e2e-departures").expect("a namespace");
-    let networks = format!("source: {0}, destination: {0}", pod_network());
-    namespace
-        .apply(&group_manifest("wan", 1).replace(&networks, "between: Members"))
-        .expect("applied");
-    add_node_group_member(&namespace, "");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
-    let groups = [
-        group_label_for_node(NODES[0]),
-        group_label_for_node(NODES[1]),
-        "plain",
-    ];
-    for group in groups {
-        SERVERS
-            .iter()
-            .chain(&["client"])
-            .for_each(|it| apply_pod(&namespace, group, it));
-    }
-    let all = groups.map(|it| Application::connect(&namespace, it));
+mod alone {
+    use super::*;
 
-    let capture = ClusterCapture::start(&cluster, &*NODES).expect("captures");
-    std::thread::scope(|scope| {
-        let faults = scope.spawn(|| remove_servers(&all, &capture));
-        while !faults.is_finished() {
-            all.iter().try_for_each(Application::send).expect("sent");
-            std::thread::sleep(SEND_INTERVAL);
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn no_payload_is_readable_after_its_receiver_is_gone() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = Namespace::new(&cluster, "e2e-departures").expect("a namespace");
+        let networks = format!("source: {0}, destination: {0}", pod_network());
+        namespace
+            .apply(&group_manifest("wan", 1).replace(&networks, "between: Members"))
+            .expect("applied");
+        add_node_group_member(&namespace, "");
+        namespace
+            .wait_for_group_ready("wan", TIMEOUT)
+            .expect("key servers");
+        let groups = [
+            group_label_for_node(NODES[0]),
+            group_label_for_node(NODES[1]),
+            "plain",
+        ];
+        for group in groups {
+            SERVERS
+                .iter()
+                .chain(&["client"])
+                .for_each(|it| apply_pod(&namespace, group, it));
         }
-    });
-    let mut readable = capture
-        .finish()
-        .expect("a complete capture")
-        .canary_by_hosts;
-    let control = readable.extract_if(.., |(from, to), _| [from, to].contains(&&all[2].address));
-    println!(
-        "readable packets of the control: {}",
-        control.map(|it| it.1).sum::<u64>()
-    );
-    assert_eq!(readable, [].into());
+        let all = groups.map(|it| Application::connect(&namespace, it));
+
+        let capture = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+        std::thread::scope(|scope| {
+            let faults = scope.spawn(|| remove_servers(&all, &capture));
+            while !faults.is_finished() {
+                all.iter().try_for_each(Application::send).expect("sent");
+                std::thread::sleep(SEND_INTERVAL);
+            }
+        });
+        let mut readable = capture
+            .finish()
+            .expect("a complete capture")
+            .canary_by_hosts;
+        let control =
+            readable.extract_if(.., |(from, to), _| [from, to].contains(&&all[2].address));
+        println!(
+            "readable packets of the control: {}",
+            control.map(|it| it.1).sum::<u64>()
+        );
+        assert_eq!(readable, [].into());
+    }
 }

@@ -138,101 +138,106 @@ pub(crate) fn resume_process(pid: i32) {
     send_signal(pid, "-CONT");
 }
 
-#[test]
-#[ignore = "needs a cluster"]
-fn traffic_survives_killed_components_and_all_recover() {
-    let cluster = Cluster::connect().expect("a cluster");
-    let pair = MemberPair::new(&cluster);
-    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
-    watch.add_members(pair.addresses);
+mod alone {
+    use super::*;
 
-    let operators = [
-        "delete",
-        "pods",
-        "-l",
-        "app.kubernetes.io/component=operator",
-        "--grace-period=0",
-        "--force",
-    ];
-    let report = pair.measure_during("all operators (webhook and enrolment) killed", || {
-        let mut all = vec!["-n", OPERATOR_NAMESPACE];
-        all.extend(operators);
-        cluster.kubectl(&all).expect("killed");
-        pair.wait_until_recovered();
-    });
-    assert_eq!(report.lost(), 0, "{report:?}");
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn traffic_survives_killed_components_and_all_recover() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let pair = MemberPair::new(&cluster);
+        let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+        watch.add_members(pair.addresses);
 
-    let primary = pair.wait_for_primary();
-    let report = pair.measure_during("the primary killed", || {
-        let object = pair.namespace.json(&["pod", &primary]).expect("its pod");
-        let before = restart_count(&object);
-        send_signal(
-            find_pod_pid(&object, Some("keyserver")).expect("its process"),
-            "-9",
+        let operators = [
+            "delete",
+            "pods",
+            "-l",
+            "app.kubernetes.io/component=operator",
+            "--grace-period=0",
+            "--force",
+        ];
+        let report = pair.measure_during("all operators (webhook and enrolment) killed", || {
+            let mut all = vec!["-n", OPERATOR_NAMESPACE];
+            all.extend(operators);
+            cluster.kubectl(&all).expect("killed");
+            pair.wait_until_recovered();
+        });
+        assert_eq!(report.lost(), 0, "{report:?}");
+
+        let primary = pair.wait_for_primary();
+        let report = pair.measure_during("the primary killed", || {
+            let object = pair.namespace.json(&["pod", &primary]).expect("its pod");
+            let before = restart_count(&object);
+            send_signal(
+                find_pod_pid(&object, Some("keyserver")).expect("its process"),
+                "-9",
+            );
+            Cluster::wait_for("its container to be started again", TIMEOUT, || {
+                let object = pair.namespace.json(&["pod", &primary])?;
+                Ok((restart_count(&object) > before).then_some(()))
+            })
+            .expect("the primary restarts");
+            pair.wait_until_recovered();
+        });
+        assert_eq!(report.lost(), 0, "{report:?}");
+
+        let report = pair.measure_during("a kubelet killed and started again", || {
+            // `kill` waits for the exit. A process that is still exiting counts as running and would
+            // not be restarted.
+            let kubelet = cluster
+                .find_process("kubelet", NODES[0])
+                .expect("a process");
+            kubelet.kill().expect("the kubelet exits");
+            restart_missing_processes();
+            pair.wait_until_recovered();
+        });
+        assert_eq!(report.lost(), 0, "{report:?}");
+
+        let server = cluster
+            .find_process("kube-apiserver", "control")
+            .expect("a process")
+            .pid;
+        let report = pair.measure_during("API server outage", || {
+            send_signal(server, "-STOP");
+            std::thread::sleep(api_server_outage());
+            resume_process(server);
+            Cluster::wait_for("the API server", TIMEOUT, || {
+                cluster.kubectl(&["get", "--raw", "/readyz"]).map(Some)
+            })
+            .expect("the API server recovers");
+            pair.wait_until_recovered();
+        });
+        assert_eq!(report.lost(), 0, "{report:?}");
+
+        // While a sidecar is down, its pod loses inbound packets, but no plaintext gets through.
+        let report = pair.measure_during("a sidecar killed", || {
+            let object = pair.namespace.json(&["pod", "right"]).expect("its pod");
+            send_signal(
+                find_pod_pid(&object, Some("gm-sidecar")).expect("its process"),
+                "-9",
+            );
+            Cluster::wait_for("the sidecar to be back", TIMEOUT, || {
+                let state = pair.namespace.member_state("right")?;
+                Ok((state["ready"] == true).then_some(()))
+            })
+            .expect("the sidecar restarts");
+        });
+        println!("longest gap with the sidecar killed: {:?}", report.max_gap);
+        let report =
+            pair.measure_during("afterwards", || std::thread::sleep(Duration::from_secs(3)));
+        assert_eq!(report.lost(), 0, "{report:?}");
+
+        let captured = watch.finish().expect("a complete capture");
+        println!(
+            "{} ESP packets, {} unencrypted",
+            captured.esp, captured.plaintext
         );
-        Cluster::wait_for("its container to be started again", TIMEOUT, || {
-            let object = pair.namespace.json(&["pod", &primary])?;
-            Ok((restart_count(&object) > before).then_some(()))
-        })
-        .expect("the primary restarts");
-        pair.wait_until_recovered();
-    });
-    assert_eq!(report.lost(), 0, "{report:?}");
-
-    let report = pair.measure_during("a kubelet killed and started again", || {
-        // `kill` waits for the exit. A process that is still exiting counts as running and would
-        // not be restarted.
-        let kubelet = cluster
-            .find_process("kubelet", NODES[0])
-            .expect("a process");
-        kubelet.kill().expect("the kubelet exits");
-        restart_missing_processes();
-        pair.wait_until_recovered();
-    });
-    assert_eq!(report.lost(), 0, "{report:?}");
-
-    let server = cluster
-        .find_process("kube-apiserver", "control")
-        .expect("a process")
-        .pid;
-    let report = pair.measure_during("API server outage", || {
-        send_signal(server, "-STOP");
-        std::thread::sleep(api_server_outage());
-        resume_process(server);
-        Cluster::wait_for("the API server", TIMEOUT, || {
-            cluster.kubectl(&["get", "--raw", "/readyz"]).map(Some)
-        })
-        .expect("the API server recovers");
-        pair.wait_until_recovered();
-    });
-    assert_eq!(report.lost(), 0, "{report:?}");
-
-    // While a sidecar is down, its pod loses inbound packets, but no plaintext gets through.
-    let report = pair.measure_during("a sidecar killed", || {
-        let object = pair.namespace.json(&["pod", "right"]).expect("its pod");
-        send_signal(
-            find_pod_pid(&object, Some("gm-sidecar")).expect("its process"),
-            "-9",
+        assert_eq!(
+            (captured.plaintext, captured.canary),
+            (0, 0),
+            "{captured:?}"
         );
-        Cluster::wait_for("the sidecar to be back", TIMEOUT, || {
-            let state = pair.namespace.member_state("right")?;
-            Ok((state["ready"] == true).then_some(()))
-        })
-        .expect("the sidecar restarts");
-    });
-    println!("longest gap with the sidecar killed: {:?}", report.max_gap);
-    let report = pair.measure_during("afterwards", || std::thread::sleep(Duration::from_secs(3)));
-    assert_eq!(report.lost(), 0, "{report:?}");
-
-    let captured = watch.finish().expect("a complete capture");
-    println!(
-        "{} ESP packets, {} unencrypted",
-        captured.esp, captured.plaintext
-    );
-    assert_eq!(
-        (captured.plaintext, captured.canary),
-        (0, 0),
-        "{captured:?}"
-    );
-    assert_eq!(pair.namespace.registrations("left").expect("its state"), 1);
+        assert_eq!(pair.namespace.registrations("left").expect("its state"), 1);
+    }
 }

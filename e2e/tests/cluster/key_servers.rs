@@ -108,118 +108,6 @@ fn assert_rejected_expansion_blocks_nothing(namespace: &Namespace<'_>) {
 
 #[test]
 #[ignore = "needs a cluster"]
-fn key_servers_come_go_and_are_replaced_without_packet_loss_or_reregistration() {
-    let cluster = Cluster::connect().expect("a cluster");
-    let namespace = Namespace::new(&cluster, "e2e-key-servers").expect("a namespace");
-    namespace.apply(&group_manifest("wan", 1)).expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("one key server");
-    for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
-        namespace
-            .apply(&member_pod(pod, "wan", node, &["sleep", "86400"], ""))
-            .expect("applied");
-    }
-    let left = namespace
-        .wait_for_pod_ready("left", TIMEOUT)
-        .expect("ready");
-    let right = namespace
-        .wait_for_pod_ready("right", TIMEOUT)
-        .expect("ready");
-    let networks = ["left", "right"]
-        .map(|pod| PodNetns::attach(&cluster, &namespace.name, pod).expect("its network"));
-    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
-    watch.add_members([left, right]);
-    let traffic = Traffic::start(&TrafficConfig {
-        from: (networks[0].name.clone(), left),
-        to: (networks[1].name.clone(), right),
-        port: 7000,
-        rate: 500,
-        size: 200,
-    })
-    .expect("traffic");
-
-    let up = scale(&namespace, 3);
-    println!("1 to 3 key servers: {:.1} s", up.as_secs_f64());
-    println!(
-        "3 to 5 key servers: {:.1} s",
-        scale(&namespace, 5).as_secs_f64()
-    );
-    println!(
-        "5 to 3 key servers: {:.1} s",
-        scale(&namespace, 3).as_secs_f64()
-    );
-
-    // Changing the pod template replaces every pod, with the primary last.
-    let before = namespace
-        .json(&["pods", "-l", "getvpn.dev/role=key-server"])
-        .expect("pods");
-    namespace
-        .kubectl(&[
-            "patch",
-            "getvpngroup",
-            "wan",
-            "--type=merge",
-            "-p",
-            r#"{"spec":{"keyServers":{"resources":{"requests":{"cpu":"20m"}}}}}"#,
-        ])
-        .expect("patched");
-    let started = Instant::now();
-    let uids = |list: &serde_json::Value| -> Vec<String> {
-        let items = list["items"].as_array().cloned().unwrap_or_default();
-        items
-            .iter()
-            .map(|pod| pod["metadata"]["uid"].to_string())
-            .collect()
-    };
-    Cluster::wait_for("every key server to be replaced", TIMEOUT, || {
-        let now = namespace.json(&["pods", "-l", "getvpn.dev/role=key-server"])?;
-        let old = uids(&before);
-        let same = uids(&now).iter().filter(|uid| old.contains(uid)).count();
-        Ok((same == 0).then_some(()))
-    })
-    .expect("replaced");
-    wait_until_settled(&namespace, 3);
-    println!(
-        "all three replaced: {:.1} s",
-        started.elapsed().as_secs_f64()
-    );
-
-    // Delete a pod together with its volume and the Secret that the replacement pod needs.
-    namespace
-        .kubectl(&["delete", "secret", "wan-ks-tls"])
-        .expect("deleted");
-    namespace
-        .kubectl(&["delete", "pvc", "state-wan-ks-1", "--wait=false"])
-        .expect("deleted");
-    namespace
-        .kubectl(&["delete", "pod", "wan-ks-1", "--timeout=300s"])
-        .expect("deleted");
-    println!(
-        "a volume and its pod lost: {:.1} s",
-        wait_until_settled(&namespace, 3).as_secs_f64()
-    );
-
-    let report = traffic.stop().expect("a report");
-    let captured = watch.finish().expect("a complete capture");
-    println!(
-        "{report:?}; {} ESP, {} clear",
-        captured.esp, captured.plaintext
-    );
-    assert_eq!(report.lost(), 0, "{report:?}");
-    assert_eq!(
-        (captured.plaintext, captured.canary),
-        (0, 0),
-        "{captured:?}"
-    );
-    for pod in ["left", "right"] {
-        assert_eq!(namespace.registrations(pod).expect("its state"), 1, "{pod}");
-    }
-    assert_rejected_expansion_blocks_nothing(&namespace);
-}
-
-#[test]
-#[ignore = "needs a cluster"]
 fn volumes_expand_without_restarting_key_servers() {
     let cluster = Cluster::connect().expect("a cluster");
     let namespace = Namespace::new(&cluster, "e2e-volumes").expect("a namespace");
@@ -254,4 +142,120 @@ fn volumes_expand_without_restarting_key_servers() {
     // The operator recreated the StatefulSet, which must not restart the running pod.
     wait_until_settled(&namespace, 1);
     assert_eq!(pod().expect("the key server"), before);
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn key_servers_come_go_and_are_replaced_without_packet_loss_or_reregistration() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = Namespace::new(&cluster, "e2e-key-servers").expect("a namespace");
+        namespace.apply(&group_manifest("wan", 1)).expect("applied");
+        namespace
+            .wait_for_group_ready("wan", TIMEOUT)
+            .expect("one key server");
+        for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
+            namespace
+                .apply(&member_pod(pod, "wan", node, &["sleep", "86400"], ""))
+                .expect("applied");
+        }
+        let left = namespace
+            .wait_for_pod_ready("left", TIMEOUT)
+            .expect("ready");
+        let right = namespace
+            .wait_for_pod_ready("right", TIMEOUT)
+            .expect("ready");
+        let networks = ["left", "right"]
+            .map(|pod| PodNetns::attach(&cluster, &namespace.name, pod).expect("its network"));
+        let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+        watch.add_members([left, right]);
+        let traffic = Traffic::start(&TrafficConfig {
+            from: (networks[0].name.clone(), left),
+            to: (networks[1].name.clone(), right),
+            port: 7000,
+            rate: 500,
+            size: 200,
+        })
+        .expect("traffic");
+
+        let up = scale(&namespace, 3);
+        println!("1 to 3 key servers: {:.1} s", up.as_secs_f64());
+        println!(
+            "3 to 5 key servers: {:.1} s",
+            scale(&namespace, 5).as_secs_f64()
+        );
+        println!(
+            "5 to 3 key servers: {:.1} s",
+            scale(&namespace, 3).as_secs_f64()
+        );
+
+        // Changing the pod template replaces every pod, with the primary last.
+        let before = namespace
+            .json(&["pods", "-l", "getvpn.dev/role=key-server"])
+            .expect("pods");
+        namespace
+            .kubectl(&[
+                "patch",
+                "getvpngroup",
+                "wan",
+                "--type=merge",
+                "-p",
+                r#"{"spec":{"keyServers":{"resources":{"requests":{"cpu":"20m"}}}}}"#,
+            ])
+            .expect("patched");
+        let started = Instant::now();
+        let uids = |list: &serde_json::Value| -> Vec<String> {
+            let items = list["items"].as_array().cloned().unwrap_or_default();
+            items
+                .iter()
+                .map(|pod| pod["metadata"]["uid"].to_string())
+                .collect()
+        };
+        Cluster::wait_for("every key server to be replaced", TIMEOUT, || {
+            let now = namespace.json(&["pods", "-l", "getvpn.dev/role=key-server"])?;
+            let old = uids(&before);
+            let same = uids(&now).iter().filter(|uid| old.contains(uid)).count();
+            Ok((same == 0).then_some(()))
+        })
+        .expect("replaced");
+        wait_until_settled(&namespace, 3);
+        println!(
+            "all three replaced: {:.1} s",
+            started.elapsed().as_secs_f64()
+        );
+
+        // Delete a pod together with its volume and the Secret that the replacement pod needs.
+        namespace
+            .kubectl(&["delete", "secret", "wan-ks-tls"])
+            .expect("deleted");
+        namespace
+            .kubectl(&["delete", "pvc", "state-wan-ks-1", "--wait=false"])
+            .expect("deleted");
+        namespace
+            .kubectl(&["delete", "pod", "wan-ks-1", "--timeout=300s"])
+            .expect("deleted");
+        println!(
+            "a volume and its pod lost: {:.1} s",
+            wait_until_settled(&namespace, 3).as_secs_f64()
+        );
+
+        let report = traffic.stop().expect("a report");
+        let captured = watch.finish().expect("a complete capture");
+        println!(
+            "{report:?}; {} ESP, {} clear",
+            captured.esp, captured.plaintext
+        );
+        assert_eq!(report.lost(), 0, "{report:?}");
+        assert_eq!(
+            (captured.plaintext, captured.canary),
+            (0, 0),
+            "{captured:?}"
+        );
+        for pod in ["left", "right"] {
+            assert_eq!(namespace.registrations(pod).expect("its state"), 1, "{pod}");
+        }
+        assert_rejected_expansion_blocks_nothing(&namespace);
+    }
 }

@@ -135,61 +135,6 @@ fn capture_until(
     (captured.esp, captured.plaintext)
 }
 
-// GET VPN rows 180, 191, 192
-#[test]
-#[ignore = "needs a cluster"]
-fn migrates_to_encryption_in_batches_and_back_without_packet_loss() {
-    let cluster = Cluster::connect().expect("a cluster");
-    let namespace = Namespace::new(&cluster, "e2e-migration").expect("a namespace");
-    let mut text = receive_only_group();
-    for name in BATCHES {
-        text += &batch_manifest(name, "Inherit");
-    }
-    namespace.apply(&text).expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
-    for (number, (name, batch)) in PODS.iter().enumerate() {
-        let pod = member_pod(
-            name,
-            batch,
-            NODES[number % 2],
-            &["probe", "udp-serve", "9000"],
-            "",
-        );
-        namespace.apply(&pod).expect("applied");
-    }
-    let addresses = PODS.map(|(pod, _)| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
-    let results: Vec<Value> = std::thread::scope(|scope| {
-        let streams: Vec<_> = PODS
-            .iter()
-            .enumerate()
-            .map(|(number, (pod, _))| {
-                let to = format!("{}:9000", addresses[(number + 1) % PODS.len()]);
-                let (cluster, namespace) = (&cluster, &namespace);
-                scope.spawn(move || {
-                    let command = ["probe", "udp-stream", &to, "100", MAX_STREAM_SECONDS];
-                    let text = cluster
-                        .exec(&namespace.name, pod, "main", &command)
-                        .expect("a stream");
-                    serde_json::from_str(&text).expect("JSON")
-                })
-            })
-            .collect();
-        let stop_streams = StopStreamsOnDrop(&namespace);
-        migrate_and_roll_back(&cluster, &namespace, &addresses);
-        drop(stop_streams);
-        streams
-            .into_iter()
-            .map(|stream| stream.join().expect("no panic"))
-            .collect()
-    });
-    for ((pod, _), result) in PODS.iter().zip(&results) {
-        println!("{pod}: {result}");
-        assert_eq!(result["lost"], 0, "{pod}: {result}");
-    }
-}
-
 /// Migrates all batches to encryption and then the first batch back to plaintext, while traffic
 /// flows.
 fn migrate_and_roll_back(cluster: &Cluster, namespace: &Namespace<'_>, addresses: &[IpAddr]) {
@@ -335,4 +280,64 @@ fn operator_migrates_gateway_and_pod_under_cidr_rule() {
     load.check("migration and rollback");
     let drops = &namespace.member_state("web").expect("its state")["guard"]["drops"];
     assert_eq!(drops["clear_inbound"], 0, "{drops}");
+}
+
+mod alone {
+    use super::*;
+
+    // GET VPN rows 180, 191, 192
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn migrates_to_encryption_in_batches_and_back_without_packet_loss() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = Namespace::new(&cluster, "e2e-migration").expect("a namespace");
+        let mut text = receive_only_group();
+        for name in BATCHES {
+            text += &batch_manifest(name, "Inherit");
+        }
+        namespace.apply(&text).expect("applied");
+        namespace
+            .wait_for_group_ready("wan", TIMEOUT)
+            .expect("key servers");
+        for (number, (name, batch)) in PODS.iter().enumerate() {
+            let pod = member_pod(
+                name,
+                batch,
+                NODES[number % 2],
+                &["probe", "udp-serve", "9000"],
+                "",
+            );
+            namespace.apply(&pod).expect("applied");
+        }
+        let addresses =
+            PODS.map(|(pod, _)| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
+        let results: Vec<Value> = std::thread::scope(|scope| {
+            let streams: Vec<_> = PODS
+                .iter()
+                .enumerate()
+                .map(|(number, (pod, _))| {
+                    let to = format!("{}:9000", addresses[(number + 1) % PODS.len()]);
+                    let (cluster, namespace) = (&cluster, &namespace);
+                    scope.spawn(move || {
+                        let command = ["probe", "udp-stream", &to, "100", MAX_STREAM_SECONDS];
+                        let text = cluster
+                            .exec(&namespace.name, pod, "main", &command)
+                            .expect("a stream");
+                        serde_json::from_str(&text).expect("JSON")
+                    })
+                })
+                .collect();
+            let stop_streams = StopStreamsOnDrop(&namespace);
+            migrate_and_roll_back(&cluster, &namespace, &addresses);
+            drop(stop_streams);
+            streams
+                .into_iter()
+                .map(|stream| stream.join().expect("no panic"))
+                .collect()
+        });
+        for ((pod, _), result) in PODS.iter().zip(&results) {
+            println!("{pod}: {result}");
+            assert_eq!(result["lost"], 0, "{pod}: {result}");
+        }
+    }
 }

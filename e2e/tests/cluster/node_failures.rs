@@ -227,146 +227,150 @@ impl<'a> Fixture<'a> {
     }
 }
 
-#[test]
-#[ignore = "needs a cluster"]
-fn unprivileged_workloads_leak_no_plaintext_during_node_failures() {
-    let cluster = Cluster::connect().expect("a cluster");
-    let fixture = Fixture::new(&cluster);
-    let namespace = &fixture.namespace;
-    // Capture on the first node, which stays up and sees all traffic from the workloads.
-    let watch = ClusterCapture::start(&cluster, &NODES[..1]).expect("a capture");
-    watch.expect_encrypted_port(STREAM_PORT);
-    watch.add_members(fixture.peers);
-    fixture.start_workloads();
-    let protect = || {
-        let pods = cluster.items(&["-n", &namespace.name, "pods", "-l", "app in (web,db)"]);
-        watch.add_members(
-            pods.expect("pods")
-                .iter()
-                .filter_map(|it| parse_pod_ip(it).ok()),
-        );
-    };
-    protect();
+mod alone {
+    use super::*;
 
-    // Simulate a new agent that requests a handover and is removed before it becomes ready.
-    let node = cluster
-        .find_process("init", NODES[1])
-        .expect("a process")
-        .pid;
-    let socket = format!("/proc/{node}/root/run/getvpn/node/agent.sock");
-    let mut successor = UnixStream::connect(&socket).expect("the agent");
-    writeln!(successor, "\"HandOver\"").expect("the handover request is sent");
-    fs::remove_file(&socket).expect("removed");
-    let try_connect = || Ok(UnixStream::connect(&socket).ok());
-    Cluster::wait_for("the agent to be back", TIMEOUT, try_connect).expect("restarted");
-    fixture.wait_for_connectivity();
-    fixture.wait_for_rollout(AGENT_DAEMON_SET);
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn unprivileged_workloads_leak_no_plaintext_during_node_failures() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let fixture = Fixture::new(&cluster);
+        let namespace = &fixture.namespace;
+        // Capture on the first node, which stays up and sees all traffic from the workloads.
+        let watch = ClusterCapture::start(&cluster, &NODES[..1]).expect("a capture");
+        watch.expect_encrypted_port(STREAM_PORT);
+        watch.add_members(fixture.peers);
+        fixture.start_workloads();
+        let protect = || {
+            let pods = cluster.items(&["-n", &namespace.name, "pods", "-l", "app in (web,db)"]);
+            watch.add_members(
+                pods.expect("pods")
+                    .iter()
+                    .filter_map(|it| parse_pod_ip(it).ok()),
+            );
+        };
+        protect();
 
-    let reports = fixture.measure_during("agents replaced", || {
-        fixture.kubectl_system(&["rollout", "restart", AGENT_DAEMON_SET]);
+        // Simulate a new agent that requests a handover and is removed before it becomes ready.
+        let node = cluster
+            .find_process("init", NODES[1])
+            .expect("a process")
+            .pid;
+        let socket = format!("/proc/{node}/root/run/getvpn/node/agent.sock");
+        let mut successor = UnixStream::connect(&socket).expect("the agent");
+        writeln!(successor, "\"HandOver\"").expect("the handover request is sent");
+        fs::remove_file(&socket).expect("removed");
+        let try_connect = || Ok(UnixStream::connect(&socket).ok());
+        Cluster::wait_for("the agent to be back", TIMEOUT, try_connect).expect("restarted");
+        fixture.wait_for_connectivity();
         fixture.wait_for_rollout(AGENT_DAEMON_SET);
-    });
-    assert_eq!(
-        reports.each_ref().map(TrafficReport::lost),
-        [0, 0],
-        "{reports:?}"
-    );
 
-    let server = cluster
-        .find_process("kube-apiserver", "control")
-        .expect("a process")
-        .pid;
-    let reports = fixture.measure_during("API server outage", || {
-        let before = watch.counts().esp;
-        send_signal(server, "-STOP");
-        let traffic_flows = || Ok((watch.counts().esp > before + 10_000).then_some(()));
-        let traffic_flows = Cluster::wait_for("traffic", TIMEOUT, traffic_flows);
-        resume_process(server);
-        traffic_flows.expect("members keep forwarding traffic");
-    });
-    assert_eq!(
-        reports.each_ref().map(TrafficReport::lost),
-        [0, 0],
-        "{reports:?}"
-    );
+        let reports = fixture.measure_during("agents replaced", || {
+            fixture.kubectl_system(&["rollout", "restart", AGENT_DAEMON_SET]);
+            fixture.wait_for_rollout(AGENT_DAEMON_SET);
+        });
+        assert_eq!(
+            reports.each_ref().map(TrafficReport::lost),
+            [0, 0],
+            "{reports:?}"
+        );
 
-    fixture.measure_during("the agent killed", || fixture.kill_agent());
-    fixture.measure_during("kubelet, containerd and agent killed", || {
-        for name in ["kubelet", "containerd"] {
-            cluster
-                .find_process(name, NODES[1])
-                .expect("a process")
-                .kill()
-                .expect("the process exits");
-        }
-        fixture.kill_agent();
-        restart_missing_processes();
-    });
+        let server = cluster
+            .find_process("kube-apiserver", "control")
+            .expect("a process")
+            .pid;
+        let reports = fixture.measure_during("API server outage", || {
+            let before = watch.counts().esp;
+            send_signal(server, "-STOP");
+            let traffic_flows = || Ok((watch.counts().esp > before + 10_000).then_some(()));
+            let traffic_flows = Cluster::wait_for("traffic", TIMEOUT, traffic_flows);
+            resume_process(server);
+            traffic_flows.expect("members keep forwarding traffic");
+        });
+        assert_eq!(
+            reports.each_ref().map(TrafficReport::lost),
+            [0, 0],
+            "{reports:?}"
+        );
 
-    let first_node_only = json!({ "kubernetes.io/hostname": NODES[0] });
-    let set_agent_node_selector = |nodes: Value| {
-        let patch = json!({ "spec": { "template": { "spec": { "nodeSelector": nodes } } } });
-        fixture.kubectl_system(&["patch", AGENT_DAEMON_SET, "-p", &patch.to_string()]);
-    };
-    let cni_config_dir = cluster.paths.machine_dir(NODES[1]).join("lib/cni/net.d");
+        fixture.measure_during("the agent killed", || fixture.kill_agent());
+        fixture.measure_during("kubelet, containerd and agent killed", || {
+            for name in ["kubelet", "containerd"] {
+                cluster
+                    .find_process(name, NODES[1])
+                    .expect("a process")
+                    .kill()
+                    .expect("the process exits");
+            }
+            fixture.kill_agent();
+            restart_missing_processes();
+        });
 
-    // Remove the agent, and stop the container runtime from calling the agent's CNI plugin.
-    set_agent_node_selector(first_node_only.clone());
-    fixture.check_missing_agent(&cni_config_dir);
-    set_agent_node_selector(Value::Null);
-    watch.add_members([namespace
-        .wait_for_pod_ready("unchained", TIMEOUT)
-        .expect("ready")]);
-    namespace
-        .wait_for_pod_ready("db-0", TIMEOUT)
-        .expect("ready again");
-    namespace
-        .kubectl(&["delete", "pod", "unchained"])
-        .expect("deleted");
-    fixture.wait_for_rollout(AGENT_DAEMON_SET);
+        let first_node_only = json!({ "kubernetes.io/hostname": NODES[0] });
+        let set_agent_node_selector = |nodes: Value| {
+            let patch = json!({ "spec": { "template": { "spec": { "nodeSelector": nodes } } } });
+            fixture.kubectl_system(&["patch", AGENT_DAEMON_SET, "-p", &patch.to_string()]);
+        };
+        let cni_config_dir = cluster.paths.machine_dir(NODES[1]).join("lib/cni/net.d");
 
-    // Reboot the node without its agent, and simulate the primary CNI plugin rewriting its
-    // configuration.
-    e2e_cluster::up::reboot(&cluster.paths, NODES[1], || {
-        set_agent_node_selector(first_node_only);
-        let gone = || Ok(fixture.agent_pod().is_err().then_some(()));
-        Cluster::wait_for("the node to have no agent", TIMEOUT, gone).expect("none");
-        let file = cni_config_dir.join("10-pods.conflist");
-        let text = fs::read_to_string(&file).expect("the CNI configuration exists");
-        fs::write(file, text + "\n").expect("written");
-    })
-    .expect("the node starts");
-    let late = restricted_pod_spec(NODES[1], &["sleep", "86400"]);
-    namespace
-        .apply(&pod_manifest("late", &late))
-        .expect("admitted");
-    for pod in ["db-0", "late"] {
-        Cluster::wait_for("the reason", TIMEOUT, || {
-            let described = namespace.kubectl(&["describe", "pod", pod])?;
-            let reason = "cannot reach the node agent";
-            Ok(described.contains(reason).then_some(()))
+        // Remove the agent, and stop the container runtime from calling the agent's CNI plugin.
+        set_agent_node_selector(first_node_only.clone());
+        fixture.check_missing_agent(&cni_config_dir);
+        set_agent_node_selector(Value::Null);
+        watch.add_members([namespace
+            .wait_for_pod_ready("unchained", TIMEOUT)
+            .expect("ready")]);
+        namespace
+            .wait_for_pod_ready("db-0", TIMEOUT)
+            .expect("ready again");
+        namespace
+            .kubectl(&["delete", "pod", "unchained"])
+            .expect("deleted");
+        fixture.wait_for_rollout(AGENT_DAEMON_SET);
+
+        // Reboot the node without its agent, and simulate the primary CNI plugin rewriting its
+        // configuration.
+        e2e_cluster::up::reboot(&cluster.paths, NODES[1], || {
+            set_agent_node_selector(first_node_only);
+            let gone = || Ok(fixture.agent_pod().is_err().then_some(()));
+            Cluster::wait_for("the node to have no agent", TIMEOUT, gone).expect("none");
+            let file = cni_config_dir.join("10-pods.conflist");
+            let text = fs::read_to_string(&file).expect("the CNI configuration exists");
+            fs::write(file, text + "\n").expect("written");
         })
-        .expect("an Event explains why the pod does not start");
-    }
-    set_agent_node_selector(Value::Null);
-    fixture.wait_for_connectivity();
-    protect();
-    watch.add_members([namespace
-        .wait_for_pod_ready("late", TIMEOUT)
-        .expect("ready")]);
-    wait_for_registered_pods(namespace, "wan", 3);
-    fixture.wait_for_connectivity();
-    fixture.wait_for_rollout(AGENT_DAEMON_SET);
-    fixture.wait_for_rollout("deployment/getvpn-operator");
+        .expect("the node starts");
+        let late = restricted_pod_spec(NODES[1], &["sleep", "86400"]);
+        namespace
+            .apply(&pod_manifest("late", &late))
+            .expect("admitted");
+        for pod in ["db-0", "late"] {
+            Cluster::wait_for("the reason", TIMEOUT, || {
+                let described = namespace.kubectl(&["describe", "pod", pod])?;
+                let reason = "cannot reach the node agent";
+                Ok(described.contains(reason).then_some(()))
+            })
+            .expect("an Event explains why the pod does not start");
+        }
+        set_agent_node_selector(Value::Null);
+        fixture.wait_for_connectivity();
+        protect();
+        watch.add_members([namespace
+            .wait_for_pod_ready("late", TIMEOUT)
+            .expect("ready")]);
+        wait_for_registered_pods(namespace, "wan", 3);
+        fixture.wait_for_connectivity();
+        fixture.wait_for_rollout(AGENT_DAEMON_SET);
+        fixture.wait_for_rollout("deployment/getvpn-operator");
 
-    let captured = watch.finish().expect("a complete capture");
-    println!(
-        "{} ESP packets, {} unencrypted",
-        captured.esp, captured.plaintext
-    );
-    assert_eq!(
-        (captured.plaintext, captured.canary),
-        (0, 0),
-        "{captured:?}"
-    );
+        let captured = watch.finish().expect("a complete capture");
+        println!(
+            "{} ESP packets, {} unencrypted",
+            captured.esp, captured.plaintext
+        );
+        assert_eq!(
+            (captured.plaintext, captured.canary),
+            (0, 0),
+            "{captured:?}"
+        );
+    }
 }

@@ -225,132 +225,136 @@ fn patch_group(home: &Namespace<'_>, spec: &Value) {
         .expect("patched");
 }
 
-#[test]
-#[ignore = "needs a cluster"]
-fn no_request_fails_during_protect_rekeys_eviction_upgrade_and_unprotect() {
-    assert_eq!(CLUSTER_CONFIG.like, ClusterFlavor::Production);
-    let cluster = Cluster::connect().expect("a cluster");
-    let home = create_namespace(&cluster, HOME, HOME);
-    home.apply(&member_pod(
-        "ingress",
-        "none",
-        NODES[1],
-        &["sleep", "3600"],
-        "",
-    ))
-    .expect("applied");
-    let applications = PLACEMENTS.map(|placement| create_application(&cluster, placement));
-    let [with_sidecars, with_agents] = &applications;
-    with_agents[0]
-        .apply(&member_pod(
-            "evicted",
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn no_request_fails_during_protect_rekeys_eviction_upgrade_and_unprotect() {
+        assert_eq!(CLUSTER_CONFIG.like, ClusterFlavor::Production);
+        let cluster = Cluster::connect().expect("a cluster");
+        let home = create_namespace(&cluster, HOME, HOME);
+        home.apply(&member_pod(
+            "ingress",
             "none",
             NODES[1],
             &["sleep", "3600"],
             "",
         ))
         .expect("applied");
-    home.wait_for_pod_ready("ingress", TIMEOUT).expect("ready");
-    let ingress = PodNetns::attach(&cluster, HOME, "ingress").expect("its network");
-    let mut load = Load::default();
-    for [front, _, data] in &applications {
-        let entry = service_address(front);
-        Cluster::wait_for("a response", TIMEOUT, || {
-            Ok(Some(load::request(&load::connect(&ingress.name, entry)?)?))
+        let applications = PLACEMENTS.map(|placement| create_application(&cluster, placement));
+        let [with_sidecars, with_agents] = &applications;
+        with_agents[0]
+            .apply(&member_pod(
+                "evicted",
+                "none",
+                NODES[1],
+                &["sleep", "3600"],
+                "",
+            ))
+            .expect("applied");
+        home.wait_for_pod_ready("ingress", TIMEOUT).expect("ready");
+        let ingress = PodNetns::attach(&cluster, HOME, "ingress").expect("its network");
+        let mut load = Load::default();
+        for [front, _, data] in &applications {
+            let entry = service_address(front);
+            Cluster::wait_for("a response", TIMEOUT, || {
+                Ok(Some(load::request(&load::connect(&ingress.name, entry)?)?))
+            })
+            .expect("served");
+            load.add_reconnecting_client(&ingress, entry);
+            assert_denied(&ingress, service_address(data));
+        }
+        load.add_persistent_client(&ingress, service_address(&with_agents[0]), false);
+        load.check("before");
+        let front = PodNetns::attach(&cluster, &with_agents[0].name, &first_pod(&with_agents[0]))
+            .expect("its network");
+        // Pods inherit this setting from the nodes of most distributions.
+        run_in(&front.name, || {
+            Ok(std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1"))
         })
-        .expect("served");
-        load.add_reconnecting_client(&ingress, entry);
-        assert_denied(&ingress, service_address(data));
-    }
-    load.add_persistent_client(&ingress, service_address(&with_agents[0]), false);
-    load.check("before");
-    let front = PodNetns::attach(&cluster, &with_agents[0].name, &first_pod(&with_agents[0]))
-        .expect("its network");
-    // Pods inherit this setting from the nodes of most distributions.
-    run_in(&front.name, || {
-        Ok(std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1"))
-    })
-    .expect("its network")
-    .expect("written");
-    let sockets = processes::run(processes::build_netns_command(&front.name, "ss").arg("-tn"))
-        .expect("listed");
-    assert!(
-        sockets.contains(&format!(":{INTERNAL_PORT}")),
-        "the cluster needs --socket-lb: {sockets}"
-    );
-
-    let plugin = Plugin::new(&home);
-    let report = plugin.json(&["preflight", "default"]);
-    assert_eq!(report["cluster"]["networkPlugins"], json!(["Flannel"]));
-    assert_eq!(
-        report["findings"][0]["reason"], "PodSecurityForbids",
-        "{report}"
-    );
-    let run = |command: &str| {
-        let (code, output, error) = plugin.run(&Vec::from_iter(command.split(' ')), None);
-        assert_eq!(code, 0, "{command}: {output}{error}");
-        load.check(command);
-    };
-    for placement in PLACEMENTS {
-        let names = tier_names(placement).join(" ");
-        run(&format!(
-            "protect namespace {names} --group={HOME}/all --placement={placement} --hold-seconds=1"
-        ));
-        patch_group(
-            &home,
-            &json!({ "traffic": { "activationDelaySeconds": 3, "deactivationDelaySeconds": 6 } }),
+        .expect("its network")
+        .expect("written");
+        let sockets = processes::run(processes::build_netns_command(&front.name, "ss").arg("-tn"))
+            .expect("listed");
+        assert!(
+            sockets.contains(&format!(":{INTERNAL_PORT}")),
+            "the cluster needs --socket-lb: {sockets}"
         );
-    }
 
-    let capture = ClusterCapture::start(&cluster, &*NODES).expect("captures");
-    // Include pods that do not exist yet. Only kubelet probes may use the port unencrypted.
-    capture.expect_encrypted_port(INTERNAL_PORT);
-    capture.ignore_sources(
-        CLUSTER_CONFIG
-            .nodes()
-            .iter()
-            .map(|node| node.gateway.into()),
-    );
-    for tier in applications.iter().flatten() {
-        capture.add_members([tier
-            .wait_for_pod_ready(&first_pod(tier), TIMEOUT)
-            .expect("ready")]);
-    }
-    assert_denied(&front, service_address(&with_agents[2]));
-    plugin.run_until_ok(&["connectivity-test", "--members=4"]);
-    // The nodes would otherwise admit rekeys as replies to recent registrations.
-    for node in *NODES {
-        cluster
-            .command_on_machine(node, "conntrack")
-            .args(["-D", "-p", "udp", "--sport", "10848"])
-            .output()
-            .expect("conntrack runs");
-    }
-    for _ in 0..3 {
+        let plugin = Plugin::new(&home);
+        let report = plugin.json(&["preflight", "default"]);
+        assert_eq!(report["cluster"]["networkPlugins"], json!(["Flannel"]));
+        assert_eq!(
+            report["findings"][0]["reason"], "PodSecurityForbids",
+            "{report}"
+        );
+        let run = |command: &str| {
+            let (code, output, error) = plugin.run(&Vec::from_iter(command.split(' ')), None);
+            assert_eq!(code, 0, "{command}: {output}{error}");
+            load.check(command);
+        };
+        for placement in PLACEMENTS {
+            let names = tier_names(placement).join(" ");
+            run(&format!(
+                "protect namespace {names} --group={HOME}/all --placement={placement} --hold-seconds=1"
+            ));
+            patch_group(
+                &home,
+                &json!({ "traffic": { "activationDelaySeconds": 3, "deactivationDelaySeconds": 6 } }),
+            );
+        }
+
+        let capture = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+        // Include pods that do not exist yet. Only kubelet probes may use the port unencrypted.
+        capture.expect_encrypted_port(INTERNAL_PORT);
+        capture.ignore_sources(
+            CLUSTER_CONFIG
+                .nodes()
+                .iter()
+                .map(|node| node.gateway.into()),
+        );
+        for tier in applications.iter().flatten() {
+            capture.add_members([tier
+                .wait_for_pod_ready(&first_pod(tier), TIMEOUT)
+                .expect("ready")]);
+        }
+        assert_denied(&front, service_address(&with_agents[2]));
+        plugin.run_until_ok(&["connectivity-test", "--members=4"]);
+        // The nodes would otherwise admit rekeys as replies to recent registrations.
+        for node in *NODES {
+            cluster
+                .command_on_machine(node, "conntrack")
+                .args(["-D", "-p", "udp", "--sport", "10848"])
+                .output()
+                .expect("conntrack runs");
+        }
+        for _ in 0..3 {
+            replace_keys(&with_sidecars[0], || {
+                drop(plugin.run_until_ok(&["rekey", "all", "--replace"]))
+            });
+            load.check("rekey");
+        }
+        let evicted = crds::pod::identity("evicted", &with_agents[0].name);
         replace_keys(&with_sidecars[0], || {
-            drop(plugin.run_until_ok(&["rekey", "all", "--replace"]))
+            plugin.change_membership(&["evict", "all", &evicted])
         });
-        load.check("rekey");
-    }
-    let evicted = crds::pod::identity("evicted", &with_agents[0].name);
-    replace_keys(&with_sidecars[0], || {
-        plugin.change_membership(&["evict", "all", &evicted])
-    });
-    load.check("eviction");
-    with_agents[0]
-        .kubectl(&["delete", "pod", "evicted"])
-        .expect("deleted");
-    upgrade(&home, with_sidecars);
-    load.check("upgrade");
-    let counts = capture.finish().expect("a complete capture");
-    println!("{counts:?}");
-    assert!(counts.esp > 1000 && counts.plaintext == 0);
+        load.check("eviction");
+        with_agents[0]
+            .kubectl(&["delete", "pod", "evicted"])
+            .expect("deleted");
+        upgrade(&home, with_sidecars);
+        load.check("upgrade");
+        let counts = capture.finish().expect("a complete capture");
+        println!("{counts:?}");
+        assert!(counts.esp > 1000 && counts.plaintext == 0);
 
-    applications
-        .iter()
-        .for_each(assert_idle_connection_survives_switch_to_plaintext);
-    run(&format!(
-        "unprotect namespace {}",
-        PLACEMENTS.map(tier_names).concat().join(" ")
-    ));
+        applications
+            .iter()
+            .for_each(assert_idle_connection_survives_switch_to_plaintext);
+        run(&format!(
+            "unprotect namespace {}",
+            PLACEMENTS.map(tier_names).concat().join(" ")
+        ));
+    }
 }

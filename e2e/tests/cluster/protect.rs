@@ -240,126 +240,130 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
     assert_eq!(opted_out["items"], json!([]));
 }
 
-#[test]
-#[ignore = "needs a cluster"]
-fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
-    let cluster = Cluster::connect().expect("a cluster");
-    delete_default_group(&cluster).expect("deleted");
-    let [web, db] = ["e2e-label-web", "e2e-label-db"]
-        .map(|name| Namespace::new(&cluster, name).expect("a namespace"));
-    let label = |namespace: &Namespace<'_>, value: &str| {
-        let label = format!("getvpn.dev/injection{value}");
-        cluster
-            .kubectl(&["label", "--overwrite", "namespace", &namespace.name, &label])
-            .expect("labelled");
-    };
-    let wait_for = |arguments: &[&str], pointer: &str, expected: Value| {
-        Cluster::wait_for(
-            &format!("{arguments:?} to have {expected}"),
-            TIMEOUT,
-            || {
-                let object = cluster.json(arguments)?;
-                ensure!(
-                    *object.pointer(pointer).unwrap_or(&Value::Null) == expected,
-                    "{object}"
-                );
-                Ok(Some(()))
-            },
-        )
-        .expect("reconciled");
-    };
+mod default_group {
+    use super::*;
 
-    // While a conflicting GroupMember exists, the operator creates nothing and the webhook rejects
-    // new pods.
-    let other = json!({
-        "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember", "metadata": { "name": "other" },
-        "spec": { "groupRef": { "name": "other" }, "podSelector": { "matchLabels": { "app": "other" } } },
-    });
-    web.apply(&other.to_string()).expect("applied");
-    wait_for(
-        &["-n", &web.name, "groupmember", "other"],
-        "/status/observedGeneration",
-        json!(1),
-    );
-    label(&web, "=protect");
-    let events = [
-        "-n",
-        &web.name,
-        "events",
-        "--field-selector=reason=NotProtected",
-    ];
-    wait_for(&events, "/items/0/type", json!("Warning"));
-    let (code, findings, _) = Plugin::new(&web).run(&["diagnose"], None);
-    assert!(code == 3 && findings.contains("NotProtected"), "{findings}");
-    let rejection = web.apply(&member_pod("early", "none", NODES[0], &["true"], ""));
-    assert!(format!("{:#}", rejection.expect_err("refused")).contains("NotProtected"));
-    assert!(
-        cluster
-            .items(&["-n", OPERATOR_NAMESPACE, "getvpngroups"])
-            .expect("listed")
-            .is_empty()
-    );
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
+        let cluster = Cluster::connect().expect("a cluster");
+        delete_default_group(&cluster).expect("deleted");
+        let [web, db] = ["e2e-label-web", "e2e-label-db"]
+            .map(|name| Namespace::new(&cluster, name).expect("a namespace"));
+        let label = |namespace: &Namespace<'_>, value: &str| {
+            let label = format!("getvpn.dev/injection{value}");
+            cluster
+                .kubectl(&["label", "--overwrite", "namespace", &namespace.name, &label])
+                .expect("labelled");
+        };
+        let wait_for = |arguments: &[&str], pointer: &str, expected: Value| {
+            Cluster::wait_for(
+                &format!("{arguments:?} to have {expected}"),
+                TIMEOUT,
+                || {
+                    let object = cluster.json(arguments)?;
+                    ensure!(
+                        *object.pointer(pointer).unwrap_or(&Value::Null) == expected,
+                        "{object}"
+                    );
+                    Ok(Some(()))
+                },
+            )
+            .expect("reconciled");
+        };
 
-    web.kubectl(&["delete", "groupmember", "other"])
-        .expect("deleted");
-    label(&db, "=protect");
-    for (namespace, node) in [(&web, NODES[0]), (&db, NODES[1])] {
-        namespace
-            .apply(&application_manifest(node))
-            .expect("applied");
-    }
-    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
-    watch.add_members([wait_for_single_pod(&web).1, wait_for_single_pod(&db).1]);
-    wait_until_reachable(&web, &db);
-
-    let policies = [
-        "-n",
-        &db.name,
-        "networkpolicies",
-        "-l",
-        "app.kubernetes.io/name=getvpn",
-    ];
-    for app in ["first", "second"] {
-        let policy = json!({
-            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": "deny" },
-            "spec": { "podSelector": { "matchLabels": { "app": app } } },
+        // While a conflicting GroupMember exists, the operator creates nothing and the webhook rejects
+        // new pods.
+        let other = json!({
+            "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember", "metadata": { "name": "other" },
+            "spec": { "groupRef": { "name": "other" }, "podSelector": { "matchLabels": { "app": "other" } } },
         });
-        db.apply(&policy.to_string()).expect("applied");
+        web.apply(&other.to_string()).expect("applied");
         wait_for(
-            &policies,
-            "/items/0/spec/podSelector/matchLabels/app",
-            json!(app),
+            &["-n", &web.name, "groupmember", "other"],
+            "/status/observedGeneration",
+            json!(1),
         );
+        label(&web, "=protect");
+        let events = [
+            "-n",
+            &web.name,
+            "events",
+            "--field-selector=reason=NotProtected",
+        ];
+        wait_for(&events, "/items/0/type", json!("Warning"));
+        let (code, findings, _) = Plugin::new(&web).run(&["diagnose"], None);
+        assert!(code == 3 && findings.contains("NotProtected"), "{findings}");
+        let rejection = web.apply(&member_pod("early", "none", NODES[0], &["true"], ""));
+        assert!(format!("{:#}", rejection.expect_err("refused")).contains("NotProtected"));
+        assert!(
+            cluster
+                .items(&["-n", OPERATOR_NAMESPACE, "getvpngroups"])
+                .expect("listed")
+                .is_empty()
+        );
+
+        web.kubectl(&["delete", "groupmember", "other"])
+            .expect("deleted");
+        label(&db, "=protect");
+        for (namespace, node) in [(&web, NODES[0]), (&db, NODES[1])] {
+            namespace
+                .apply(&application_manifest(node))
+                .expect("applied");
+        }
+        let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+        watch.add_members([wait_for_single_pod(&web).1, wait_for_single_pod(&db).1]);
+        wait_until_reachable(&web, &db);
+
+        let policies = [
+            "-n",
+            &db.name,
+            "networkpolicies",
+            "-l",
+            "app.kubernetes.io/name=getvpn",
+        ];
+        for app in ["first", "second"] {
+            let policy = json!({
+                "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": "deny" },
+                "spec": { "podSelector": { "matchLabels": { "app": app } } },
+            });
+            db.apply(&policy.to_string()).expect("applied");
+            wait_for(
+                &policies,
+                "/items/0/spec/podSelector/matchLabels/app",
+                json!(app),
+            );
+        }
+        db.kubectl(&["delete", "networkpolicy", "deny"])
+            .expect("deleted");
+        wait_for(&policies, "/items", json!([]));
+
+        // The pods stay encrypted when the namespace label is removed, and new pods are refused.
+        label(&db, "-");
+        Cluster::wait_for("new pods to be refused", TIMEOUT, || {
+            let created = db.kubectl(&["run", "late", "--image", TOOLS_IMAGE, "--dry-run=server"]);
+            ensure!(
+                format!("{created:?}").contains("has lost its label"),
+                "{created:?}"
+            );
+            Ok(Some(()))
+        })
+        .expect("refused");
+        wait_until_reachable(&db, &web);
+        let captured = watch.finish().expect("a complete capture");
+        assert!(
+            captured.esp > 200 && captured.plaintext == 0,
+            "{captured:?}"
+        );
+
+        let group = ["-n", OPERATOR_NAMESPACE, "getvpngroup", "cluster"];
+        wait_for(
+            &group,
+            "/spec/allowedNamespaces/names",
+            json!([db.name, web.name]),
+        );
+        drop((web, db));
+        wait_for(&group, "/spec/allowedNamespaces", Value::Null);
+        delete_default_group(&cluster).expect("deleted");
     }
-    db.kubectl(&["delete", "networkpolicy", "deny"])
-        .expect("deleted");
-    wait_for(&policies, "/items", json!([]));
-
-    // The pods stay encrypted when the namespace label is removed, and new pods are refused.
-    label(&db, "-");
-    Cluster::wait_for("new pods to be refused", TIMEOUT, || {
-        let created = db.kubectl(&["run", "late", "--image", TOOLS_IMAGE, "--dry-run=server"]);
-        ensure!(
-            format!("{created:?}").contains("has lost its label"),
-            "{created:?}"
-        );
-        Ok(Some(()))
-    })
-    .expect("refused");
-    wait_until_reachable(&db, &web);
-    let captured = watch.finish().expect("a complete capture");
-    assert!(
-        captured.esp > 200 && captured.plaintext == 0,
-        "{captured:?}"
-    );
-
-    let group = ["-n", OPERATOR_NAMESPACE, "getvpngroup", "cluster"];
-    wait_for(
-        &group,
-        "/spec/allowedNamespaces/names",
-        json!([db.name, web.name]),
-    );
-    drop((web, db));
-    wait_for(&group, "/spec/allowedNamespaces", Value::Null);
-    delete_default_group(&cluster).expect("deleted");
 }

@@ -56,132 +56,6 @@ spec:
     )
 }
 
-#[test]
-#[ignore = "needs a cluster"]
-fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
-    let cluster = Cluster::connect().expect("a cluster");
-    let namespace = Namespace::new(&cluster, "e2e-services").expect("a namespace");
-    namespace.apply(&group_manifest("wan", 1)).expect("applied");
-    namespace.apply(&server_manifests(3)).expect("applied");
-    namespace
-        .apply(&member_pod(
-            "client",
-            "wan",
-            NODES[0],
-            &["sleep", "86400"],
-            "",
-        ))
-        .expect("applied");
-    namespace
-        .wait_for_group_ready("wan", TIMEOUT)
-        .expect("key servers");
-    cluster
-        .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
-        .expect("probes by HTTP, TCP and exec pass on protected pods");
-    let client = namespace
-        .wait_for_pod_ready("client", TIMEOUT)
-        .expect("ready");
-    let send_requests = |name: &str, count: &str| -> Value {
-        let text = cluster
-            .exec(
-                &namespace.name,
-                "client",
-                "main",
-                &["probe", "tcp-get", name, count],
-            )
-            .expect("the probe runs");
-        serde_json::from_str(&text).expect("JSON")
-    };
-    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
-    watch.add_members([client]);
-    let protect_servers = || {
-        let pods = cluster
-            .items(&["-n", &namespace.name, "pods", "-l", "app=server"])
-            .expect("pods");
-        watch.add_members(pods.iter().filter_map(|pod| parse_pod_ip(pod).ok()));
-        pods
-    };
-    protect_servers();
-    // The client's Service translation rules and DNS lag slightly behind the endpoints, so poll.
-    for name in ["server:80", "direct:8080"] {
-        Cluster::wait_for(&format!("{name} to respond"), TIMEOUT, || {
-            let result = send_requests(name, "1");
-            Ok((result["failed"] == 0).then_some(()))
-        })
-        .expect("translated or resolved");
-    }
-
-    let steady = send_requests("server:80", "500");
-    println!("three endpoints: {steady}");
-    assert_eq!(steady["failed"], 0, "{steady}");
-    let direct = send_requests("direct:8080", "50");
-    assert_eq!(direct["failed"], 0, "a headless name: {direct}");
-
-    let changing = std::thread::scope(|scope| {
-        let client_thread = scope.spawn(|| send_requests("server:80", "1000"));
-        for replicas in ["1", "4"] {
-            std::thread::sleep(Duration::from_secs(1));
-            namespace
-                .kubectl(&[
-                    "scale",
-                    "deployment",
-                    "server",
-                    &format!("--replicas={replicas}"),
-                ])
-                .expect("scaled");
-            cluster
-                .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
-                .expect("scaled");
-            protect_servers();
-        }
-        let pods = protect_servers();
-        // Skip pods that are still terminating after the scale-down.
-        let mut live_pods = pods
-            .iter()
-            .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
-        let victim = live_pods.next().expect("a server")["metadata"]["name"]
-            .as_str()
-            .expect("a name");
-        namespace
-            .kubectl(&["delete", "pod", victim, "--grace-period=0", "--force"])
-            .expect("killed");
-        client_thread.join().expect("no panic")
-    });
-    println!("while endpoints go 3, 1, 4 and one is killed: {changing}");
-    let failed = changing["failed"].as_u64().expect("a count");
-    assert!(
-        failed <= 10,
-        "more requests failed than the killed pod accounts for: {changing}"
-    );
-    cluster
-        .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
-        .expect("the Deployment recovers");
-    // Poll again until the client's Service translation rules match the new endpoints.
-    Cluster::wait_for("every request to succeed again", TIMEOUT, || {
-        let after = send_requests("server:80", "200");
-        anyhow::ensure!(after["failed"] == 0, "{after}");
-        Ok(Some(()))
-    })
-    .expect("answered");
-
-    let resolved = cluster
-        .exec(
-            &namespace.name,
-            "client",
-            "main",
-            &["probe", "resolve", "server"],
-        )
-        .expect("names are resolved");
-    assert!(resolved.contains("10."), "{resolved}");
-    let captured = watch.finish().expect("a complete capture");
-    println!(
-        "{} ESP packets, {} unencrypted",
-        captured.esp, captured.plaintext
-    );
-    assert!(captured.esp > 1000, "{captured:?}");
-    assert_eq!(captured.plaintext, 0, "{captured:?}");
-}
-
 /// Returns the manifest of a pod that belongs to no group.
 fn outsider_pod() -> String {
     member_pod("stranger", "nobody", NODES[0], &["sleep", "86400"], "")
@@ -284,5 +158,135 @@ fn headless_service_grpc_probe_and_dns_work_for_protected_database() {
         println!("{pod}: {}", text.trim());
         let rate: Value = serde_json::from_str(&text).expect("JSON");
         assert_eq!(rate["failed"], 0, "{pod}: {rate}");
+    }
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = Namespace::new(&cluster, "e2e-services").expect("a namespace");
+        namespace.apply(&group_manifest("wan", 1)).expect("applied");
+        namespace.apply(&server_manifests(3)).expect("applied");
+        namespace
+            .apply(&member_pod(
+                "client",
+                "wan",
+                NODES[0],
+                &["sleep", "86400"],
+                "",
+            ))
+            .expect("applied");
+        namespace
+            .wait_for_group_ready("wan", TIMEOUT)
+            .expect("key servers");
+        cluster
+            .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
+            .expect("probes by HTTP, TCP and exec pass on protected pods");
+        let client = namespace
+            .wait_for_pod_ready("client", TIMEOUT)
+            .expect("ready");
+        let send_requests = |name: &str, count: &str| -> Value {
+            let text = cluster
+                .exec(
+                    &namespace.name,
+                    "client",
+                    "main",
+                    &["probe", "tcp-get", name, count],
+                )
+                .expect("the probe runs");
+            serde_json::from_str(&text).expect("JSON")
+        };
+        let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+        watch.add_members([client]);
+        let protect_servers = || {
+            let pods = cluster
+                .items(&["-n", &namespace.name, "pods", "-l", "app=server"])
+                .expect("pods");
+            watch.add_members(pods.iter().filter_map(|pod| parse_pod_ip(pod).ok()));
+            pods
+        };
+        protect_servers();
+        // The client's Service translation rules and DNS lag slightly behind the endpoints, so poll.
+        for name in ["server:80", "direct:8080"] {
+            Cluster::wait_for(&format!("{name} to respond"), TIMEOUT, || {
+                let result = send_requests(name, "1");
+                Ok((result["failed"] == 0).then_some(()))
+            })
+            .expect("translated or resolved");
+        }
+
+        let steady = send_requests("server:80", "500");
+        println!("three endpoints: {steady}");
+        assert_eq!(steady["failed"], 0, "{steady}");
+        let direct = send_requests("direct:8080", "50");
+        assert_eq!(direct["failed"], 0, "a headless name: {direct}");
+
+        let changing = std::thread::scope(|scope| {
+            let client_thread = scope.spawn(|| send_requests("server:80", "1000"));
+            for replicas in ["1", "4"] {
+                std::thread::sleep(Duration::from_secs(1));
+                namespace
+                    .kubectl(&[
+                        "scale",
+                        "deployment",
+                        "server",
+                        &format!("--replicas={replicas}"),
+                    ])
+                    .expect("scaled");
+                cluster
+                    .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
+                    .expect("scaled");
+                protect_servers();
+            }
+            let pods = protect_servers();
+            // Skip pods that are still terminating after the scale-down.
+            let mut live_pods = pods
+                .iter()
+                .filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+            let victim = live_pods.next().expect("a server")["metadata"]["name"]
+                .as_str()
+                .expect("a name");
+            namespace
+                .kubectl(&["delete", "pod", victim, "--grace-period=0", "--force"])
+                .expect("killed");
+            client_thread.join().expect("no panic")
+        });
+        println!("while endpoints go 3, 1, 4 and one is killed: {changing}");
+        let failed = changing["failed"].as_u64().expect("a count");
+        assert!(
+            failed <= 10,
+            "more requests failed than the killed pod accounts for: {changing}"
+        );
+        cluster
+            .wait_for_rollout(&namespace.name, "deployment/server", TIMEOUT)
+            .expect("the Deployment recovers");
+        // Poll again until the client's Service translation rules match the new endpoints.
+        Cluster::wait_for("every request to succeed again", TIMEOUT, || {
+            let after = send_requests("server:80", "200");
+            anyhow::ensure!(after["failed"] == 0, "{after}");
+            Ok(Some(()))
+        })
+        .expect("answered");
+
+        let resolved = cluster
+            .exec(
+                &namespace.name,
+                "client",
+                "main",
+                &["probe", "resolve", "server"],
+            )
+            .expect("names are resolved");
+        assert!(resolved.contains("10."), "{resolved}");
+        let captured = watch.finish().expect("a complete capture");
+        println!(
+            "{} ESP packets, {} unencrypted",
+            captured.esp, captured.plaintext
+        );
+        assert!(captured.esp > 1000, "{captured:?}");
+        assert_eq!(captured.plaintext, 0, "{captured:?}");
     }
 }

@@ -120,100 +120,6 @@ fn assert_pods_start(namespace: &Namespace<'_>) {
         .expect("deleted");
 }
 
-#[test]
-#[ignore = "needs a cluster"]
-fn helm_upgrade_loses_no_packets_and_uninstall_leaves_nothing() {
-    let cluster = Cluster::connect().expect("a cluster");
-    delete_test_namespaces(&cluster)
-        .expect("groups of earlier tests are deleted while the operator still runs");
-    helm(&cluster, &["test", "getvpn", "--timeout", "400s"]).expect("helm test passes");
-
-    let namespace = Namespace::new(&cluster, "e2e-uninstallation").expect("a namespace");
-    namespace.apply(&group_manifest("wan", 1)).expect("applied");
-    add_node_group_member(&namespace, "");
-    for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
-        namespace
-            .apply(&member_pod(
-                pod,
-                group_label_for_node(node),
-                node,
-                &["sleep", "86400"],
-                "",
-            ))
-            .expect("applied");
-    }
-    let addresses =
-        ["left", "right"].map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
-    let networks = ["left", "right"]
-        .map(|pod| PodNetns::attach(&cluster, &namespace.name, pod).expect("network"));
-    let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
-    watch.add_members(addresses);
-    let traffic = Traffic::start(&TrafficConfig {
-        from: (networks[0].name.clone(), addresses[0]),
-        to: (networks[1].name.clone(), addresses[1]),
-        port: 7000,
-        rate: 500,
-        size: 200,
-    })
-    .expect("traffic");
-    let chart = chart_path("getvpn");
-    for level in ["debug", "info"] {
-        let level = format!("operator.logLevel={level}");
-        let arguments = [
-            "upgrade",
-            "getvpn",
-            &chart,
-            "--set",
-            &level,
-            "--set",
-            e2e_cluster::CHART_VALUES,
-            "--wait",
-            "--timeout",
-            "400s",
-        ];
-        helm(&cluster, &arguments).expect("upgraded");
-    }
-    let report = traffic.stop().expect("a report");
-    let captured = watch.finish().expect("a complete capture");
-    println!("two upgrades of the release: {report:?}, {captured:?}");
-    assert_eq!(
-        (report.lost(), captured.plaintext),
-        (0, 0),
-        "{report:?} {captured:?}"
-    );
-
-    // The live objects match the chart, so GitOps tools see no drift.
-    let manifest = helm(&cluster, &["get", "manifest", "getvpn"]).expect("the manifest");
-    let difference = cluster
-        .kubectl_with_input(&["diff", "-f", "-"], &manifest)
-        .expect("no difference");
-    assert_eq!(difference, "");
-
-    assert_ne!(node_leftovers(&cluster), Vec::<String>::new());
-    // Uninstall in the documented order: user resources, the Helm release, the CRDs, then the
-    // namespace.
-    namespace
-        .kubectl(&["delete", "pods", "--all", "--wait"])
-        .expect("the pods are deleted");
-    namespace
-        .kubectl(&[
-            "delete",
-            "groupmembers,securityassociations,getvpngroups",
-            "--all",
-            "--timeout=300s",
-        ])
-        .expect("no finalizer hangs");
-    helm(&cluster, &["uninstall", "getvpn", "--wait"]).expect("uninstalled");
-    delete_crds(&cluster);
-    delete_operator_namespace(&cluster);
-    assert_eq!(cluster_leftovers(&cluster), Vec::<String>::new());
-    assert_eq!(node_leftovers(&cluster), Vec::<String>::new());
-    assert_pods_start(&namespace);
-
-    check_kustomize_install(&cluster, &namespace);
-    assert_preexisting_pods_join(&cluster, &namespace);
-}
-
 /// Starts pods, reinstalls getvpn, and asserts that the pods join even though getvpn's CNI plugin
 /// never ran for them.
 fn assert_preexisting_pods_join(cluster: &Cluster, namespace: &Namespace<'_>) {
@@ -267,4 +173,102 @@ fn check_kustomize_install(cluster: &Cluster, namespace: &Namespace<'_>) {
         .expect("removed");
     assert_eq!(cluster_leftovers(cluster), Vec::<String>::new());
     assert_pods_start(namespace);
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn helm_upgrade_loses_no_packets_and_uninstall_leaves_nothing() {
+        let cluster = Cluster::connect().expect("a cluster");
+        delete_test_namespaces(&cluster)
+            .expect("groups of earlier tests are deleted while the operator still runs");
+        helm(&cluster, &["test", "getvpn", "--timeout", "400s"]).expect("helm test passes");
+
+        let namespace = Namespace::new(&cluster, "e2e-uninstallation").expect("a namespace");
+        namespace.apply(&group_manifest("wan", 1)).expect("applied");
+        add_node_group_member(&namespace, "");
+        for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
+            namespace
+                .apply(&member_pod(
+                    pod,
+                    group_label_for_node(node),
+                    node,
+                    &["sleep", "86400"],
+                    "",
+                ))
+                .expect("applied");
+        }
+        let addresses =
+            ["left", "right"].map(|pod| namespace.wait_for_pod_ready(pod, TIMEOUT).expect("ready"));
+        let networks = ["left", "right"]
+            .map(|pod| PodNetns::attach(&cluster, &namespace.name, pod).expect("network"));
+        let watch = ClusterCapture::start(&cluster, &*NODES).expect("captures");
+        watch.add_members(addresses);
+        let traffic = Traffic::start(&TrafficConfig {
+            from: (networks[0].name.clone(), addresses[0]),
+            to: (networks[1].name.clone(), addresses[1]),
+            port: 7000,
+            rate: 500,
+            size: 200,
+        })
+        .expect("traffic");
+        let chart = chart_path("getvpn");
+        for level in ["debug", "info"] {
+            let level = format!("operator.logLevel={level}");
+            let arguments = [
+                "upgrade",
+                "getvpn",
+                &chart,
+                "--set",
+                &level,
+                "--set",
+                e2e_cluster::CHART_VALUES,
+                "--wait",
+                "--timeout",
+                "400s",
+            ];
+            helm(&cluster, &arguments).expect("upgraded");
+        }
+        let report = traffic.stop().expect("a report");
+        let captured = watch.finish().expect("a complete capture");
+        println!("two upgrades of the release: {report:?}, {captured:?}");
+        assert_eq!(
+            (report.lost(), captured.plaintext),
+            (0, 0),
+            "{report:?} {captured:?}"
+        );
+
+        // The live objects match the chart, so GitOps tools see no drift.
+        let manifest = helm(&cluster, &["get", "manifest", "getvpn"]).expect("the manifest");
+        let difference = cluster
+            .kubectl_with_input(&["diff", "-f", "-"], &manifest)
+            .expect("no difference");
+        assert_eq!(difference, "");
+
+        assert_ne!(node_leftovers(&cluster), Vec::<String>::new());
+        // Uninstall in the documented order: user resources, the Helm release, the CRDs, then the
+        // namespace.
+        namespace
+            .kubectl(&["delete", "pods", "--all", "--wait"])
+            .expect("the pods are deleted");
+        namespace
+            .kubectl(&[
+                "delete",
+                "groupmembers,securityassociations,getvpngroups",
+                "--all",
+                "--timeout=300s",
+            ])
+            .expect("no finalizer hangs");
+        helm(&cluster, &["uninstall", "getvpn", "--wait"]).expect("uninstalled");
+        delete_crds(&cluster);
+        delete_operator_namespace(&cluster);
+        assert_eq!(cluster_leftovers(&cluster), Vec::<String>::new());
+        assert_eq!(node_leftovers(&cluster), Vec::<String>::new());
+        assert_pods_start(&namespace);
+
+        check_kustomize_install(&cluster, &namespace);
+        assert_preexisting_pods_join(&cluster, &namespace);
+    }
 }

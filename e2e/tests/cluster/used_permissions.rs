@@ -94,35 +94,6 @@ fn read_operator_requests(cluster: &Cluster) -> Result<BTreeSet<AuditedRequest>>
     Ok(found)
 }
 
-#[test]
-#[ignore = "needs a cluster"]
-fn the_operator_used_every_right_that_it_has() {
-    let cluster = Cluster::connect().expect("a cluster");
-    let requests = read_operator_requests(&cluster).expect("the API server's audit log");
-    let mut unused = Vec::new();
-    for rule in RULES {
-        for resource in rule.resources {
-            for verb in rule.verbs {
-                let used = CHECKED_DURING_ADMISSION.contains(resource)
-                    || requests
-                        .iter()
-                        .any(|request| request.uses_permission(rule, resource, verb));
-                if !used {
-                    unused.push(format!(
-                        "{verb} {resource} ({:?}): {}",
-                        rule.scope, rule.reason
-                    ));
-                }
-            }
-        }
-    }
-    assert!(
-        unused.is_empty(),
-        "the operator has not used these permissions since the cluster started:\n{}",
-        unused.join("\n")
-    );
-}
-
 /// Grants `rules` to `user` in all namespaces.
 fn grant_cluster_role(cluster: &Cluster, user: &str, rules: &Value) {
     let role = json!({
@@ -266,4 +237,37 @@ fn approving_and_signing_csr_requires_signer_permission() {
 
     cluster.kubectl(&delete).expect("deleted");
     revoke_cluster_role(&cluster, USER);
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn the_operator_used_every_right_that_it_has() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let requests = read_operator_requests(&cluster).expect("the API server's audit log");
+        let mut unused = Vec::new();
+        for rule in RULES {
+            for resource in rule.resources {
+                for verb in rule.verbs {
+                    let used = CHECKED_DURING_ADMISSION.contains(resource)
+                        || requests
+                            .iter()
+                            .any(|request| request.uses_permission(rule, resource, verb));
+                    if !used {
+                        unused.push(format!(
+                            "{verb} {resource} ({:?}): {}",
+                            rule.scope, rule.reason
+                        ));
+                    }
+                }
+            }
+        }
+        assert!(
+            unused.is_empty(),
+            "the operator has not used these permissions since the cluster started:\n{}",
+            unused.join("\n")
+        );
+    }
 }

@@ -1,6 +1,8 @@
-//! Tests that measure latency or packet loss at high rates, or that scrape all processes twice a
-//! second. They run one at a time, so that load from other tests does not distort the results.
+//! Tests that count lost packets, or that scrape all processes twice a second. Like those of every
+//! module named `alone`, they run while no other test does.
 
 mod netns_alerts;
 mod netns_group;
+mod netns_key_server_outage;
 mod netns_latency;
+mod netns_volume;

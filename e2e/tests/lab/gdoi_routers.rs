@@ -148,116 +148,6 @@ fn router_gets_group_keys_and_follows_rekeys() {
 
 #[test]
 #[ignore = "needs root and python3-cryptography"]
-fn routers_keep_keys_through_rekeys_and_failovers_until_evicted() {
-    let mut rig = Rig::up_from_yaml(&guide_resources(), "routers", Some(2)).expect("lab");
-    let servers: Vec<String> = rig.lab.key_servers().map(|it| it.name.clone()).collect();
-    assert_eq!(servers.len(), 3);
-    let hosts = [1, 2].map(|number| RouterHost::attach(&rig, number));
-    let (watch, capture) = (rig.start_audit().expect("a capture"), start_capture(&rig));
-    let [mut staying, mut leaving] =
-        [0, 1].map(|index| hosts[index].start_router(&rig, &servers[index]));
-    let wait_for_key_on_both =
-        |spi| [&staying, &leaving].map(|router| router.wait_for_key(spi).expect("the key"));
-    wait_for_key_on_both(current_spi(&rig));
-    let registrations = rig.registrations().expect("status");
-    let traffic = [("m-1", "m-2"), ("m-2", "m-1")]
-        .map(|(from, to)| rig.start_traffic(from, to, 100).expect("traffic"));
-    let wait_for_traffic = || {
-        let until = traffic[0].received() + 10;
-        let more = || Ok((traffic[0].received() > until).then_some(()));
-        Rig::wait_for("traffic", TIMEOUT, more).expect("traffic");
-    };
-
-    for round in 0..10 {
-        wait_for_traffic();
-        let killed = (round % 2 == 0).then(|| rig.primary().expect("a primary").0);
-        if let Some(primary) = &killed {
-            rig.kill(primary).expect("killed");
-        }
-        let request = RekeyRequest {
-            replace: round % 5 == 4,
-            key_encryption_key: round % 3 == 2,
-        };
-        rig.rekey_and_wait(&request).expect("a rekey");
-        wait_for_key_on_both(current_spi(&rig));
-        if let Some(primary) = &killed {
-            rig.heal(primary).expect("the key server restarts");
-        }
-    }
-    wait_for_traffic();
-    let rows = rig.member_rows().expect("rows");
-    assert_eq!(rows.iter().filter(|row| row.gdoi).count(), 2, "{rows:?}");
-    assert!(rows.iter().all(|row| row.missed_rekeys == 0), "{rows:?}");
-    let (before, missed) = capture.finish().expect("a capture");
-    assert_eq!(missed, 0);
-
-    let (capture, old) = (self::start_capture(&rig), current_spi(&rig));
-    let request = EvictRequest {
-        member: format!("Address:{}", hosts[1].address),
-    };
-    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("an administrator");
-    Rig::wait_for("the eviction", TIMEOUT, || {
-        let evicted = admin.call_primary_key_server(&rig.lab, "wan", async |client| {
-            client.evict("wan", &request).await
-        });
-        Ok(Some(evicted?))
-    })
-    .expect("evicted");
-    let new = wait_for_new_spi(&rig, old);
-    // After the eviction, routers must register again. The Python peer only does so when it is
-    // restarted.
-    staying.stop();
-    leaving.stop();
-    let [restarted, rejected] = [0, 1].map(|index| hosts[index].start_router(&rig, &servers[2]));
-    restarted.wait_for_key(new).expect("the key");
-    let third = rig.lab.node(&servers[2]).expect("a key server");
-    let logged = || {
-        Ok(third
-            .log_tail(200)
-            .contains("cause=\"evicted\"")
-            .then_some(()))
-    };
-    Rig::wait_for("the rejection", TIMEOUT, logged).expect("refused");
-    wait_for_traffic();
-    let reports = traffic.map(|traffic| traffic.stop().expect("traffic"));
-    assert_eq!(rig.registrations().expect("status"), registrations);
-    let (after, _) = capture.finish().expect("a capture");
-
-    // Evict a G-IKEv2 member. The router gets the new key without registering again.
-    rig.evict("m-2").expect("evicted");
-    let last = wait_for_new_spi(&rig, new);
-    restarted.wait_for_key(last).expect("the key");
-    let held = rig.member_status("m-2").expect("status")["groups"][0]["trafficKeys"].to_string();
-    assert!(!held.contains(&format!("{last:08x}")), "{held}");
-
-    let audit = watch.finish().expect("a capture");
-    println!("{reports:?}, {audit:?}");
-    assert!(audit.has_passed_audit(), "{audit:?}");
-    assert!(reports.iter().all(|it| it.lost() == 0), "{reports:?}");
-    let packets = esp_by_spi(&before);
-    assert!(packets.len() > 10, "{} keys", packets.len());
-    for (spi, packets) in packets {
-        assert!(
-            can_decrypt(&staying, spi, &packets) && can_decrypt(&leaving, spi, &packets),
-            "{spi:x}"
-        );
-    }
-    assert!(can_decrypt(&restarted, new, &esp_by_spi(&after)[&new]));
-    for spi in [new, last] {
-        assert_eq!((leaving.key(spi), rejected.key(spi)), (None, None));
-    }
-    for (router, host) in [&staying, &leaving].into_iter().zip(&hosts) {
-        let output = router
-            .run_known_answer_check(&router_frames(&before, host))
-            .expect("a derivation");
-        assert!(output.contains("# all agree"), "{output}");
-        assert!(output.matches("digest of PUSH").count() >= 10, "{output}");
-        assert!(output.matches("HASH of PUSH-ACK").count() >= 10, "{output}");
-    }
-}
-
-#[test]
-#[ignore = "needs root and python3-cryptography"]
 fn router_and_gikev2_members_both_follow_multicast_rekeys() {
     let rig = Rig::up_from_yaml(&multicast_resources(), "routers-multi", Some(2)).expect("lab");
     let host = RouterHost::replace_member(&rig, "m-2");
@@ -376,4 +266,120 @@ fn router_with_protocol_quirks_registers_and_verifies_rekeys() {
         "{log}"
     );
     assert_eq!(log.matches("signature of rekey").count(), 2, "{log}");
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root and python3-cryptography"]
+    fn routers_keep_keys_through_rekeys_and_failovers_until_evicted() {
+        let mut rig = Rig::up_from_yaml(&guide_resources(), "routers", Some(2)).expect("lab");
+        let servers: Vec<String> = rig.lab.key_servers().map(|it| it.name.clone()).collect();
+        assert_eq!(servers.len(), 3);
+        let hosts = [1, 2].map(|number| RouterHost::attach(&rig, number));
+        let (watch, capture) = (rig.start_audit().expect("a capture"), start_capture(&rig));
+        let [mut staying, mut leaving] =
+            [0, 1].map(|index| hosts[index].start_router(&rig, &servers[index]));
+        let wait_for_key_on_both =
+            |spi| [&staying, &leaving].map(|router| router.wait_for_key(spi).expect("the key"));
+        wait_for_key_on_both(current_spi(&rig));
+        let registrations = rig.registrations().expect("status");
+        let traffic = [("m-1", "m-2"), ("m-2", "m-1")]
+            .map(|(from, to)| rig.start_traffic(from, to, 100).expect("traffic"));
+        let wait_for_traffic = || {
+            let until = traffic[0].received() + 10;
+            let more = || Ok((traffic[0].received() > until).then_some(()));
+            Rig::wait_for("traffic", TIMEOUT, more).expect("traffic");
+        };
+
+        for round in 0..10 {
+            wait_for_traffic();
+            let killed = (round % 2 == 0).then(|| rig.primary().expect("a primary").0);
+            if let Some(primary) = &killed {
+                rig.kill(primary).expect("killed");
+            }
+            let request = RekeyRequest {
+                replace: round % 5 == 4,
+                key_encryption_key: round % 3 == 2,
+            };
+            rig.rekey_and_wait(&request).expect("a rekey");
+            wait_for_key_on_both(current_spi(&rig));
+            if let Some(primary) = &killed {
+                rig.heal(primary).expect("the key server restarts");
+            }
+        }
+        wait_for_traffic();
+        let rows = rig.member_rows().expect("rows");
+        assert_eq!(rows.iter().filter(|row| row.gdoi).count(), 2, "{rows:?}");
+        assert!(rows.iter().all(|row| row.missed_rekeys == 0), "{rows:?}");
+        let (before, missed) = capture.finish().expect("a capture");
+        assert_eq!(missed, 0);
+
+        let (capture, old) = (self::start_capture(&rig), current_spi(&rig));
+        let request = EvictRequest {
+            member: format!("Address:{}", hosts[1].address),
+        };
+        let admin = LabAdminClient::new(rig.lab.lab_name()).expect("an administrator");
+        Rig::wait_for("the eviction", TIMEOUT, || {
+            let evicted = admin.call_primary_key_server(&rig.lab, "wan", async |client| {
+                client.evict("wan", &request).await
+            });
+            Ok(Some(evicted?))
+        })
+        .expect("evicted");
+        let new = wait_for_new_spi(&rig, old);
+        // After the eviction, routers must register again. The Python peer only does so when it is
+        // restarted.
+        staying.stop();
+        leaving.stop();
+        let [restarted, rejected] =
+            [0, 1].map(|index| hosts[index].start_router(&rig, &servers[2]));
+        restarted.wait_for_key(new).expect("the key");
+        let third = rig.lab.node(&servers[2]).expect("a key server");
+        let logged = || {
+            Ok(third
+                .log_tail(200)
+                .contains("cause=\"evicted\"")
+                .then_some(()))
+        };
+        Rig::wait_for("the rejection", TIMEOUT, logged).expect("refused");
+        wait_for_traffic();
+        let reports = traffic.map(|traffic| traffic.stop().expect("traffic"));
+        assert_eq!(rig.registrations().expect("status"), registrations);
+        let (after, _) = capture.finish().expect("a capture");
+
+        // Evict a G-IKEv2 member. The router gets the new key without registering again.
+        rig.evict("m-2").expect("evicted");
+        let last = wait_for_new_spi(&rig, new);
+        restarted.wait_for_key(last).expect("the key");
+        let held =
+            rig.member_status("m-2").expect("status")["groups"][0]["trafficKeys"].to_string();
+        assert!(!held.contains(&format!("{last:08x}")), "{held}");
+
+        let audit = watch.finish().expect("a capture");
+        println!("{reports:?}, {audit:?}");
+        assert!(audit.has_passed_audit(), "{audit:?}");
+        assert!(reports.iter().all(|it| it.lost() == 0), "{reports:?}");
+        let packets = esp_by_spi(&before);
+        assert!(packets.len() > 10, "{} keys", packets.len());
+        for (spi, packets) in packets {
+            assert!(
+                can_decrypt(&staying, spi, &packets) && can_decrypt(&leaving, spi, &packets),
+                "{spi:x}"
+            );
+        }
+        assert!(can_decrypt(&restarted, new, &esp_by_spi(&after)[&new]));
+        for spi in [new, last] {
+            assert_eq!((leaving.key(spi), rejected.key(spi)), (None, None));
+        }
+        for (router, host) in [&staying, &leaving].into_iter().zip(&hosts) {
+            let output = router
+                .run_known_answer_check(&router_frames(&before, host))
+                .expect("a derivation");
+            assert!(output.contains("# all agree"), "{output}");
+            assert!(output.matches("digest of PUSH").count() >= 10, "{output}");
+            assert!(output.matches("HASH of PUSH-ACK").count() >= 10, "{output}");
+        }
+    }
 }

@@ -3,7 +3,6 @@
 
 mod alone;
 mod compatibility;
-mod early;
 mod gdoi_imported;
 mod gdoi_routers;
 mod generated_hosts;
@@ -27,6 +26,7 @@ mod netns_gdoi_members;
 mod netns_identities;
 mod netns_management;
 mod netns_memory;
+mod netns_missed_rekeys;
 mod netns_nat;
 mod netns_partition;
 mod netns_path_mtu;
@@ -34,7 +34,6 @@ mod netns_policy;
 mod netns_restore;
 mod netns_sites;
 mod netns_suspension;
-mod netns_volume;
 mod netns_wire;
 mod stock_kernel;
 mod stored_data;

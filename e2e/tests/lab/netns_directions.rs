@@ -165,16 +165,19 @@ fn encrypted_packet_count(rig: &Rig, name: &str) -> u64 {
     sent.sum()
 }
 
-// GET VPN rows 102, 104, 106, 112
-#[test]
-#[ignore = "needs root"]
-fn local_bypass_takes_precedence_over_group_rule() {
-    let bypass = "  bypass: [{ name: icmp, protocol: ICMP, destination: 10.1.0.0/16 }]\n";
-    let text = with_members(&encrypt_everything(), &[("branch", 2, bypass)]);
-    let rig = Rig::up_from_yaml(&text, "bypass", None).expect("lab");
-    // Add a counter that stands in for another security tool on the same interface, hooked in after
-    // getvpn.
-    rig.run(
+mod alone {
+    use super::*;
+
+    // GET VPN rows 102, 104, 106, 112
+    #[test]
+    #[ignore = "needs root"]
+    fn local_bypass_takes_precedence_over_group_rule() {
+        let bypass = "  bypass: [{ name: icmp, protocol: ICMP, destination: 10.1.0.0/16 }]\n";
+        let text = with_members(&encrypt_everything(), &[("branch", 2, bypass)]);
+        let rig = Rig::up_from_yaml(&text, "bypass", None).expect("lab");
+        // Add a counter that stands in for another security tool on the same interface, hooked in after
+        // getvpn.
+        rig.run(
         "m-1",
         &[
             "nft",
@@ -182,38 +185,39 @@ fn local_bypass_takes_precedence_over_group_rule() {
         ],
     )
     .expect("rules");
-    let recording = rig.record().expect("capture");
-    let before = encrypted_packet_count(&rig, "m-1");
-    assert_eq!(rig.ping_all().expect("ping"), (2, 2));
-    assert_eq!(
-        encrypted_packet_count(&rig, "m-1"),
-        before,
-        "bypassed pings must not be encrypted"
-    );
-    let traffic = rig.start_traffic("m-1", "m-2", 200).expect("traffic");
-    Rig::wait_for("traffic", TIMEOUT, || {
-        Ok((traffic.received() > 50).then_some(()))
-    })
-    .expect("traffic");
-    assert_eq!(traffic.stop().expect("traffic").lost(), 0);
-    assert!(encrypted_packet_count(&rig, "m-1") >= before + 50);
-    let packets = recording.finish().expect("capture");
-    let (first, second) = (address(&rig, "m-1"), address(&rig, "m-2"));
-    let kinds: BTreeSet<(u8, bool)> = packets
-        .iter()
-        .filter(|packet| packet.is_between(first, second))
-        .map(|packet| (packet.protocol, packet.esp))
-        .collect();
-    assert_eq!(
-        kinds.into_iter().collect::<Vec<_>>(),
-        [(ICMP, false), (17, true)],
-        "pings unencrypted, everything else encrypted"
-    );
-    let counter = rig
-        .run("m-1", &["nft", "list", "counter", "ip", "second", "seen"])
-        .expect("counter");
-    assert!(
-        counter.contains("packets ") && !counter.contains("packets 0 "),
-        "bypassed packets must reach later netfilter hooks: {counter}"
-    );
+        let recording = rig.record().expect("capture");
+        let before = encrypted_packet_count(&rig, "m-1");
+        assert_eq!(rig.ping_all().expect("ping"), (2, 2));
+        assert_eq!(
+            encrypted_packet_count(&rig, "m-1"),
+            before,
+            "bypassed pings must not be encrypted"
+        );
+        let traffic = rig.start_traffic("m-1", "m-2", 200).expect("traffic");
+        Rig::wait_for("traffic", TIMEOUT, || {
+            Ok((traffic.received() > 50).then_some(()))
+        })
+        .expect("traffic");
+        assert_eq!(traffic.stop().expect("traffic").lost(), 0);
+        assert!(encrypted_packet_count(&rig, "m-1") >= before + 50);
+        let packets = recording.finish().expect("capture");
+        let (first, second) = (address(&rig, "m-1"), address(&rig, "m-2"));
+        let kinds: BTreeSet<(u8, bool)> = packets
+            .iter()
+            .filter(|packet| packet.is_between(first, second))
+            .map(|packet| (packet.protocol, packet.esp))
+            .collect();
+        assert_eq!(
+            kinds.into_iter().collect::<Vec<_>>(),
+            [(ICMP, false), (17, true)],
+            "pings unencrypted, everything else encrypted"
+        );
+        let counter = rig
+            .run("m-1", &["nft", "list", "counter", "ip", "second", "seen"])
+            .expect("counter");
+        assert!(
+            counter.contains("packets ") && !counter.contains("packets 0 "),
+            "bypassed packets must reach later netfilter hooks: {counter}"
+        );
+    }
 }

@@ -107,40 +107,6 @@ fn run_under_traffic(rig: &Rig, pairs: &[(&str, &str)], min_spis: usize, steps: 
 
 #[test]
 #[ignore = "needs root"]
-fn gdoi_and_gikev2_members_follow_rekeys_across_failover() {
-    let mut rig =
-        Rig::up_from_yaml(&yaml_from_guide("routers.md"), "pull-own", Some(3)).expect("lab");
-    for node in rig.lab.key_servers() {
-        let path = node.configuration.with_file_name("psk.yaml");
-        let mut keys = fs::read_to_string(&path).expect("the existing pre-shared keys");
-        for member in MEMBERS {
-            let (member_address, key_hex) = (address(&rig, member), hex::encode(DEFAULT_PSK));
-            let entry = format!(
-                "- identity: {{ type: Address, value: {member_address} }}\n  key: {key_hex}\n"
-            );
-            keys = format!("{}\n{entry}", keys.trim_end());
-        }
-        fs::write(&path, keys).expect("written");
-    }
-    join_with_gdoi(&mut rig, 200);
-    assert_eq!(group_status(&rig, "m-3")["protocol"], "G-IKEv2");
-    let pairs = [("m-1", "m-2"), ("m-2", "m-3"), ("m-3", "m-1")];
-    run_under_traffic(&rig, &pairs, 2, || {
-        let rekey = || rig.rekey_and_wait(&RekeyRequest::default());
-        rekey().expect("a rekey");
-        let (primary, _) = rig.primary().expect("a primary");
-        rig.kill(&primary).expect("killed");
-        rekey().expect("a rekey of the next primary");
-    });
-    for member in MEMBERS {
-        let group = group_status(&rig, member);
-        assert_eq!(group["registrations"], 1, "{group}");
-        assert!(group["rekeysAccepted"].as_u64() >= Some(2), "{group}");
-    }
-}
-
-#[test]
-#[ignore = "needs root"]
 fn member_registers_by_certificate_and_reports_unaccepted_key_server() {
     let mut rig =
         Rig::up_from_yaml(&yaml_from_guide("routers.md"), "pull-rsa", Some(2)).expect("lab");
@@ -234,43 +200,6 @@ fn start_third_party_key_server(rig: &Rig, node: &str, cipher: &str) -> GdoiPeer
 
 #[test]
 #[ignore = "needs root and python3-cryptography"]
-fn members_follow_multicast_rekeys_of_third_party_key_server() {
-    let mut rig =
-        Rig::up_from_yaml(&yaml_from_guide("routers.md"), "pull-theirs", Some(2)).expect("lab");
-    // Use the second key server's address, so that members have to fail over from the first.
-    let server = start_third_party_key_server(&rig, "ks-1", "gcm");
-    join_with_gdoi(&mut rig, 1234);
-    let next_key = || {
-        let before = rig.active_spi("m-1").expect("status");
-        let changed = || {
-            let now = rig.active_spi("m-1")?;
-            Ok((now != before && now == rig.active_spi("m-2")?).then_some(()))
-        };
-        Rig::wait_for("the next key", TIMEOUT, changed).expect("a rekey");
-    };
-    // The Python key server does not retransmit rekeys, so a member may miss one while joining the
-    // multicast group. Wait until both members agree on a key.
-    next_key();
-    run_under_traffic(&rig, &[("m-1", "m-2"), ("m-2", "m-1")], 5, || {
-        // The Python key server replaces the KEK before every third TEK, so five rekeys include a
-        // KEK change.
-        (0..5).for_each(|_| next_key());
-    });
-    for member in MEMBERS {
-        let group = group_status(&rig, member);
-        assert!(group["rekeysAccepted"].as_u64() >= Some(5), "{group}");
-        let log = rig.lab.node(member).expect("a member").log_tail(1000);
-        assert!(log.contains("new_rekey_sa=true"), "{log}");
-    }
-    let log = server.log();
-    assert!(
-        log.contains("acknowledgement: good") && !log.contains("BAD"),
-        "{log}"
-    );
-}
-
-#[test]
-#[ignore = "needs root and python3-cryptography"]
 fn traffic_is_dropped_if_third_party_policy_needs_unsupported_cipher() {
     let mut rig =
         Rig::up_from_yaml(&yaml_from_guide("routers.md"), "pull-cbc", Some(2)).expect("lab");
@@ -293,4 +222,79 @@ fn traffic_is_dropped_if_third_party_policy_needs_unsupported_cipher() {
         audit.has_passed_audit() && report.received == 0,
         "{report:?} {audit:?}"
     );
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn gdoi_and_gikev2_members_follow_rekeys_across_failover() {
+        let mut rig =
+            Rig::up_from_yaml(&yaml_from_guide("routers.md"), "pull-own", Some(3)).expect("lab");
+        for node in rig.lab.key_servers() {
+            let path = node.configuration.with_file_name("psk.yaml");
+            let mut keys = fs::read_to_string(&path).expect("the existing pre-shared keys");
+            for member in MEMBERS {
+                let (member_address, key_hex) = (address(&rig, member), hex::encode(DEFAULT_PSK));
+                let entry = format!(
+                    "- identity: {{ type: Address, value: {member_address} }}\n  key: {key_hex}\n"
+                );
+                keys = format!("{}\n{entry}", keys.trim_end());
+            }
+            fs::write(&path, keys).expect("written");
+        }
+        join_with_gdoi(&mut rig, 200);
+        assert_eq!(group_status(&rig, "m-3")["protocol"], "G-IKEv2");
+        let pairs = [("m-1", "m-2"), ("m-2", "m-3"), ("m-3", "m-1")];
+        run_under_traffic(&rig, &pairs, 2, || {
+            let rekey = || rig.rekey_and_wait(&RekeyRequest::default());
+            rekey().expect("a rekey");
+            let (primary, _) = rig.primary().expect("a primary");
+            rig.kill(&primary).expect("killed");
+            rekey().expect("a rekey of the next primary");
+        });
+        for member in MEMBERS {
+            let group = group_status(&rig, member);
+            assert_eq!(group["registrations"], 1, "{group}");
+            assert!(group["rekeysAccepted"].as_u64() >= Some(2), "{group}");
+        }
+    }
+
+    #[test]
+    #[ignore = "needs root and python3-cryptography"]
+    fn members_follow_multicast_rekeys_of_third_party_key_server() {
+        let mut rig =
+            Rig::up_from_yaml(&yaml_from_guide("routers.md"), "pull-theirs", Some(2)).expect("lab");
+        // Use the second key server's address, so that members have to fail over from the first.
+        let server = start_third_party_key_server(&rig, "ks-1", "gcm");
+        join_with_gdoi(&mut rig, 1234);
+        let next_key = || {
+            let before = rig.active_spi("m-1").expect("status");
+            let changed = || {
+                let now = rig.active_spi("m-1")?;
+                Ok((now != before && now == rig.active_spi("m-2")?).then_some(()))
+            };
+            Rig::wait_for("the next key", TIMEOUT, changed).expect("a rekey");
+        };
+        // The Python key server does not retransmit rekeys, so a member may miss one while joining the
+        // multicast group. Wait until both members agree on a key.
+        next_key();
+        run_under_traffic(&rig, &[("m-1", "m-2"), ("m-2", "m-1")], 5, || {
+            // The Python key server replaces the KEK before every third TEK, so five rekeys include a
+            // KEK change.
+            (0..5).for_each(|_| next_key());
+        });
+        for member in MEMBERS {
+            let group = group_status(&rig, member);
+            assert!(group["rekeysAccepted"].as_u64() >= Some(5), "{group}");
+            let log = rig.lab.node(member).expect("a member").log_tail(1000);
+            assert!(log.contains("new_rekey_sa=true"), "{log}");
+        }
+        let log = server.log();
+        assert!(
+            log.contains("acknowledgement: good") && !log.contains("BAD"),
+            "{log}"
+        );
+    }
 }

@@ -16,59 +16,6 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
 #[ignore = "needs root"]
-fn partitioned_primary_steps_down_and_rejoins_as_secondary() {
-    let mut rig = Rig::up(&example_path("quickstart.yaml"), "cutprimary", Some(2)).expect("lab");
-    let registrations = rig.registrations().expect("status");
-    let watch = rig.start_audit().expect("capture");
-    let traffic = rig.start_traffic("m-1", "m-2", 2_000).expect("traffic");
-    let (old, before) = rig.primary().expect("primary");
-
-    network::add_partition(rig.lab.lab_name(), PartitionScope::Node(&old)).expect("cut");
-    let (new, _) = Rig::wait_for("another primary", TIMEOUT, || {
-        let (name, group) = rig.primary()?;
-        Ok((name != old).then_some((name, group)))
-    })
-    .expect("fail-over");
-    // The remaining key servers can rekey without the partitioned key server.
-    rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
-
-    rig.heal(&old).expect("heal");
-    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
-    let node = rig.lab.node(&old).expect("node").clone();
-    Rig::wait_for("the old primary to follow", TIMEOUT, || {
-        let status = admin.fetch_status(&node)?;
-        let (leader, group) = rig.primary()?;
-        let in_sync = status
-            .groups
-            .iter()
-            .any(|local_group| local_group.generation == group.generation);
-        // If the old primary leads again, the final assertion decides whether that is acceptable.
-        let follows = status.role == ServerRole::Secondary || leader == old;
-        Ok((in_sync && follows).then_some(()))
-    })
-    .expect("the old primary catches up");
-    let (final_primary, after) = rig.primary().expect("primary");
-    assert!(after.generation > before.generation);
-
-    let report = traffic.stop().expect("traffic");
-    let audit = watch.finish().expect("capture");
-    // A gap in the traffic shows that the machine stalled, which can cause an extra election. The
-    // election timeout is 500 ms, and the heartbeat interval is 150 ms.
-    let machine_stalled = report.max_gap > Duration::from_millis(300);
-    // The election winner transfers leadership if the third key server has a higher priority.
-    let priority = |name: &str| rig.lab.node(name).expect("node").priority;
-    let handed_over = final_primary != old && priority(&final_primary) > priority(&new);
-    assert!(
-        final_primary == new || handed_over || machine_stalled,
-        "a returning key server must not displace the primary: {final_primary} leads after {new}, {report:?}"
-    );
-    assert_eq!(report.lost(), 0, "{report:?}");
-    assert!(audit.has_passed_audit(), "{audit:?}");
-    assert_eq!(rig.registrations().expect("status"), registrations);
-}
-
-#[test]
-#[ignore = "needs root"]
 fn key_server_without_quorum_creates_no_keys() {
     let mut rig = Rig::up(&example_path("quickstart.yaml"), "minority", Some(2)).expect("lab");
     let (primary, before) = rig.primary().expect("primary");
@@ -193,4 +140,62 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
     let audit = watch.finish().expect("capture");
     assert!(audit.has_passed_audit(), "{audit:?}");
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn partitioned_primary_steps_down_and_rejoins_as_secondary() {
+        let mut rig =
+            Rig::up(&example_path("quickstart.yaml"), "cutprimary", Some(2)).expect("lab");
+        let registrations = rig.registrations().expect("status");
+        let watch = rig.start_audit().expect("capture");
+        let traffic = rig.start_traffic("m-1", "m-2", 2_000).expect("traffic");
+        let (old, before) = rig.primary().expect("primary");
+
+        network::add_partition(rig.lab.lab_name(), PartitionScope::Node(&old)).expect("cut");
+        let (new, _) = Rig::wait_for("another primary", TIMEOUT, || {
+            let (name, group) = rig.primary()?;
+            Ok((name != old).then_some((name, group)))
+        })
+        .expect("fail-over");
+        // The remaining key servers can rekey without the partitioned key server.
+        rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
+
+        rig.heal(&old).expect("heal");
+        let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
+        let node = rig.lab.node(&old).expect("node").clone();
+        Rig::wait_for("the old primary to follow", TIMEOUT, || {
+            let status = admin.fetch_status(&node)?;
+            let (leader, group) = rig.primary()?;
+            let in_sync = status
+                .groups
+                .iter()
+                .any(|local_group| local_group.generation == group.generation);
+            // If the old primary leads again, the final assertion decides whether that is acceptable.
+            let follows = status.role == ServerRole::Secondary || leader == old;
+            Ok((in_sync && follows).then_some(()))
+        })
+        .expect("the old primary catches up");
+        let (final_primary, after) = rig.primary().expect("primary");
+        assert!(after.generation > before.generation);
+
+        let report = traffic.stop().expect("traffic");
+        let audit = watch.finish().expect("capture");
+        // A gap in the traffic shows that the machine stalled, which can cause an extra election. The
+        // election timeout is 500 ms, and the heartbeat interval is 150 ms.
+        let machine_stalled = report.max_gap > Duration::from_millis(300);
+        // The election winner transfers leadership if the third key server has a higher priority.
+        let priority = |name: &str| rig.lab.node(name).expect("node").priority;
+        let handed_over = final_primary != old && priority(&final_primary) > priority(&new);
+        assert!(
+            final_primary == new || handed_over || machine_stalled,
+            "a returning key server must not displace the primary: {final_primary} leads after {new}, {report:?}"
+        );
+        assert_eq!(report.lost(), 0, "{report:?}");
+        assert!(audit.has_passed_audit(), "{audit:?}");
+        assert_eq!(rig.registrations().expect("status"), registrations);
+    }
 }

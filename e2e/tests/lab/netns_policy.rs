@@ -72,65 +72,69 @@ fn wait_for_actions(rig: &Rig, expected: &[&str]) {
     }
 }
 
-#[test]
-#[ignore = "needs root"]
-fn flow_moves_from_plaintext_through_two_sas_and_back_without_loss() {
-    let text = with_members(&icmp_only_resources(), &[("branch", 2, "")]);
-    let rig = Rig::up_from_yaml(&text, "policy", None).expect("lab");
-    let registrations = rig.registrations().expect("status");
-    let first = rig.lab.groups[0].policy.clone();
-    assert_eq!(first.security_associations[0].rules[0].protocol, Some(ICMP));
-    wait_for_actions(&rig, &["encrypt"]);
+mod alone {
+    use super::*;
 
-    let recording = rig.record().expect("capture");
-    let traffic = rig
-        .start_traffic("m-1", "m-2", PACKETS_PER_SECOND)
-        .expect("traffic");
-    let wait_for_packets = |count: u64| {
-        let until = traffic.received() + count;
-        Rig::wait_for("traffic", TIMEOUT, || {
-            Ok((traffic.received() >= until).then_some(()))
-        })
-        .expect("traffic");
-    };
-    wait_for_packets(100);
-    let mut second = first.clone();
-    let all = udp_association(&first, "datagrams", 50, None);
-    second.security_associations.insert(0, all);
-    put_policy(&rig, &second);
-    wait_for_actions(&rig, &["encrypt", "encrypt"]);
-    wait_for_packets(100);
-    let mut third = second.clone();
-    let one_port = udp_association(&first, "one-port", 10, Some(20_000));
-    third.security_associations.insert(0, one_port);
-    put_policy(&rig, &third);
-    wait_for_actions(&rig, &["encrypt", "encrypt", "encrypt"]);
-    wait_for_packets(100);
-    put_policy(&rig, &first);
-    wait_for_actions(&rig, &["encrypt"]);
-    // Packets already queued in the data path are still encrypted and may leave after the first
-    // plaintext packets, so keep sending.
-    wait_for_packets(PACKETS_PER_SECOND.into());
+    #[test]
+    #[ignore = "needs root"]
+    fn flow_moves_from_plaintext_through_two_sas_and_back_without_loss() {
+        let text = with_members(&icmp_only_resources(), &[("branch", 2, "")]);
+        let rig = Rig::up_from_yaml(&text, "policy", None).expect("lab");
+        let registrations = rig.registrations().expect("status");
+        let first = rig.lab.groups[0].policy.clone();
+        assert_eq!(first.security_associations[0].rules[0].protocol, Some(ICMP));
+        wait_for_actions(&rig, &["encrypt"]);
 
-    let report = traffic.stop().expect("traffic");
-    let packets = recording.finish().expect("capture");
-    for name in ["m-1", "m-2"] {
-        let state = rig.member_status(name).expect("status");
-        println!("{name}: {} {}", state["drops"], state["guard"]["drops"]);
+        let recording = rig.record().expect("capture");
+        let traffic = rig
+            .start_traffic("m-1", "m-2", PACKETS_PER_SECOND)
+            .expect("traffic");
+        let wait_for_packets = |count: u64| {
+            let until = traffic.received() + count;
+            Rig::wait_for("traffic", TIMEOUT, || {
+                Ok((traffic.received() >= until).then_some(()))
+            })
+            .expect("traffic");
+        };
+        wait_for_packets(100);
+        let mut second = first.clone();
+        let all = udp_association(&first, "datagrams", 50, None);
+        second.security_associations.insert(0, all);
+        put_policy(&rig, &second);
+        wait_for_actions(&rig, &["encrypt", "encrypt"]);
+        wait_for_packets(100);
+        let mut third = second.clone();
+        let one_port = udp_association(&first, "one-port", 10, Some(20_000));
+        third.security_associations.insert(0, one_port);
+        put_policy(&rig, &third);
+        wait_for_actions(&rig, &["encrypt", "encrypt", "encrypt"]);
+        wait_for_packets(100);
+        put_policy(&rig, &first);
+        wait_for_actions(&rig, &["encrypt"]);
+        // Packets already queued in the data path are still encrypted and may leave after the first
+        // plaintext packets, so keep sending.
+        wait_for_packets(PACKETS_PER_SECOND.into());
+
+        let report = traffic.stop().expect("traffic");
+        let packets = recording.finish().expect("capture");
+        for name in ["m-1", "m-2"] {
+            let state = rig.member_status(name).expect("status");
+            println!("{name}: {} {}", state["drops"], state["guard"]["drops"]);
+        }
+        assert_eq!(report.lost(), 0, "{report:?}");
+        assert_eq!(rig.registrations().expect("status"), registrations);
+        let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4.into();
+        let (source, destination) = (address("m-1"), address("m-2"));
+        let esp_flags: Vec<bool> = packets
+            .iter()
+            .filter(|packet| packet.is_between(source, destination))
+            .map(|packet| packet.esp)
+            .collect();
+        let encrypted = esp_flags.iter().filter(|esp| **esp).count();
+        assert!(encrypted >= 200, "{encrypted} of {}", esp_flags.len());
+        assert_eq!(
+            (esp_flags.first(), esp_flags.last()),
+            (Some(&false), Some(&false))
+        );
     }
-    assert_eq!(report.lost(), 0, "{report:?}");
-    assert_eq!(rig.registrations().expect("status"), registrations);
-    let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4.into();
-    let (source, destination) = (address("m-1"), address("m-2"));
-    let esp_flags: Vec<bool> = packets
-        .iter()
-        .filter(|packet| packet.is_between(source, destination))
-        .map(|packet| packet.esp)
-        .collect();
-    let encrypted = esp_flags.iter().filter(|esp| **esp).count();
-    assert!(encrypted >= 200, "{encrypted} of {}", esp_flags.len());
-    assert_eq!(
-        (esp_flags.first(), esp_flags.last()),
-        (Some(&false), Some(&false))
-    );
 }

@@ -84,38 +84,6 @@ fn assert_still_evicted(rig: &mut Rig) {
 
 #[test]
 #[ignore = "needs root"]
-fn old_snapshots_of_all_key_servers_repeat_no_nonce_and_lose_no_packet() {
-    let mut rig = Rig::up(&example_path("quickstart.yaml"), "restore-all", Some(4)).expect("lab");
-    let snapshots = snapshot(&mut rig, &KEY_SERVERS);
-    let watch = rig.start_audit().expect("capture");
-    // `m-1` gets a new Sender-ID here, which the snapshots do not contain.
-    restart_member(&mut rig, "m-1");
-    assert_eq!(rig.ping_all().expect("ping"), (12, 12));
-    let before = rig.active_spi("m-1").expect("status");
-    let streams = [("m-1", "m-3"), ("m-3", "m-4"), ("m-4", "m-1")];
-    let streams = streams.map(|(from, to)| rig.start_traffic(from, to, 200).expect("traffic"));
-
-    rig.kill_key_servers().expect("killed");
-    restore(&mut rig, &snapshots, &KEY_SERVERS);
-    restart_member(&mut rig, "m-2");
-    let pinged = rig.ping_all().expect("ping");
-    let reports = streams.map(|stream| stream.stop().expect("traffic"));
-    let audit = watch.finish().expect("capture");
-    println!("{audit:?}\n{reports:?}");
-    assert!(
-        audit.has_passed_audit() && audit.esp_in_udp > 0,
-        "{audit:?}"
-    );
-    assert_eq!(pinged, (12, 12));
-    assert!(
-        reports.iter().all(|it| it.sent > 0 && it.lost() == 0),
-        "{reports:?}"
-    );
-    assert_ne!(rig.active_spi("m-1").expect("status"), before);
-}
-
-#[test]
-#[ignore = "needs root"]
 fn an_eviction_survives_old_snapshots_of_two_key_servers() {
     let mut rig = Rig::up(&example_path("quickstart.yaml"), "restore-two", Some(3)).expect("lab");
     let restored = ["ks-0", "ks-1"];
@@ -167,56 +135,93 @@ fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
     assert!(audit.has_passed_audit(), "{audit:?}");
 }
 
-#[test]
-#[ignore = "needs root"]
-fn recovery_from_one_key_server_repeats_no_nonce_and_loses_no_packet() {
-    let mut rig = Rig::up(&example_path("quickstart.yaml"), "recover", Some(3)).expect("lab");
-    let watch = rig.start_audit().expect("capture");
-    rig.evict("m-3").expect("evicted");
-    assert_cut_off(&rig, "m-3");
-    let before = rig.active_spi("m-1").expect("status");
-    let streams = [("m-1", "m-2"), ("m-2", "m-1")]
-        .map(|(from, to)| rig.start_traffic(from, to, 200).expect("traffic"));
-    for name in ["ks-1", "ks-2"] {
-        rig.kill(name).expect("killed");
-        std::fs::remove_dir_all(volume_path(&rig, name)).expect("removed");
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn old_snapshots_of_all_key_servers_repeat_no_nonce_and_lose_no_packet() {
+        let mut rig =
+            Rig::up(&example_path("quickstart.yaml"), "restore-all", Some(4)).expect("lab");
+        let snapshots = snapshot(&mut rig, &KEY_SERVERS);
+        let watch = rig.start_audit().expect("capture");
+        // `m-1` gets a new Sender-ID here, which the snapshots do not contain.
+        restart_member(&mut rig, "m-1");
+        assert_eq!(rig.ping_all().expect("ping"), (12, 12));
+        let before = rig.active_spi("m-1").expect("status");
+        let streams = [("m-1", "m-3"), ("m-3", "m-4"), ("m-4", "m-1")];
+        let streams = streams.map(|(from, to)| rig.start_traffic(from, to, 200).expect("traffic"));
+
+        rig.kill_key_servers().expect("killed");
+        restore(&mut rig, &snapshots, &KEY_SERVERS);
+        restart_member(&mut rig, "m-2");
+        let pinged = rig.ping_all().expect("ping");
+        let reports = streams.map(|stream| stream.stop().expect("traffic"));
+        let audit = watch.finish().expect("capture");
+        println!("{audit:?}\n{reports:?}");
+        assert!(
+            audit.has_passed_audit() && audit.esp_in_udp > 0,
+            "{audit:?}"
+        );
+        assert_eq!(pinged, (12, 12));
+        assert!(
+            reports.iter().all(|it| it.sent > 0 && it.lost() == 0),
+            "{reports:?}"
+        );
+        assert_ne!(rig.active_spi("m-1").expect("status"), before);
     }
-    for name in ["ks-1", "ks-2"] {
-        rig.start(name).expect("started");
-    }
-    let log = &rig.lab.node("ks-0").expect("node").log;
-    Rig::wait_for("the survivor to report the loss", TIMEOUT, || {
-        Ok(std::fs::read_to_string(log)?
-            .contains("majority_lost")
-            .then_some(()))
-    })
-    .expect("reported");
-    // The client contacts ks-0 first.
-    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("admin");
-    admin
-        .call_primary_key_server(&rig.lab, &rig.group(), async |client| {
-            client.recover(&RecoverRequest::default()).await
+
+    #[test]
+    #[ignore = "needs root"]
+    fn recovery_from_one_key_server_repeats_no_nonce_and_loses_no_packet() {
+        let mut rig = Rig::up(&example_path("quickstart.yaml"), "recover", Some(3)).expect("lab");
+        let watch = rig.start_audit().expect("capture");
+        rig.evict("m-3").expect("evicted");
+        assert_cut_off(&rig, "m-3");
+        let before = rig.active_spi("m-1").expect("status");
+        let streams = [("m-1", "m-2"), ("m-2", "m-1")]
+            .map(|(from, to)| rig.start_traffic(from, to, 200).expect("traffic"));
+        for name in ["ks-1", "ks-2"] {
+            rig.kill(name).expect("killed");
+            std::fs::remove_dir_all(volume_path(&rig, name)).expect("removed");
+        }
+        for name in ["ks-1", "ks-2"] {
+            rig.start(name).expect("started");
+        }
+        let log = &rig.lab.node("ks-0").expect("node").log;
+        Rig::wait_for("the survivor to report the loss", TIMEOUT, || {
+            Ok(std::fs::read_to_string(log)?
+                .contains("majority_lost")
+                .then_some(()))
         })
-        .expect("accepted");
-    for name in KEY_SERVERS {
-        rig.heal(name).expect("serving");
+        .expect("reported");
+        // The client contacts ks-0 first.
+        let admin = LabAdminClient::new(rig.lab.lab_name()).expect("admin");
+        admin
+            .call_primary_key_server(&rig.lab, &rig.group(), async |client| {
+                client.recover(&RecoverRequest::default()).await
+            })
+            .expect("accepted");
+        for name in KEY_SERVERS {
+            rig.heal(name).expect("serving");
+        }
+        for member in ["m-1", "m-2"] {
+            Rig::wait_for("new keys", 2 * TIMEOUT, || {
+                Ok((rig.active_spi(member)? != before).then_some(()))
+            })
+            .expect("replaced");
+        }
+        assert_still_evicted(&mut rig);
+        let reports = streams.map(|stream| stream.stop().expect("traffic"));
+        let audit = watch.finish().expect("capture");
+        println!("{audit:?}\n{reports:?}");
+        assert!(
+            audit.has_passed_audit() && audit.esp_in_udp > 0,
+            "{audit:?}"
+        );
+        assert!(
+            reports.iter().all(|it| it.sent > 0 && it.lost() == 0),
+            "{reports:?}"
+        );
     }
-    for member in ["m-1", "m-2"] {
-        Rig::wait_for("new keys", 2 * TIMEOUT, || {
-            Ok((rig.active_spi(member)? != before).then_some(()))
-        })
-        .expect("replaced");
-    }
-    assert_still_evicted(&mut rig);
-    let reports = streams.map(|stream| stream.stop().expect("traffic"));
-    let audit = watch.finish().expect("capture");
-    println!("{audit:?}\n{reports:?}");
-    assert!(
-        audit.has_passed_audit() && audit.esp_in_udp > 0,
-        "{audit:?}"
-    );
-    assert!(
-        reports.iter().all(|it| it.sent > 0 && it.lost() == 0),
-        "{reports:?}"
-    );
 }

@@ -72,66 +72,6 @@ fn convert_to_site_host(rig: &mut Rig, host: &str, members: &[&str]) {
     }
 }
 
-// GET VPN rows 3, 6
-#[test]
-#[ignore = "needs root"]
-fn site_traffic_fails_over_to_second_gateway_without_reregistration() {
-    let mut rig = Rig::up(&example_path("quickstart.yaml"), "sites", Some(4)).expect("lab");
-    convert_to_site_host(&mut rig, "m-4", &["m-1", "m-2"]);
-    let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
-    let (first, second, host) = (address("m-1"), address("m-2"), address("m-4"));
-    run(&rig, "core", &format!("ip route add {host}/32 via {first}"));
-    let registrations =
-        |name: &str| rig.member_status(name).expect("status")["groups"][0]["registrations"].clone();
-    let before = ["m-1", "m-2", "m-3"].map(registrations);
-    let received =
-        |name: &str| rig.member_status(name).expect("status")["packets"]["received"].as_u64();
-    // The packet counters lag slightly behind forwarding, so poll.
-    let wait_for_count = |name: &str, count: u64| {
-        Rig::wait_for(
-            &format!("{name} to count the forwarded packets"),
-            TIMEOUT,
-            || Ok((received(name) >= Some(count)).then_some(())),
-        )
-        .expect("counted");
-    };
-    let watch = rig.start_audit().expect("capture");
-    let traffic = rig.start_traffic("m-3", "m-4", 1_000).expect("traffic");
-    Rig::wait_for("traffic through the first gateway", TIMEOUT, || {
-        Ok((traffic.received() > 500).then_some(()))
-    })
-    .expect("traffic");
-    wait_for_count("m-1", 500);
-    assert_eq!(received("m-2"), Some(0));
-    // Take down the first gateway's uplink, and reroute through the second gateway.
-    let link_down_at = Instant::now();
-    run(&rig, "core", "ip link set m-1 down");
-    run(
-        &rig,
-        "core",
-        &format!("ip route replace {host}/32 via {second}"),
-    );
-    let converged = link_down_at.elapsed();
-    let received_before = traffic.received();
-    Rig::wait_for("traffic through the second gateway", TIMEOUT, || {
-        Ok((traffic.received() > received_before + 1_000).then_some(()))
-    })
-    .expect("traffic");
-    wait_for_count("m-2", 1_000);
-    let report = traffic.stop().expect("traffic");
-    let audit = watch.finish().expect("capture");
-    println!("{report:?} {audit:?}");
-    // The traffic rate is one packet per millisecond.
-    let sent_during_outage = u64::try_from(converged.as_millis()).expect("a short time");
-    assert!(
-        report.lost() < sent_during_outage + 500,
-        "only packets in flight or sent during the outage may be lost: {converged:?}, {report:?}"
-    );
-    assert!(audit.has_passed_audit(), "{audit:?}");
-    let after = ["m-1", "m-2", "m-3"].map(registrations);
-    assert_eq!(after, before, "no member should have registered again");
-}
-
 /// Pings the member `m-2` from the host `m-4`, whose packets are source-NATed before they reach the
 /// gateway `m-1`. Returns the captured packets and the status of `m-1`.
 fn ping_through_snat(
@@ -323,4 +263,69 @@ fn only_configured_interfaces_encrypt() {
             .iter()
             .all(|packet| !packet.esp && packet.protocol == 1)
     );
+}
+
+mod alone {
+    use super::*;
+
+    // GET VPN rows 3, 6
+    #[test]
+    #[ignore = "needs root"]
+    fn site_traffic_fails_over_to_second_gateway_without_reregistration() {
+        let mut rig = Rig::up(&example_path("quickstart.yaml"), "sites", Some(4)).expect("lab");
+        convert_to_site_host(&mut rig, "m-4", &["m-1", "m-2"]);
+        let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
+        let (first, second, host) = (address("m-1"), address("m-2"), address("m-4"));
+        run(&rig, "core", &format!("ip route add {host}/32 via {first}"));
+        let registrations = |name: &str| {
+            rig.member_status(name).expect("status")["groups"][0]["registrations"].clone()
+        };
+        let before = ["m-1", "m-2", "m-3"].map(registrations);
+        let received =
+            |name: &str| rig.member_status(name).expect("status")["packets"]["received"].as_u64();
+        // The packet counters lag slightly behind forwarding, so poll.
+        let wait_for_count = |name: &str, count: u64| {
+            Rig::wait_for(
+                &format!("{name} to count the forwarded packets"),
+                TIMEOUT,
+                || Ok((received(name) >= Some(count)).then_some(())),
+            )
+            .expect("counted");
+        };
+        let watch = rig.start_audit().expect("capture");
+        let traffic = rig.start_traffic("m-3", "m-4", 1_000).expect("traffic");
+        Rig::wait_for("traffic through the first gateway", TIMEOUT, || {
+            Ok((traffic.received() > 500).then_some(()))
+        })
+        .expect("traffic");
+        wait_for_count("m-1", 500);
+        assert_eq!(received("m-2"), Some(0));
+        // Take down the first gateway's uplink, and reroute through the second gateway.
+        let link_down_at = Instant::now();
+        run(&rig, "core", "ip link set m-1 down");
+        run(
+            &rig,
+            "core",
+            &format!("ip route replace {host}/32 via {second}"),
+        );
+        let converged = link_down_at.elapsed();
+        let received_before = traffic.received();
+        Rig::wait_for("traffic through the second gateway", TIMEOUT, || {
+            Ok((traffic.received() > received_before + 1_000).then_some(()))
+        })
+        .expect("traffic");
+        wait_for_count("m-2", 1_000);
+        let report = traffic.stop().expect("traffic");
+        let audit = watch.finish().expect("capture");
+        println!("{report:?} {audit:?}");
+        // The traffic rate is one packet per millisecond.
+        let sent_during_outage = u64::try_from(converged.as_millis()).expect("a short time");
+        assert!(
+            report.lost() < sent_during_outage + 500,
+            "only packets in flight or sent during the outage may be lost: {converged:?}, {report:?}"
+        );
+        assert!(audit.has_passed_audit(), "{audit:?}");
+        let after = ["m-1", "m-2", "m-3"].map(registrations);
+        assert_eq!(after, before, "no member should have registered again");
+    }
 }

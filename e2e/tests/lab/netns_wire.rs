@@ -184,51 +184,6 @@ fn only_rekeys_and_streams_are_multicast() {
     );
 }
 
-#[test]
-#[ignore = "needs root"]
-fn in_a_network_without_multicast_every_member_gets_a_copy_by_unicast() {
-    let rig = Rig::up(
-        &example_path("multicast-over-unicast.yaml"),
-        "wirecopy",
-        None,
-    )
-    .expect("lab");
-    let recording = rig.record().expect("capture");
-    let group = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
-    let streams = ["m-2", "m-3"].map(|to| {
-        rig.start_multicast("m-1", to, group, 200)
-            .expect("a stream with a listener")
-    });
-    Rig::wait_for("multicast to arrive everywhere", TIMEOUT, || {
-        let all = streams.iter().all(|stream| stream.received() > 200);
-        Ok(all.then_some(()))
-    })
-    .expect("multicast");
-    let missed = streams.each_ref().map(Traffic::missing);
-    rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
-    for (stream, missed) in streams.into_iter().zip(missed) {
-        let report = stream.stop().expect("traffic");
-        println!("{report:?}, {missed} before it joined");
-        assert!(
-            report.lost() <= missed,
-            "{missed} missed before joining, {report:?}"
-        );
-    }
-    let captured = recording.finish().expect("capture");
-    let members = node_addresses(&rig, true);
-    let esp: Vec<&CapturedPacket> = captured.iter().filter(|packet| packet.esp).collect();
-    for receiver in ["m-2", "m-3"] {
-        let address = IpAddr::V4(rig.lab.node(receiver).expect("node").addresses.ipv4);
-        let copies = esp.iter().filter(|packet| packet.destination == address);
-        assert!(copies.count() > 200, "{receiver}");
-    }
-    assert!(
-        esp.iter()
-            .all(|packet| members.contains(&packet.destination)),
-        "an encrypted packet went to a multicast address"
-    );
-}
-
 // GET VPN row 35
 #[test]
 #[ignore = "needs root"]
@@ -329,16 +284,6 @@ fn members_contact_first_key_server_regardless_of_primary() {
     }
 }
 
-// GET VPN row 67
-#[test]
-#[ignore = "needs root"]
-fn in_idle_group_only_primary_sends_raft_requests() {
-    let rig = Rig::up(&example_path("quickstart.yaml"), "wireidle", Some(2)).expect("lab");
-    // Retry, because secondaries miss heartbeats and contact each other if the machine stalls.
-    Rig::wait_for("an idle period", TIMEOUT, || check_idle_raft_traffic(&rig))
-        .expect("only the primary sends Raft requests");
-}
-
 /// Captures Raft traffic for three seconds. Fails unless the primary sends all requests and
 /// contacts each secondary at least five times.
 fn check_idle_raft_traffic(rig: &Rig) -> anyhow::Result<Option<()>> {
@@ -377,4 +322,63 @@ fn check_idle_raft_traffic(rig: &Rig) -> anyhow::Result<Option<()>> {
         );
     }
     Ok(Some(()))
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn in_a_network_without_multicast_every_member_gets_a_copy_by_unicast() {
+        let rig = Rig::up(
+            &example_path("multicast-over-unicast.yaml"),
+            "wirecopy",
+            None,
+        )
+        .expect("lab");
+        let recording = rig.record().expect("capture");
+        let group = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
+        let streams = ["m-2", "m-3"].map(|to| {
+            rig.start_multicast("m-1", to, group, 200)
+                .expect("a stream with a listener")
+        });
+        Rig::wait_for("multicast to arrive everywhere", TIMEOUT, || {
+            let all = streams.iter().all(|stream| stream.received() > 200);
+            Ok(all.then_some(()))
+        })
+        .expect("multicast");
+        let missed = streams.each_ref().map(Traffic::missing);
+        rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
+        for (stream, missed) in streams.into_iter().zip(missed) {
+            let report = stream.stop().expect("traffic");
+            println!("{report:?}, {missed} before it joined");
+            assert!(
+                report.lost() <= missed,
+                "{missed} missed before joining, {report:?}"
+            );
+        }
+        let captured = recording.finish().expect("capture");
+        let members = node_addresses(&rig, true);
+        let esp: Vec<&CapturedPacket> = captured.iter().filter(|packet| packet.esp).collect();
+        for receiver in ["m-2", "m-3"] {
+            let address = IpAddr::V4(rig.lab.node(receiver).expect("node").addresses.ipv4);
+            let copies = esp.iter().filter(|packet| packet.destination == address);
+            assert!(copies.count() > 200, "{receiver}");
+        }
+        assert!(
+            esp.iter()
+                .all(|packet| members.contains(&packet.destination)),
+            "an encrypted packet went to a multicast address"
+        );
+    }
+
+    // GET VPN row 67
+    #[test]
+    #[ignore = "needs root"]
+    fn in_idle_group_only_primary_sends_raft_requests() {
+        let rig = Rig::up(&example_path("quickstart.yaml"), "wireidle", Some(2)).expect("lab");
+        // Retry, because secondaries miss heartbeats and contact each other if the machine stalls.
+        Rig::wait_for("an idle period", TIMEOUT, || check_idle_raft_traffic(&rig))
+            .expect("only the primary sends Raft requests");
+    }
 }

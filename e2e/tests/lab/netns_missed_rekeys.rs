@@ -35,67 +35,6 @@ fn multicast_sources(rig: &Rig, member: &str, multicast_address: Ipv4Addr) -> BT
     table.lines().filter_map(source).collect()
 }
 
-// GET VPN rows 40, 92, 98
-#[test]
-#[ignore = "needs root"]
-fn member_without_multicast_reregisters_before_key_expiry_without_loss() {
-    // The scaled key lifetime is 3600 s * 0.012 = 43.2 s. The member then registers at least about
-    // two seconds before its peers switch to a key that it lacks, which leaves time for an
-    // election.
-    let rig = Rig::up_scaled("multicast.yaml", "deaf", None, "0.012").expect("lab");
-    rig.run(
-        "m-2",
-        &[
-            "nft",
-            "table ip deaf { chain in { type filter hook prerouting priority -300; ip daddr 239.192.0.1 drop; }; }",
-        ],
-    )
-    .expect("rules");
-    let registrations = |name: &str| group_counter(&rig, name, "registrations");
-    let before: Vec<u64> = ["m-1", "m-2", "m-3"]
-        .iter()
-        .map(|name| registrations(name))
-        .collect();
-    let rekeys = group_counter(&rig, "m-2", "rekeysAccepted");
-    let watch = rig.start_audit().expect("capture");
-    let traffic = rig.start_traffic("m-1", "m-2", 500).expect("traffic");
-    Rig::wait_for(
-        "the member without multicast to register again, twice",
-        TIMEOUT,
-        || Ok((registrations("m-2") >= before[1] + 2).then_some(())),
-    )
-    .expect("registration");
-    let report = traffic.stop().expect("traffic");
-    let audit = watch.finish().expect("capture");
-    assert_eq!(report.lost(), 0, "{report:?}");
-    assert!(audit.has_passed_audit(), "{audit:?}");
-    assert_eq!(
-        group_counter(&rig, "m-2", "rekeysAccepted"),
-        rekeys,
-        "m-2 must not receive any rekey"
-    );
-    // The example has `sources: KeyServers`.
-    let key_servers: BTreeSet<Ipv4Addr> = rig
-        .lab
-        .key_servers()
-        .map(|node| node.addresses.ipv4)
-        .collect();
-    let address = Ipv4Addr::new(239, 192, 0, 1);
-    for (name, before) in [("m-1", before[0]), ("m-3", before[2])] {
-        assert_eq!(
-            registrations(name),
-            before,
-            "{name} must get its keys by multicast without registering again"
-        );
-        assert!(group_counter(&rig, name, "rekeysAccepted") >= 2, "{name}");
-        assert_eq!(
-            multicast_sources(&rig, name, address),
-            key_servers,
-            "{name}"
-        );
-    }
-}
-
 // GET VPN row 41
 #[test]
 #[ignore = "needs root"]
@@ -159,4 +98,69 @@ fn member_reregisters_after_address_change() {
     })
     .expect("registered");
     assert_eq!(rig.ping_all().expect("ping"), (2, 2));
+}
+
+mod alone {
+    use super::*;
+
+    // GET VPN rows 40, 92, 98
+    #[test]
+    #[ignore = "needs root"]
+    fn member_without_multicast_reregisters_before_key_expiry_without_loss() {
+        // The scaled key lifetime is 3600 s * 0.012 = 43.2 s. The member then registers at least about
+        // two seconds before its peers switch to a key that it lacks, which leaves time for an
+        // election.
+        let rig = Rig::up_scaled("multicast.yaml", "deaf", None, "0.012").expect("lab");
+        rig.run(
+        "m-2",
+        &[
+            "nft",
+            "table ip deaf { chain in { type filter hook prerouting priority -300; ip daddr 239.192.0.1 drop; }; }",
+        ],
+    )
+    .expect("rules");
+        let registrations = |name: &str| group_counter(&rig, name, "registrations");
+        let before: Vec<u64> = ["m-1", "m-2", "m-3"]
+            .iter()
+            .map(|name| registrations(name))
+            .collect();
+        let rekeys = group_counter(&rig, "m-2", "rekeysAccepted");
+        let watch = rig.start_audit().expect("capture");
+        let traffic = rig.start_traffic("m-1", "m-2", 500).expect("traffic");
+        Rig::wait_for(
+            "the member without multicast to register again, twice",
+            TIMEOUT,
+            || Ok((registrations("m-2") >= before[1] + 2).then_some(())),
+        )
+        .expect("registration");
+        let report = traffic.stop().expect("traffic");
+        let audit = watch.finish().expect("capture");
+        assert_eq!(report.lost(), 0, "{report:?}");
+        assert!(audit.has_passed_audit(), "{audit:?}");
+        assert_eq!(
+            group_counter(&rig, "m-2", "rekeysAccepted"),
+            rekeys,
+            "m-2 must not receive any rekey"
+        );
+        // The example has `sources: KeyServers`.
+        let key_servers: BTreeSet<Ipv4Addr> = rig
+            .lab
+            .key_servers()
+            .map(|node| node.addresses.ipv4)
+            .collect();
+        let address = Ipv4Addr::new(239, 192, 0, 1);
+        for (name, before) in [("m-1", before[0]), ("m-3", before[2])] {
+            assert_eq!(
+                registrations(name),
+                before,
+                "{name} must get its keys by multicast without registering again"
+            );
+            assert!(group_counter(&rig, name, "rekeysAccepted") >= 2, "{name}");
+            assert_eq!(
+                multicast_sources(&rig, name, address),
+                key_servers,
+                "{name}"
+            );
+        }
+    }
 }
