@@ -197,6 +197,13 @@ mod tests {
     use super::*;
     use crate::raft_types::RaftClusterId;
 
+    // GET VPN row 219
+    #[test]
+    fn reachability_timeout_is_within_five_retries() {
+        // GET VPN allows an interval of 10 s and five retries of 2 s each.
+        assert!(REACHABILITY_TIMEOUT <= Duration::from_secs(10 + 5 * 2));
+    }
+
     #[test]
     fn rejection_reason_lists_differing_signing_keys() {
         let keys = |voice: &str| {

@@ -1,15 +1,13 @@
 //! Tests that connections between key servers are renewed before they expire and never outlive
 //! their certificates.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::support::cluster::{
-    Cluster, RELAXED_TIMING, TEST_TIMEOUT, TestCa, client_tls, constant_watch, server_tls,
-    wait_until,
+    Cluster, RELAXED_TIMING, TestCa, client_tls, constant_watch, server_tls,
 };
 use crate::support::open;
+use crate::support::waiting::{TEST_TIMEOUT, retry_until, wait_until};
 use futures::future::select_all;
 use keyserver::raft::RaftTiming;
 use keyserver::raft::transport::PeerPool;
@@ -36,78 +34,12 @@ fn term(cluster: &Cluster, at: usize) -> u64 {
     metrics.borrow_and_update().current_term
 }
 
-/// Tracks the longest gap, in milliseconds, between messages from the primary at key server `at`.
-///
-/// The gap is counted in timer ticks, rounded up. A stall of the whole test host therefore adds at
-/// most one tick.
-fn track_max_heartbeat_gap(cluster: &Cluster, at: usize) -> Arc<AtomicU64> {
-    const TICK_MS: u64 = 200;
-    let max_gap = Arc::new(AtomicU64::new(0));
-    let (recorded, mut contact) = (
-        max_gap.clone(),
-        cluster.node(at).consensus.handle.leader_contact.clone(),
-    );
-    tokio::spawn(async move {
-        let mut gap = 0;
-        loop {
-            match tokio::time::timeout(Duration::from_millis(TICK_MS), contact.changed()).await {
-                Ok(Ok(())) => gap = 0,
-                Ok(Err(_)) => return,
-                Err(_) => {
-                    gap += TICK_MS;
-                    recorded.fetch_max(gap + TICK_MS, Ordering::Relaxed);
-                }
-            }
-        }
-    });
-    max_gap
-}
-
-// GET VPN rows 75, 208, 215
-#[tokio::test(flavor = "multi_thread")]
-async fn connections_are_renewed_without_missing_a_heartbeat() {
-    // Renewal starts at least three seconds before a connection expires, and many commands are
-    // replicated per heartbeat interval. These margins keep the test stable on a busy host.
-    let (lifetime, heartbeat) = (Duration::from_secs(12), Duration::from_secs(2));
-    let cluster = Cluster::start_with_timing(3, relaxed_timing(heartbeat, lifetime)).await;
-    let primary = cluster.wait_for_primary().await;
-    cluster.propose(primary, "first").await;
-    cluster.wait_until_applied(&[b"first".to_vec()]).await;
-    let before = (primary, term(&cluster, primary));
-    let others: Vec<usize> = (0..3).filter(|index| *index != primary).collect();
-    let gaps: Vec<_> = others
-        .iter()
-        .map(|index| track_max_heartbeat_gap(&cluster, *index))
-        .collect();
-    let renewed = |index: usize| cluster.node(index).renewed.get();
-    let start = runtime::clock::now();
-    let at_start: Vec<u64> = (0..3).map(renewed).collect();
-    let times = |index: usize| renewed(index) - at_start[index];
-    let renewed_enough = || (0..3).all(|index| times(index) >= 4);
-    // Propose commands on every key server for two connection lifetimes. On a busy host, continue
-    // until the last renewals have happened.
-    let mut expected = vec![b"first".to_vec()];
-    while runtime::clock::now() < start + lifetime * 2 || !renewed_enough() {
-        let late = runtime::clock::now() > start + TEST_TIMEOUT;
-        assert!(!late, "replaced {:?} times", [0, 1, 2].map(times));
-        for index in 0..3 {
-            let command = format!("command {}", expected.len());
-            cluster.propose(index, &command).await;
-            expected.push(command.into_bytes());
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    cluster.wait_until_applied(&expected).await;
-    println!("replaced {:?} connections", [0, 1, 2].map(times));
-    assert_eq!(
-        (cluster.wait_for_primary().await, term(&cluster, primary)),
-        before
-    );
-    for max_gap in gaps {
-        let max_gap = Duration::from_millis(max_gap.load(Ordering::Relaxed));
-        println!("longest silence {max_gap:?}");
-        // A missed heartbeat would cause a gap of two intervals.
-        assert!(max_gap < 2 * heartbeat, "{max_gap:?}");
+/// Proposes a command at each of three key servers, and appends the commands to `proposed`.
+async fn propose_everywhere(cluster: &Cluster, proposed: &mut Vec<Vec<u8>>) {
+    for index in 0..3 {
+        let command = format!("command {}", proposed.len());
+        cluster.propose(index, &command).await;
+        proposed.push(command.into_bytes());
     }
 }
 
@@ -116,45 +48,44 @@ async fn connection_closes_on_certificate_expiry_and_recovers_after_renewal() {
     let heartbeat = Duration::from_millis(500);
     let mut cluster = Cluster::prepare(3, relaxed_timing(heartbeat, Duration::from_secs(3600)));
     let validity = Duration::from_secs(15);
+    // Certificate validity has a resolution of one second.
+    let expiry = (runtime::clock::since_epoch() + validity).as_secs();
     let files = cluster.issue_with_validity("ks-2", validity);
-    let end = runtime::clock::now() + validity;
-    // Connection expiry timers fire late on a busy host, so measure against a timer that is delayed
-    // equally.
-    let timer = tokio::spawn(async move {
-        tokio::time::sleep_until(end.into()).await;
-        runtime::clock::now()
-    });
     for index in 0..2 {
         cluster.restart(index).await;
     }
     cluster.nodes[2] = Some(cluster.spawn_with_tls(2, &files).await);
     assert_eq!(cluster.wait_for_primary().await, 0);
+    let commands = [b"valid".to_vec(), b"expired".to_vec()];
+    cluster.propose(0, "valid").await;
+    cluster.wait_until_applied(&commands[..1]).await;
+    let peers = &cluster.node(0).consensus.handle.peers;
+    let address = cluster.addresses[2].to_string();
+    retry_until("the primary reports the expiry", async || {
+        match peers.query_identity(&address, TEST_TIMEOUT).await {
+            Err(error) if error.to_string().contains("certificate expired") => Ok(()),
+            other => Err(other.err()),
+        }
+    })
+    .await;
+    assert!(
+        runtime::clock::since_epoch().as_secs() + 1 >= expiry,
+        "the connection closed before the certificate expired"
+    );
+    // The peers keep reconnecting, but every handshake fails and nothing is replicated.
+    cluster.node(2).wait_for_rejections(4).await;
     let contact = cluster.node(2).consensus.handle.leader_contact.clone();
-    let last = || contact.borrow().map(|contact| contact.at);
-    let ended = timer.await.expect("no panic");
-    let silent = || last().is_some_and(|at| runtime::clock::now() >= at + 6 * heartbeat);
-    wait_until("ks-2 stops receiving heartbeats", || silent().then_some(())).await;
-    let last_contact = last().expect("ks-2 received a heartbeat earlier");
-    // Certificate validity has a resolution of one second, so a connection can still be established
-    // during the last second.
-    assert!(
-        last_contact <= ended + Duration::from_secs(2),
-        "{:?}",
-        last_contact - ended
-    );
-    assert!(
-        last_contact + validity / 3 >= end,
-        "heartbeats stopped before the certificate expired"
-    );
+    let last_contact = *contact.borrow();
+    cluster.propose(0, "expired").await;
+    cluster.node(2).wait_for_rejections(8).await;
+    assert_eq!(cluster.node(2).journal.commands(), commands[..1]);
+    assert_eq!(*contact.borrow(), last_contact);
 
     let files = cluster.issue("ks-2");
     let (server, client) = &cluster.node(2).credentials;
     server.send_replace(server_tls(&files));
     client.send_replace(client_tls(&files));
-    wait_until("ks-2 receives heartbeats again", || {
-        (!silent()).then_some(())
-    })
-    .await;
+    cluster.wait_until_applied(&commands).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,25 +95,24 @@ async fn credentials_not_yet_trusted_by_peers_cause_no_outage() {
     let primary = cluster.wait_for_primary().await;
     // Propose on every key server so that the log and proposal connections are established.
     let mut expected = Vec::new();
-    for index in 0..3 {
-        let command = format!("before {index}");
-        cluster.propose(index, &command).await;
-        expected.push(command.into_bytes());
-    }
+    propose_everywhere(&cluster, &mut expected).await;
     let before = term(&cluster, primary);
     let other_directory = tempfile::tempdir().expect("temporary directory");
     let files = TestCa::new(other_directory.path()).issue("ks-0");
     let (server, client) = &cluster.node(primary).credentials;
     server.send_replace(server_tls(&files));
     client.send_replace(client_tls(&files));
-    // Keep proposing long enough for an election to become visible.
-    let end = runtime::clock::now() + Duration::from_secs(8);
-    while runtime::clock::now() < end {
-        let command = format!("command {}", expected.len());
-        cluster.propose(expected.len() % 3, &command).await;
-        expected.push(command.into_bytes());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    // Keep proposing while about ten attempts to renew each connection fail.
+    retry_until("every key server counts failed handshakes", async || {
+        propose_everywhere(&cluster, &mut expected).await;
+        let counts = [0, 1, 2].map(|index| cluster.node(index).rejected.get());
+        counts
+            .iter()
+            .all(|count| *count >= 20)
+            .then_some(())
+            .ok_or(counts)
+    })
+    .await;
     cluster.wait_until_applied(&expected).await;
     assert_eq!(
         (cluster.wait_for_primary().await, term(&cluster, primary)),
@@ -237,4 +167,50 @@ async fn one_host_cannot_exhaust_connection_slots() {
         .query_identity(&address.to_string(), TEST_TIMEOUT)
         .await;
     assert_eq!(hello.expect("an answer").node.name, "ks-0");
+}
+
+/// Tests that fail if the host stalls between the renewal and the expiry of a connection.
+mod alone {
+    use super::*;
+
+    // GET VPN rows 75, 208, 215
+    #[tokio::test(flavor = "multi_thread")]
+    async fn connections_are_renewed_without_missing_a_heartbeat() {
+        // Renewal starts at least three seconds before a connection expires.
+        let (lifetime, heartbeat) = (Duration::from_secs(12), Duration::from_secs(2));
+        let cluster = Cluster::start_with_timing(3, relaxed_timing(heartbeat, lifetime)).await;
+        let primary = cluster.wait_for_primary().await;
+        let mut expected = Vec::new();
+        propose_everywhere(&cluster, &mut expected).await;
+        cluster.wait_until_applied(&expected).await;
+        let before = (primary, term(&cluster, primary));
+        // Identity queries share the connection of the heartbeats, and are not retried. One is
+        // always in flight, so any gap in which a heartbeat could be lost fails a query.
+        let query_continuously = async |replica: usize| {
+            let peers = &cluster.node(primary).consensus.handle.peers;
+            let address = cluster.addresses[replica].to_string();
+            loop {
+                if let Err(error) = peers.query_identity(&address, TEST_TIMEOUT).await {
+                    return error;
+                }
+            }
+        };
+        let renewed = retry_until("the connections are renewed twice", async || {
+            propose_everywhere(&cluster, &mut expected).await;
+            let counts = [0, 1, 2].map(|index| cluster.node(index).renewed.get());
+            // The primary has two connections to each replica.
+            let is_done = counts[primary] >= 8 && counts.iter().all(|count| *count >= 4);
+            is_done.then_some(()).ok_or(counts)
+        });
+        tokio::select! {
+            () = renewed => {}
+            error = query_continuously((primary + 1) % 3) => panic!("{error}"),
+            error = query_continuously((primary + 2) % 3) => panic!("{error}"),
+        }
+        cluster.wait_until_applied(&expected).await;
+        assert_eq!(
+            (cluster.wait_for_primary().await, term(&cluster, primary)),
+            before
+        );
+    }
 }

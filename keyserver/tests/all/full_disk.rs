@@ -3,10 +3,9 @@
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use crate::support::cluster::TEST_TIMEOUT;
 use crate::support::process::{Processes, policy, wait_for_keys};
+use crate::support::waiting::retry_until;
 use crds::admin::request::RekeyRequest;
 use keyserver::volume::DiskSpace;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -84,20 +83,14 @@ async fn key_server_exits_on_full_disk_without_losing_data() {
     );
 
     disk.fill();
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    while !servers.log(0).contains("no space left") {
-        // Retry until the log reports the full disk. The database file may have free pages for a
-        // few more writes, and a rekey can also fail for other reasons.
+    // The database file may have free pages for a few more writes, and a rekey can also fail for
+    // other reasons.
+    retry_until("the full disk is logged", async || {
         let changed = client.rekey("voice", &RekeyRequest::default()).await;
-        assert!(
-            runtime::clock::now() < deadline,
-            "the full disk was not logged: {changed:?} {}",
-            servers.log(0)
-        );
-        if changed.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
+        let is_logged = servers.log(0).contains("no space left");
+        is_logged.then_some(()).ok_or(changed)
+    })
+    .await;
     let status = servers.wait_for_exit(0).await;
     assert_eq!(
         status.code(),

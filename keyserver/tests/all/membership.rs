@@ -1,10 +1,10 @@
 //! Tests of Raft membership as key servers join, leave and lose their volumes.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use crate::support::cluster::{Cluster, RELAXED_TIMING, TEST_TIMEOUT, wait_until};
+use crate::support::cluster::{Cluster, RELAXED_TIMING};
 use crate::support::commands::{commands, propose_commands};
+use crate::support::waiting::{TEST_TIMEOUT, poll_until, retry_until, wait_until};
 use keyserver::raft::{RemovalError, Role};
 use openraft::async_runtime::WatchReceiver;
 
@@ -40,16 +40,42 @@ fn term(cluster: &Cluster, at: usize) -> u64 {
 /// occur on a busy host.
 async fn try_remove(cluster: &Cluster, at: usize, name: &str) -> Result<(), RemovalError> {
     let remover = cluster.node(at).consensus.handle.clone();
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    loop {
+    retry_until("the removal is decided", async || {
         match remover.remove_peer(name).await {
-            Err(RemovalError::Unfinished(reason)) => {
-                assert!(runtime::clock::now() < deadline, "{name}: {reason}");
-            }
-            result => return result,
+            Err(RemovalError::Unfinished(reason)) => Err(reason),
+            result => Ok(result),
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    })
+    .await
+}
+
+/// Waits until key server `at` has reconciled the membership often enough to bootstrap a cluster,
+/// or to add and promote a peer. Each reconciliation overwrites the wait reason.
+async fn wait_for_reconciliations(cluster: &Cluster, at: usize) {
+    const MARKER: &str = "set by the test";
+    let node = cluster.node(at);
+    for _ in 0..5 {
+        let reason = &node.consensus.handle.wait_reason;
+        reason.send_replace(Some(MARKER.to_owned()));
+        wait_until("the membership is reconciled", || {
+            (node.wait_reason() != MARKER).then_some(())
+        })
+        .await;
     }
+}
+
+/// Waits until `primary` has rejected the removed ks-2, has reached it, and has had the opportunity
+/// to add it. Asserts that ks-2 is not even a learner.
+async fn assert_stays_removed(cluster: &Cluster, primary: usize) {
+    cluster.node(primary).wait_for_rejections(2).await;
+    let handle = &cluster.node(primary).consensus.handle;
+    let address = cluster.addresses[2].to_string();
+    let query = async || handle.peers.query_identity(&address, TEST_TIMEOUT).await;
+    let removed = retry_until("the primary reaches ks-2", query).await.node_id;
+    wait_for_reconciliations(cluster, primary).await;
+    let metrics = handle.raft.metrics();
+    let metrics = metrics.borrow_watched();
+    assert_eq!(metrics.membership_config.get_node(&removed), None);
 }
 
 /// Pushes the current list of configured key servers to every running node.
@@ -142,8 +168,7 @@ async fn first_node_with_lost_volume_waits_for_unreachable_peers() {
         .then_some(())
     })
     .await;
-    // Wait much longer than bootstrapping a new cluster would take.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    wait_for_reconciliations(&cluster, 0).await;
     let store = cluster.node(0).consensus.handle.store.clone();
     assert_eq!(store.identity().incarnation, None);
     assert_eq!(
@@ -209,7 +234,7 @@ async fn removed_key_server_cannot_rejoin_or_disrupt_with_old_volume() {
     )
     .await;
     // The removed key server stays out even though the configuration still lists it.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_stays_removed(&cluster, 0).await;
     assert_eq!(voters(&cluster, 0), names(["ks-0", "ks-1", "ks-3"]));
     assert_eq!(
         (term(&cluster, 0), cluster.wait_for_primary().await),
@@ -221,7 +246,7 @@ async fn removed_key_server_cannot_rejoin_or_disrupt_with_old_volume() {
     let next = cluster.wait_for_primary().await;
     assert_ne!(next, 2);
     cluster.restart(0).await;
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_stays_removed(&cluster, next).await;
     assert!(!voters(&cluster, next).contains("ks-2"));
 
     // The removed key server can rejoin with an empty volume.
@@ -257,14 +282,9 @@ async fn sole_voter_transfers_vote_to_learner_on_shutdown() {
     propose_commands(&cluster, 1, 0..3).await;
     cluster.wait_until_applied(&commands(0..3)).await;
     let node = cluster.nodes[0].take().expect("it runs");
-    let started = runtime::clock::now();
     node.consensus.shutdown().await;
     drop(node.journal);
     assert_eq!(cluster.wait_for_primary().await, 1);
-    println!(
-        "handover took {} ms",
-        runtime::clock::now().duration_since(started).as_millis()
-    );
     propose_commands(&cluster, 1, 3..5).await;
     assert_eq!(voters(&cluster, 1), names(["ks-1"]));
     cluster.wait_until_released(0).await;
@@ -280,11 +300,10 @@ async fn sole_voter_transfers_vote_to_learner_on_shutdown() {
         )
     };
     let successor = cluster.node(1).consensus.handle.clone();
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    while successor.transfer_leadership().await.is_none() && !is_primary(0) {
-        assert!(runtime::clock::now() < deadline, "ks-0 does not take over");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    poll_until("ks-0 takes over", async || {
+        (successor.transfer_leadership().await.is_some() || is_primary(0)).then_some(())
+    })
+    .await;
     // The former leader may take a moment to update its role.
     wait_until("ks-0 alone leads", || {
         (is_primary(0) && !is_primary(1)).then_some(())

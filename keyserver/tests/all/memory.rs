@@ -2,9 +2,9 @@
 
 use crds::admin::request::RekeyRequest;
 
-use crate::support::cluster::{TEST_TIMEOUT, wait_until};
 use crate::support::member::Member;
 use crate::support::process::{Processes, policy, wait_for_keys};
+use crate::support::waiting::{TEST_TIMEOUT, wait_until};
 
 /// Length of a traffic key in bytes, excluding the salt.
 const KEY_LEN: usize = 32;

@@ -1,9 +1,7 @@
 //! Tests of the key server binary: a single node, a three-node cluster, and startup errors.
 
-use std::time::Duration;
-
-use crate::support::cluster::{TEST_TIMEOUT, wait_until};
-use crate::support::process::{Processes, policy, wait_for_keys};
+use crate::support::process::{Processes, policy, rekey_after_failover, wait_for_keys};
+use crate::support::waiting::{poll_until, retry_until, wait_until};
 use crds::admin::client::{Client, ClientError};
 use crds::admin::error::ErrorCode;
 use crds::admin::request::{
@@ -109,56 +107,34 @@ async fn three_key_servers_agree_and_survive_the_loss_of_the_primary() {
     }
 
     servers.stop(0, Signal::SIGKILL);
-    let started = runtime::clock::now();
-    let accepted = loop {
-        match client.rekey("voice", &RekeyRequest::default()).await {
-            Ok(accepted) => break accepted,
-            Err(error) => {
-                let waited = runtime::clock::now().duration_since(started);
-                assert!(waited < TEST_TIMEOUT, "no new primary: {error}");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        }
-    };
-    println!(
-        "rekey committed {} ms after the kill",
-        runtime::clock::now().duration_since(started).as_millis()
-    );
-    assert!(accepted.generation > before.generation);
+    let generation = rekey_after_failover(&client).await;
+    assert!(generation > before.generation);
     let after = wait_for_keys(&client, "voice").await;
     assert_eq!(after.signing_key, before.signing_key);
     servers.start(0);
     servers.wait_until_ready(0).await;
     let returned = servers.client(&[0]);
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    while wait_for_keys(&returned, "voice").await.generation < accepted.generation {
-        assert!(
-            runtime::clock::now() < deadline,
-            "the old primary does not catch up"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    poll_until("the old primary catches up", async || {
+        (wait_for_keys(&returned, "voice").await.generation >= generation).then_some(())
+    })
+    .await;
     // On step-down, the primary transfers leadership to the reachable key server with the highest
     // priority.
     let others = servers.client(&[1, 2]);
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    while !primary_reaches(&others, "ks-0").await {
-        assert!(
-            runtime::clock::now() < deadline,
-            "the primary does not reach ks-0"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    poll_until("the primary reaches ks-0", async || {
+        primary_reaches(&others, "ks-0").await.then_some(())
+    })
+    .await;
     // The transfer can skip ks-0 if it briefly missed heartbeats, so repeat the step-down until
     // ks-0 leads.
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    while others.status().await.expect("status").primary.as_deref() != Some("ks-0") {
-        assert!(runtime::clock::now() < deadline, "ks-0 does not lead");
-        // Ignore errors. A step-down is rejected while there is no leader and right after a
-        // transfer.
-        let _ = others.step_down().await;
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    retry_until("ks-0 leads", async || {
+        match others.status().await.expect("status").primary.as_deref() {
+            Some("ks-0") => Ok(()),
+            // A step-down is rejected while there is no leader and right after a transfer.
+            _ => Err(others.step_down().await),
+        }
+    })
+    .await;
     for index in 0..3 {
         assert!(
             !servers.log(index).contains("ERROR"),
@@ -233,21 +209,11 @@ async fn signing_key_export_is_encrypted_and_import_requires_overwrite() {
     };
     // The new signing key becomes active with the rekey that announces it, even though the group
     // has no members.
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    while client
-        .group("data")
-        .await
-        .expect("status")
-        .signing_key
-        .as_ref()
-        != Some(&rotated)
-    {
-        assert!(
-            runtime::clock::now() < deadline,
-            "the rotated signing key did not become active in time"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    poll_until("the rotated signing key is active", async || {
+        let group = client.group("data").await.expect("status");
+        group.signing_key.filter(|key| *key == rotated)
+    })
+    .await;
     match client.rotate_signing_key("data", &same).await {
         Err(ClientError::Refused { body, .. }) => {
             assert_eq!(body.code, ErrorCode::SigningKeyConflict);

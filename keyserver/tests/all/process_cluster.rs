@@ -3,15 +3,13 @@
 
 use std::time::Duration;
 
-use crate::support::assert_faster_than;
-use crate::support::cluster::{TEST_TIMEOUT, wait_until};
 use crate::support::member::Member;
 use crate::support::process::{
-    Processes, policy, remove, try_remove, wait_for_keys, wait_for_status,
+    Processes, policy, rekey_after_failover, remove, try_remove, wait_for_keys, wait_for_status,
 };
+use crate::support::waiting::{poll_until, wait_until};
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
-use crds::admin::request::RekeyRequest;
 use nix::sys::signal::Signal;
 
 #[tokio::test]
@@ -74,61 +72,39 @@ async fn startup_error_names_missing_environment_variable() {
 async fn replica_waiting_for_peers_does_not_spin() {
     let mut servers = Processes::prepare_shared(3);
     servers.start(0);
-    let client = servers.client(&[0]);
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    while client.status().await.is_err() {
-        assert!(
-            runtime::clock::now() < deadline,
-            "the admin API does not respond"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    wait_for_status(&servers.client(&[0]), "the admin API responds", |_| true).await;
+    servers.wait_for_log(0, "data directory is empty").await;
+    // A spinning thread is always runnable, however little CPU time it gets.
+    for _ in 0..10 {
+        let mut previous = None;
+        wait_until("no thread runs between two polls", || {
+            let current = servers.context_switches_if_sleeping(0);
+            let was_idle = current.is_some() && current == previous;
+            previous = current;
+            was_idle.then_some(())
+        })
+        .await;
     }
-    let (before, window) = (servers.cpu_time(0), Duration::from_secs(2));
-    tokio::time::sleep(window).await;
-    let used = servers.cpu_time(0).saturating_sub(before);
-    assert!(used < window / 2, "{used:?} of CPU time in {window:?}");
 }
 
 #[tokio::test]
 async fn graceful_shutdown_of_primary_causes_no_outage() {
-    // Without a leadership transfer, electing a new primary would take longer than this limit.
-    assert_faster_than(Duration::from_secs(6), async || {
-        let mut servers = Processes::prepare_shared(3).start_all().await;
-        let client = servers.client(&[1, 2]);
-        client
-            .put_group(&policy("voice", 7))
-            .await
-            .expect("accepted");
-        wait_for_keys(&client, "voice").await;
-        let started = runtime::clock::now();
-        let shutdown = std::thread::spawn(move || {
-            let status = servers.stop(0, Signal::SIGTERM);
-            (servers, status)
-        });
-        wait_for_status(&client, "another key server is primary", |status| {
-            let primary = status.primary.as_deref();
-            primary.is_some_and(|primary| primary != "ks-0")
-        })
-        .await;
-        // The new primary appears in the status before it accepts changes, so retry.
-        while let Err(error) = client.rekey("voice", &RekeyRequest::default()).await {
-            let waited = runtime::clock::now().duration_since(started);
-            assert!(waited < TEST_TIMEOUT, "{error}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-        let gap = runtime::clock::now().duration_since(started);
-        let (servers, status) = shutdown.join().expect("it ended");
-        assert!(status.success(), "{}", servers.log(0));
-        let ended = runtime::clock::now().duration_since(started);
-        println!("a gap of {gap:?}, and {ended:?} until it ended");
-        // Treat a slow shutdown as a failure too, by reporting its duration instead of the gap.
-        if ended < Duration::from_secs(20) {
-            gap
-        } else {
-            ended
-        }
-    })
-    .await;
+    let mut servers = Processes::prepare_shared(3).start_all().await;
+    let client = servers.client(&[1, 2]);
+    client
+        .put_group(&policy("voice", 7))
+        .await
+        .expect("accepted");
+    wait_for_keys(&client, "voice").await;
+    servers.wait_for_primary(&[0]).await;
+    servers.signal(0, Signal::SIGTERM);
+    assert!(servers.wait_for_exit(0).await.success());
+    let successor = servers.wait_for_primary(&[1, 2]).await;
+    rekey_after_failover(&client).await;
+    servers.wait_for_log(successor, "to=primary of term").await;
+    // Without a leadership transfer, a replica would first have missed the heartbeats.
+    let log = [servers.log(1), servers.log(2)].concat();
+    assert!(!log.contains("no heartbeat from the primary"));
 }
 
 #[tokio::test]
@@ -236,14 +212,10 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
 
     let new = servers.reissue_certificate(0);
     for use_raft_port in [false, true] {
-        let deadline = runtime::clock::now() + TEST_TIMEOUT;
-        while servers.served_certificate(0, use_raft_port).await != new {
-            assert!(
-                runtime::clock::now() < deadline,
-                "the old certificate is still served"
-            );
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        poll_until("the new certificate is served", async || {
+            (servers.served_certificate(0, use_raft_port).await == new).then_some(())
+        })
+        .await;
     }
 
     // Change a member's pre-shared key. The old key must then be rejected and the new key accepted.
@@ -254,21 +226,18 @@ async fn new_certificates_and_pre_shared_keys_are_used_without_a_restart() {
     let next = path.with_extension("next");
     std::fs::write(&next, text).expect("written");
     std::fs::rename(&next, &path).expect("renamed");
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    loop {
+    poll_until("the old key is refused", async || {
         let mut member = Member::new().await;
         member.register("m-1.member.getvpn", &[0x0c; 32], 7, servers.ike_address(0));
         let finished = |member: &Member| member.failure.is_some() || member.registrations == 1;
         member
             .run_until("the registration succeeds or fails", finished)
             .await;
-        if member.failure.is_some() {
-            break;
-        }
-        let now = runtime::clock::now();
-        assert!(now < deadline, "the old key is not refused");
+        // Stay below the rate limit for registrations, which would refuse any key.
         tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+        member.failure
+    })
+    .await;
     let mut member = Member::new().await;
     member.register("m-1.member.getvpn", &[0x0f; 32], 7, servers.ike_address(0));
     member

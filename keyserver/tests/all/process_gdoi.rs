@@ -14,8 +14,8 @@ use runtime::entropy;
 use test_support::gdoi::pki;
 use tokio::net::UdpSocket;
 
-use crate::support::cluster::{TEST_TIMEOUT, wait_until};
 use crate::support::process::{Processes, policy, wait_for_keys};
+use crate::support::waiting::{TEST_TIMEOUT, wait_until};
 
 /// A simulated GDOI router on a real UDP socket.
 struct Router {
@@ -217,10 +217,6 @@ async fn router_registers_by_certificate_and_is_listed_as_gdoi_member() {
     );
     let log = servers.wait_for_log(0, "member registered").await;
     assert!(log.contains("GDOI"), "{log}");
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     let metric = "getvpn_keyserver_gdoi_members{group=\"voice\"} 1\n";
-    while !servers.get(0, "/metrics").contains(metric) {
-        assert!(runtime::clock::now() < deadline, "no {metric}");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+    wait_until(metric, || servers.get(0, "/metrics").find(metric)).await;
 }

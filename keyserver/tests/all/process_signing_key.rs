@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::support::cluster::TEST_TIMEOUT;
 use crate::support::process::{Processes, policy, wait_for_keys, wait_for_status};
+use crate::support::waiting::retry_until;
 use crds::admin::path;
 use crds::admin::request::{RekeyRequest, SigningKeyRotationRequest};
 use crds::admin::status::GroupStatus;
@@ -48,20 +48,17 @@ fn signing_key_fingerprint(group: &GroupStatus) -> String {
 /// Waits until all three key servers have the same signing key and no pending key, and returns its
 /// fingerprint. Replicas may lag briefly.
 async fn wait_for_common_key(servers: &Processes) -> String {
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    loop {
+    retry_until("all key servers have the same key", async || {
         let mut keys = Vec::new();
         for index in 0..3 {
             let group = servers.client(&[index]).group("voice").await;
             let group = group.expect("it answers");
             keys.push((signing_key_fingerprint(&group), group.next_signing_key));
         }
-        if keys.iter().all(|key| *key == keys[0] && key.1.is_none()) {
-            return keys.remove(0).0;
-        }
-        assert!(runtime::clock::now() < deadline, "{keys:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let is_common = keys.iter().all(|key| *key == keys[0] && key.1.is_none());
+        is_common.then(|| keys[0].0.clone()).ok_or(keys)
+    })
+    .await
 }
 
 fn replace_directory(from: &Path, to: &Path) {

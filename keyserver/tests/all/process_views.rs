@@ -1,11 +1,11 @@
 //! Tests of the status, logs and metrics that key servers report about themselves and their peers.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
-use crate::support::cluster::{Cluster, RELAXED_TIMING, TEST_TIMEOUT};
+use crate::support::cluster::{Cluster, RELAXED_TIMING};
 use crate::support::member::Member;
 use crate::support::process::{Processes, policy, remove, wait_for_keys};
+use crate::support::waiting::{poll_until, retry_until};
 use crds::admin::client::Client;
 use crds::admin::request::{RekeyRequest, SigningKeyExportRequest};
 use crds::admin::status::GroupStatus;
@@ -19,18 +19,6 @@ fn spis(status: &GroupStatus) -> Vec<String> {
         .iter()
         .map(|key| key.spi.clone())
         .collect()
-}
-
-/// Polls `check` until it returns a value.
-async fn poll_until<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    loop {
-        if let Some(found) = check().await {
-            return found;
-        }
-        assert!(runtime::clock::now() < deadline, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 /// Returns whether the queried key server reports the peer `name` as reachable.
@@ -251,14 +239,12 @@ async fn registrations_and_rekeys_are_counted_and_timed() {
         "getvpn_rekey_total{result=\"silent_members\"} 1",
         "getvpn_rekey_acknowledgement_seconds_count 2",
     ];
-    let text = poll_until("all metrics are exported", async || {
+    retry_until("all metrics are exported", async || {
         let text = servers.get(0, "/metrics");
         let all = lines.iter().all(|line| text.contains(line));
-        all.then_some(text)
-    });
-    tokio::time::timeout(TEST_TIMEOUT, text)
-        .await
-        .unwrap_or_else(|_| panic!("{}", servers.get(0, "/metrics")));
+        all.then_some(()).ok_or(text)
+    })
+    .await;
 }
 
 // GET VPN row 201

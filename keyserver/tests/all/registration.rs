@@ -2,9 +2,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::support::cluster::{TEST_TIMEOUT, wait_until};
 use crate::support::member::Member;
-use crate::support::process::{Processes, policy, start_with_voice_group, wait_for_keys};
+use crate::support::process::{
+    Processes, policy, rekey_after_failover, start_with_voice_group, wait_for_keys,
+};
+use crate::support::waiting::{poll_until, retry_until, wait_until};
 use crds::admin::request::{DepartedRequest, RekeyRequest};
 use nix::sys::signal::Signal;
 
@@ -35,14 +37,11 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
     assert_eq!(member.sender_ids.len(), 1);
     // A replica responds from its local state, which may briefly lag behind the key server that
     // registered the member.
-    let polling_since = runtime::clock::now();
-    let rows = loop {
+    let rows = poll_until("the member is listed", async || {
         let rows = client.members("voice").await.expect("members");
-        if !rows.is_empty() || runtime::clock::now().duration_since(polling_since) > TEST_TIMEOUT {
-            break rows;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    };
+        (!rows.is_empty()).then_some(rows)
+    })
+    .await;
     assert_eq!(rows.len(), 1);
     assert_eq!(rows[0].identity, "FQDN:m-1.member.getvpn");
     assert_eq!(rows[0].key_server, "ks-2");
@@ -55,16 +54,7 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
         .run_until("it has the first rekey", |member| member.rekeys.len() == 1)
         .await;
     servers.stop(0, Signal::SIGKILL);
-    let started = runtime::clock::now();
-    while client
-        .rekey("voice", &RekeyRequest::default())
-        .await
-        .is_err()
-    {
-        let waited = runtime::clock::now().duration_since(started);
-        assert!(waited < TEST_TIMEOUT, "no new primary");
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-    }
+    rekey_after_failover(&client).await;
     member
         .run_until("it has the second rekey", |member| member.rekeys.len() == 2)
         .await;
@@ -123,22 +113,15 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
             "the rekey must come from the address used for registration"
         );
     }
-    let started = runtime::clock::now();
-    loop {
+    retry_until("all members have acknowledged", async || {
         let rows = client.members("voice").await.expect("members");
         assert_eq!(rows.len(), 3);
-        if rows
+        let all = rows
             .iter()
-            .all(|row| row.last_acknowledgement_unix_ms.is_some())
-        {
-            break;
-        }
-        assert!(
-            runtime::clock::now().duration_since(started) < TEST_TIMEOUT,
-            "{rows:?}"
-        );
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+            .all(|row| row.last_acknowledgement_unix_ms.is_some());
+        all.then_some(()).ok_or(rows)
+    })
+    .await;
     // Requests on the IKE SA use the same port too. The SA expires after ten idle seconds, so
     // register again just before leaving.
     for (number, (member, server)) in (1..).zip(&mut members) {
@@ -149,11 +132,11 @@ async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
         assert!(member.leave(7), "{server}");
         member.run_until("it has left", |member| member.left).await;
     }
-    let started = runtime::clock::now();
-    while !client.members("voice").await.expect("members").is_empty() {
-        assert!(runtime::clock::now().duration_since(started) < TEST_TIMEOUT);
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+    retry_until("no member is listed", async || {
+        let rows = client.members("voice").await.expect("members");
+        rows.is_empty().then_some(()).ok_or(rows)
+    })
+    .await;
 }
 
 #[tokio::test]

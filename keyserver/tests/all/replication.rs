@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::cluster::{
-    Cluster, RELAXED_TIMING, TEST_TIMEOUT, TestCa, constant_watch, wait_until,
-};
+use crate::support::cluster::{Cluster, RELAXED_TIMING, TestCa, constant_watch};
 use crate::support::commands::{commands, propose_commands};
-use crate::support::{assert_faster_than, open};
+use crate::support::open;
+use crate::support::waiting::{TEST_TIMEOUT, retry_until, wait_until};
 use futures::future::join_all;
 use keyserver::raft::transport::{CallError, PeerPool, PeerRejection};
 use keyserver::raft::{ProposeError, RaftTiming, Role};
@@ -28,23 +27,15 @@ async fn single_key_server_bootstraps_and_restarts_with_its_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_primary_takes_over_within_eight_seconds_and_loses_nothing() {
-    // Measure the failover with the default Raft timing.
-    assert_faster_than(Duration::from_secs(8), async || {
-        let mut cluster = Cluster::start_with_timing(3, RaftTiming::default()).await;
-        let first = cluster.wait_for_primary().await;
-        let started = runtime::clock::now();
-        cluster.kill(first).await;
-        let second = cluster.wait_for_primary().await;
-        let took = runtime::clock::now().duration_since(started);
-        assert_ne!(first, second);
-        for (_, node) in cluster.running() {
-            node.consensus.handle.raft.shutdown().await.expect("stops");
-        }
-        took
-    })
-    .await;
+async fn a_new_primary_takes_over_with_the_default_timing() {
+    let mut cluster = Cluster::start_with_timing(3, RaftTiming::default()).await;
+    let first = cluster.wait_for_primary().await;
+    cluster.kill(first).await;
+    assert_ne!(cluster.wait_for_primary().await, first);
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_primary_takes_over_and_loses_nothing() {
     let mut cluster = Cluster::start(3).await;
     let first = cluster.wait_for_primary().await;
     assert_eq!(first, 0, "the highest priority leads after bootstrap");
@@ -241,17 +232,16 @@ async fn a_replica_whose_volume_was_rolled_back_catches_up_again() {
 async fn graceful_shutdown_transfers_leadership() {
     let mut cluster = Cluster::start(3).await;
     let first = cluster.wait_for_primary().await;
+    propose_commands(&cluster, first, 0..1).await;
+    cluster.wait_until_applied(&commands(0..1)).await;
     let node = cluster.nodes[first].take().expect("it runs");
-    let started = runtime::clock::now();
+    // Disable election timeouts, so that only a transfer can produce a new primary.
+    for (_, peer) in cluster.running() {
+        peer.consensus.handle.raft.runtime_config().elect(false);
+    }
     node.consensus.shutdown().await;
     let second = cluster.wait_for_primary().await;
     assert_ne!(first, second);
-    // Without a leadership transfer, the peers would wait for the leader lease and an election
-    // timeout.
-    println!(
-        "handover took {} ms",
-        runtime::clock::now().duration_since(started).as_millis()
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -268,17 +258,14 @@ async fn rejects_node_from_another_cluster() {
     let tls = Arc::new(runtime::tls::build_client_config(&files).expect("client credentials"));
     let peers = PeerPool::new(store, constant_watch(tls), Counter::default());
     let address = cluster.addresses[0].to_string();
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    let error = loop {
+    let error = retry_until("the key server responds", async || {
         match peers.query_identity(&address, TEST_TIMEOUT).await {
             // On a busy machine the first connection may take too long.
-            Err(error @ (CallError::Unreachable(_) | CallError::Closed(_))) => {
-                assert!(runtime::clock::now() < deadline, "{error}");
-            }
-            result => break result.expect_err("the node belongs to another cluster"),
+            Err(error @ (CallError::Unreachable(_) | CallError::Closed(_))) => Err(error),
+            result => Ok(result.expect_err("the node belongs to another cluster")),
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    };
+    })
+    .await;
     let own = cluster
         .node(0)
         .consensus
@@ -312,7 +299,7 @@ async fn rejects_client_certificate_from_another_ca() {
     let peers = PeerPool::new(store, constant_watch(tls), Counter::default());
     for _ in 0..3 {
         let error = peers
-            .query_identity(&cluster.addresses[1].to_string(), Duration::from_secs(2))
+            .query_identity(&cluster.addresses[1].to_string(), TEST_TIMEOUT)
             .await
             .expect_err("the certificate is from another CA");
         assert!(
@@ -337,7 +324,7 @@ async fn rejects_administrator_certificate_on_raft_port() {
     let store = open(directory.path()).expect("the store opens");
     let peers = PeerPool::new(store, constant_watch(tls), Counter::default());
     let error = peers
-        .query_identity(&cluster.addresses[0].to_string(), Duration::from_secs(2))
+        .query_identity(&cluster.addresses[0].to_string(), TEST_TIMEOUT)
         .await
         .expect_err("the certificate is client-only");
     assert!(

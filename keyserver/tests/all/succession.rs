@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use keyserver::raft::{RaftTiming, Role};
 
-use crate::support::cluster::{Cluster, RELAXED_TIMING, wait_until};
+use crate::support::cluster::{Cluster, RELAXED_TIMING};
+use crate::support::waiting::wait_until;
 
 /// Raft timing that is fast enough for repeated failovers but still stable on a busy host.
 const FAST_TIMING: RaftTiming = RaftTiming {
@@ -39,19 +40,24 @@ async fn highest_priority_leads_after_restart_even_if_it_starts_last() {
     wait_until_primary(&cluster, 0).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn highest_remaining_priority_takes_over_and_is_not_preempted() {
-    let mut cluster = Cluster::start_with_timing(5, FAST_TIMING).await;
-    wait_until_primary(&cluster, 0).await;
-    for (lost, next) in [(0, 1), (1, 0), (0, 1)] {
-        cluster.kill(lost).await;
-        wait_until_primary(&cluster, next).await;
-        cluster.restart(lost).await;
-        wait_until("the restarted key server is a replica", || {
+/// Tests that fail if the preferred key server stalls for one election timeout.
+mod alone {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn highest_remaining_priority_takes_over_and_is_not_preempted() {
+        let mut cluster = Cluster::start_with_timing(5, FAST_TIMING).await;
+        wait_until_primary(&cluster, 0).await;
+        for (lost, next) in [(0, 1), (1, 0), (0, 1)] {
+            cluster.kill(lost).await;
+            wait_until_primary(&cluster, next).await;
+            cluster.restart(lost).await;
+            wait_until("the restarted key server is a replica", || {
             let role = cluster.node(lost).consensus.handle.role.borrow().clone();
             matches!(role, Role::Replica { primary: Some(primary) } if primary.name == format!("ks-{next}"))
                 .then_some(())
         })
         .await;
+        }
     }
 }

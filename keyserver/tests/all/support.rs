@@ -5,10 +5,10 @@ pub(crate) mod commands;
 pub(crate) mod member;
 pub(crate) mod ports;
 pub(crate) mod process;
+pub(crate) mod waiting;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use keyserver::raft::state_machine::{Application, StateMachineError};
 use keyserver::raft_types::{
@@ -17,24 +17,6 @@ use keyserver::raft_types::{
 use keyserver::storage::{SealingKey, StorageError, Store};
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-
-/// Asserts that `measure` returns a duration below `limit`. Makes up to four attempts to tolerate a
-/// busy host.
-pub(crate) async fn assert_faster_than(
-    limit: Duration,
-    mut measure: impl AsyncFnMut() -> Duration,
-) {
-    let mut durations = Vec::new();
-    while durations.len() < 4 {
-        let last = measure().await;
-        println!("took {last:?}, limit {limit:?}");
-        if last < limit {
-            return;
-        }
-        durations.push(last);
-    }
-    panic!("longer than {limit:?} each time: {durations:?}");
-}
 
 /// Returns the sealing key used by all test stores.
 pub(crate) fn sealing_key() -> SealingKey {

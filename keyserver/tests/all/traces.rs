@@ -1,12 +1,11 @@
 //! Tests of the OpenTelemetry traces that a key server process exports.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use crate::support::assert_faster_than;
-use crate::support::cluster::{TEST_TIMEOUT, TestCa};
+use crate::support::cluster::TestCa;
 use crate::support::member::Member;
 use crate::support::process::{Processes, start_with_voice_group};
+use crate::support::waiting::wait_until;
 use crds::admin::request::RekeyRequest;
 use nix::sys::signal::Signal;
 use runtime::tls::TlsFiles;
@@ -143,28 +142,29 @@ async fn tls_collector_is_verified_with_ssl_cert_file() {
 
 #[tokio::test]
 async fn unresponsive_collector_does_not_delay_shutdown() {
-    // Allow one second for flushing traces, plus the normal shutdown time.
-    assert_faster_than(Duration::from_secs(4), async || {
-        // This collector accepts connections but never reads from them.
-        let silent = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = silent.local_addr().expect("bound");
-        let mut servers = Processes::prepare(1);
-        servers.set_env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{address}"));
-        servers.set_env("OTEL_BSP_SCHEDULE_DELAY", "50");
-        servers.start(0);
-        servers.wait_until_ready(0).await;
+    const SPAN_COUNT: usize = 12;
+    // This collector accepts connections but never reads from them.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    silent
+        .set_nonblocking(true)
+        .expect("non-blocking mode is set");
+    let address = silent.local_addr().expect("bound");
+    let mut servers = Processes::prepare(1);
+    servers.set_env("OTEL_EXPORTER_OTLP_ENDPOINT", format!("http://{address}"));
+    servers.set_env("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "1");
+    servers.start(0);
+    servers.wait_until_ready(0).await;
+    for _ in 0..SPAN_COUNT {
         let mut rejected_member = Member::new().await;
         rejected_member.register("m-1.member.getvpn", &KEY, 8, servers.ike_address(0));
         rejected_member
             .run_until("it is refused", |member| member.failure.is_some())
             .await;
-        let accepted = tokio::time::timeout(TEST_TIMEOUT, silent.accept()).await;
-        let _connection = accepted
-            .expect("the exporter connects in time")
-            .expect("accepted");
-        let started = runtime::clock::now();
-        assert!(servers.stop(0, Signal::SIGTERM).success());
-        runtime::clock::now().duration_since(started)
-    })
-    .await;
+    }
+    let _connection = wait_until("the exporter connects", || silent.accept().ok()).await;
+    servers.signal(0, Signal::SIGTERM);
+    assert!(servers.wait_for_exit(0).await.success());
+    // Each span has its own connection. A shutdown that waited would have attempted all of them.
+    let attempts = 1 + silent.incoming().map_while(Result::ok).count();
+    assert!(attempts < SPAN_COUNT, "{attempts} export attempts");
 }

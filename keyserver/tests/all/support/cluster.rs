@@ -19,10 +19,8 @@ use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::watch;
 
 use super::ports::Ports;
+use super::waiting::{TEST_TIMEOUT, wait_until};
 use super::{Journal, open};
-
-/// Timeout for every wait in the tests. It allows for RSA key generation on a busy host.
-pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Raft timing under which leadership changes only when a test causes it.
 ///
@@ -126,6 +124,15 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// Waits until this key server has rejected `count` more peer connections or messages.
+    pub(crate) async fn wait_for_rejections(&self, count: u64) {
+        let expected = self.rejected.get() + count;
+        wait_until("the peer is rejected", || {
+            (self.rejected.get() >= expected).then_some(())
+        })
+        .await;
+    }
+
     pub(crate) fn wait_reason(&self) -> String {
         self.consensus
             .handle
@@ -363,20 +370,5 @@ impl Cluster {
                 .then_some(())
         })
         .await;
-    }
-}
-
-/// Polls `check` until it returns a value. Panics after [`TEST_TIMEOUT`].
-pub(crate) async fn wait_until<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    loop {
-        if let Some(found) = check() {
-            return found;
-        }
-        assert!(
-            runtime::clock::now() < deadline,
-            "timed out waiting until {what}"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -16,7 +16,7 @@ use gikev2::wire::{IdType, Identification, Spi};
 use runtime::entropy;
 use tokio::net::UdpSocket;
 
-use super::cluster::TEST_TIMEOUT;
+use super::waiting::TEST_TIMEOUT;
 
 pub(crate) struct Member {
     socket: UdpSocket,

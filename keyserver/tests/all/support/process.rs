@@ -7,10 +7,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
 use crds::admin::client::{Client, ClientError};
 use crds::admin::error::ErrorCode;
+use crds::admin::request::RekeyRequest;
 use crds::admin::status::{GroupStatus, ServerRole, ServerStatus};
 use crds::policy::GroupPolicy;
 use nix::sys::signal::{Signal, kill};
@@ -20,8 +20,9 @@ use runtime::tls::TlsFiles;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-use super::cluster::{TEST_TIMEOUT, TestCa, wait_until};
+use super::cluster::TestCa;
 use super::ports::Ports;
+use super::waiting::{TEST_TIMEOUT, poll_until, retry_until, wait_until};
 
 /// The key server processes of one test.
 pub(crate) struct Processes {
@@ -192,35 +193,27 @@ impl Processes {
     /// Waits until the log of key server `index` contains `needle`, and returns the whole log. An
     /// event can become visible elsewhere before it is logged.
     pub(crate) async fn wait_for_log(&self, index: usize, needle: &str) -> String {
-        let deadline = runtime::clock::now() + TEST_TIMEOUT;
-        loop {
-            let log = self.log(index);
-            if log.contains(needle) {
-                return log;
-            }
-            assert!(
-                runtime::clock::now() < deadline,
-                "key server {index} did not log {needle:?}:\n{log}"
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let what = format!("key server {index} logs {needle:?}");
+        wait_until(&what, || {
+            Some(self.log(index)).filter(|log| log.contains(needle))
+        })
+        .await
     }
 
     /// Waits until a key server in `among` reports itself as primary, and returns its index. Peers
     /// can report a primary earlier, before it has applied all committed entries and accepts
     /// changes.
     pub(crate) async fn wait_for_primary(&self, among: &[usize]) -> usize {
-        let deadline = runtime::clock::now() + TEST_TIMEOUT;
-        loop {
+        poll_until(&format!("one of {among:?} leads"), async || {
             for index in among {
                 let status = self.client(&[*index]).status().await;
                 if status.is_ok_and(|status| status.role == ServerRole::Primary) {
-                    return *index;
+                    return Some(*index);
                 }
             }
-            assert!(runtime::clock::now() < deadline, "none of {among:?} leads");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            None
+        })
+        .await
     }
 
     /// Returns an admin API client that tries the given key servers in order.
@@ -259,20 +252,18 @@ impl Processes {
             .with_connect_timeout(TEST_TIMEOUT)
     }
 
-    /// Returns the CPU time that key server `index` has used.
-    pub(crate) fn cpu_time(&self, index: usize) -> std::time::Duration {
+    /// Returns the context switch counts of the threads of key server `index`, or `None` unless
+    /// all of them are sleeping.
+    pub(crate) fn context_switches_if_sleeping(&self, index: usize) -> Option<Vec<String>> {
         let id = self.children[index].as_ref().expect("it runs").id();
-        let text = std::fs::read_to_string(format!("/proc/{id}/stat")).expect("it runs");
-        // `utime` and `stime`, in ticks, are fields 14 and 15. Field 2 (`comm`) ends at the last
-        // parenthesis.
-        let fields = text.rsplit_once(") ").expect("a valid stat line").1;
-        let ticks: u64 = fields
-            .split(' ')
-            .skip(11)
-            .take(2)
-            .map(|field| field.parse::<u64>().expect("a number"))
-            .sum();
-        std::time::Duration::from_millis(ticks * 10)
+        let threads = std::fs::read_dir(format!("/proc/{id}/task")).expect("it runs");
+        threads
+            .map(|thread| {
+                let status = std::fs::read_to_string(thread.ok()?.path().join("status")).ok()?;
+                let counts = status.lines().filter(|line| line.contains("ctxt_switches"));
+                status.contains("State:\tS").then(|| counts.collect())
+            })
+            .collect()
     }
 
     /// Waits until `/readyz` of key server `index` succeeds.
@@ -356,41 +347,32 @@ pub(crate) async fn wait_for_status(
     what: &str,
     predicate: impl Fn(&ServerStatus) -> bool,
 ) -> ServerStatus {
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    loop {
-        match client.status().await {
-            Ok(status) if predicate(&status) => return status,
-            other => assert!(runtime::clock::now() < deadline, "{what}: {other:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    retry_until(what, async || match client.status().await {
+        Ok(status) if predicate(&status) => Ok(status),
+        other => Err(format!("{other:?}")),
+    })
+    .await
 }
 
 /// Requests the removal of a key server. Retries if the removal times out or the next primary has
 /// not confirmed its leadership yet. Returns `PeerNotFound` if an earlier attempt already completed
 /// the removal.
 pub(crate) async fn try_remove(client: &Client, name: &str) -> Result<(), ErrorCode> {
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
     let retryable = [
         ErrorCode::Unknown,
         ErrorCode::NotPrimary,
         ErrorCode::NoQuorum,
     ];
-    loop {
-        let Err(error) = client.remove_peer(name).await else {
-            return Ok(());
-        };
-        if let ClientError::Refused { body, .. } = &error
-            && !retryable.contains(&body.code)
-        {
-            return Err(body.code);
-        }
-        assert!(
-            runtime::clock::now() < deadline,
-            "removal of {name}: {error}"
-        );
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    retry_until(
+        &format!("the removal of {name} is decided"),
+        async || match client.remove_peer(name).await {
+            Err(ClientError::Refused { body, .. }) if !retryable.contains(&body.code) => {
+                Ok(Err(body.code))
+            }
+            result => result.map(Ok),
+        },
+    )
+    .await
 }
 
 /// Removes an existing key server from the cluster.
@@ -402,17 +384,19 @@ pub(crate) async fn remove(client: &Client, name: &str) {
 
 /// Waits until the group `name` has keys on the key server that `client` reaches.
 pub(crate) async fn wait_for_keys(client: &Client, name: &str) -> GroupStatus {
-    let deadline = runtime::clock::now() + TEST_TIMEOUT;
-    loop {
-        if let Ok(status) = client.group(name).await
-            && status.rekey_sa.is_some()
-            && !status.traffic_keys.is_empty()
-        {
-            return status;
-        }
-        assert!(runtime::clock::now() < deadline, "no keys in time");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    poll_until("the group has keys", async || {
+        let status = client.group(name).await.ok()?;
+        (status.rekey_sa.is_some() && !status.traffic_keys.is_empty()).then_some(status)
+    })
+    .await
+}
+
+/// Rekeys the group `voice` as soon as a primary accepts changes, and returns the new generation.
+pub(crate) async fn rekey_after_failover(client: &Client) -> u64 {
+    let rekey = async || client.rekey("voice", &RekeyRequest::default()).await;
+    retry_until("a new primary accepts a rekey", rekey)
+        .await
+        .generation
 }
 
 /// Starts the first key server, creates the group `voice` with ID 7, and waits for its keys.
