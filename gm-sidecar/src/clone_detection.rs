@@ -129,17 +129,14 @@ mod tests {
         });
     }
 
-    #[test]
-    fn detects_clock_jump_as_suspension() {
-        let runtime = crate::test_support::test_netns::runtime();
-        runtime.block_on(async {
-            let mut detector = CloneDetector::open();
-            detector.clocks.wall -= Duration::from_secs(15);
-            let event = detector.next().await;
-            let CloneOrSuspendEvent::Suspended(time) = event else {
-                panic!("{event:?}");
-            };
-            assert!(time >= Duration::from_secs(14), "{time:?}");
-        });
+    #[tokio::test(start_paused = true)]
+    async fn detects_clock_jump_as_suspension() {
+        let mut detector = CloneDetector::open();
+        detector.clocks.wall -= Duration::from_secs(15);
+        let event = detector.next().await;
+        let CloneOrSuspendEvent::Suspended(time) = event else {
+            panic!("{event:?}");
+        };
+        assert!(time >= Duration::from_secs(14), "{time:?}");
     }
 }

@@ -269,7 +269,7 @@ mod tests {
         assert_eq!(requeue_delay(&retried, long), long);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn finish_aborts_hung_tasks() {
         let mut controllers = JoinSet::new();
         controllers.spawn(std::future::pending::<()>());
@@ -279,7 +279,7 @@ mod tests {
         };
         timeout(
             Duration::from_secs(30),
-            leader_tasks.shut_down_gracefully(Duration::ZERO),
+            leader_tasks.shut_down_gracefully(Duration::from_secs(10)),
         )
         .await
         .expect("finish returns");

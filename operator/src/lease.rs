@@ -273,19 +273,22 @@ mod tests {
             .expect("leadership changes within the timeout")
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn leader_steps_down_on_expiry_when_api_server_hangs() {
         let unresponsive = watch::Sender::new(false);
-        let mut lease = KubernetesLease::new(fake_client(&unresponsive), "getvpn-system", "one", 1);
+        let mut lease =
+            KubernetesLease::new(fake_client(&unresponsive), "getvpn-system", "one", 15);
         assert!(next_leadership_change(&mut lease).await);
         unresponsive.send_replace(true);
+        let renewed_at = runtime::clock::now();
         assert!(!next_leadership_change(&mut lease).await);
+        assert_eq!(runtime::clock::now(), renewed_at + lease.duration);
         // No other replica acquired the Lease, so this replica regains it.
         unresponsive.send_replace(false);
         assert!(next_leadership_change(&mut lease).await);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn released_lease_is_acquired_before_expiry() {
         let unresponsive = watch::Sender::new(false);
         let client = fake_client(&unresponsive);

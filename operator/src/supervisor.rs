@@ -340,8 +340,7 @@ mod tests {
         let server = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://{}", server.local_addr().expect("an address"));
         let config = Config::new(url.parse().expect("a URL"));
-        let client = create_client_with_timeout(config, TimeoutLayer(Duration::from_millis(200)))
-            .expect("a client");
+        let client = create_client_with_timeout(config, TimeoutLayer::default()).expect("a client");
         let objects: Api<ConfigMap> = Api::namespaced(client.clone(), "shop");
         let parameters = WatchParams::default();
         let accept_watch = async {
@@ -360,6 +359,7 @@ mod tests {
         let mut watch = std::pin::pin!(watch.expect("the watch starts"));
 
         // The kernel accepts this connection, but the server never reads the request.
+        tokio::time::pause();
         let error = objects
             .get("settings")
             .await
@@ -369,6 +369,7 @@ mod tests {
             "{error}"
         );
 
+        tokio::time::resume();
         let event = br#"{"type":"ADDED","object":{"metadata":{"name":"settings"}}}"#;
         stream.write_all(event).await.expect("written");
         stream.write_all(b"\n").await.expect("written");

@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     const LONG: Duration = Duration::from_secs(3600);
-    const SHORT: Duration = Duration::from_millis(200);
+    const SHORT: Duration = Duration::from_secs(20);
 
     /// Returns the elapsed times at which a connection expired and at which its renewal was
     /// requested.
@@ -313,7 +313,8 @@ mod tests {
             sender.send_replace(());
         }
         let mut requested = None;
-        let request_renewal = async { requested = Some(started.elapsed()) };
+        let request_renewal =
+            async { requested = Some(runtime::clock::now().duration_since(started)) };
         let closed = wait_for_connection_expiry(
             lifetime,
             SHORT,
@@ -323,25 +324,22 @@ mod tests {
         );
         let closed = tokio::time::timeout(Duration::from_secs(60), closed).await;
         closed.expect("the connection expires");
-        (started.elapsed(), requested)
+        (runtime::clock::now().duration_since(started), requested)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn connection_expires_by_age_certificate_or_credential_change() {
         let (closed, requested) = measure_expiry(SHORT, LONG, false).await;
-        assert!(closed >= SHORT);
+        assert_eq!(closed, SHORT);
         assert!(
-            requested.is_some_and(|requested| requested >= SHORT / 2),
+            requested.is_some_and(|requested| (SHORT / 2..=SHORT * 3 / 4).contains(&requested)),
             "{requested:?}"
         );
         let (closed, requested) = measure_expiry(LONG, LONG, true).await;
-        assert!(closed >= SHORT);
-        assert!(
-            requested.is_some_and(|requested| requested < closed),
-            "{requested:?}"
-        );
+        assert_eq!(closed, SHORT);
+        assert_eq!(requested, Some(Duration::ZERO));
         let (closed, requested) = measure_expiry(LONG, SHORT, false).await;
-        assert!(closed >= SHORT);
+        assert_eq!(closed, SHORT);
         assert_eq!(
             requested, None,
             "certificate expiry must not trigger a renewal request"

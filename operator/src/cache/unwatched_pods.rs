@@ -141,7 +141,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn concurrent_lookups_share_one_request() {
         let requests = Arc::new(AtomicUsize::new(0));
         let counter = requests.clone();

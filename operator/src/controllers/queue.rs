@@ -143,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn batches_pod_changes_into_one_recount_per_group() {
         let queues = std::sync::Arc::new(WorkQueues::default());
         let mut groups = queues.groups.subscribe();

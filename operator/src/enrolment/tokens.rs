@@ -165,7 +165,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn limiter_bounds_concurrency_and_completes_all_reviews() {
         let limiter = TokenReviewLimiter::default();
         let (in_flight, max_in_flight) = (Cell::new(0), Cell::new(0));

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
     use crate::test_support::fake_api_server::FakeApiServer;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn concurrent_requests_share_one_fresh_list() {
         let server = FakeApiServer::default();
         let live = UncachedNamespaceReader::new(server.client());
@@ -139,6 +139,7 @@ mod tests {
             .expect("listed");
         let first = server.take_requests().len();
         assert_eq!(first, 3, "a list for each kind");
+        tokio::time::advance(MIN_LIST_INTERVAL / 2).await;
         let requests = (0..50).map(|_| live.fetch_resources("shop", identity));
         for response in futures::future::join_all(requests).await {
             response.expect("listed");
@@ -147,7 +148,7 @@ mod tests {
         assert_eq!(server.take_requests().len(), 3);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn evicts_idle_namespace() {
         let live = UncachedNamespaceReader::new(FakeApiServer::default().client());
         live.fetch_resources("a", identity).await.expect("listed");

@@ -90,7 +90,7 @@ mod tests {
         }
         let (_sender, outgoing) = channel();
         let mut values = Vec::new();
-        let result = run_stream(local, outgoing, 8, Duration::from_millis(50), |value| {
+        let result = run_stream(local, outgoing, 8, Duration::from_secs(30), |value| {
             values.push(value);
             Ok(())
         });
@@ -98,7 +98,7 @@ mod tests {
         (values, error)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stream_fails_on_close_idle_timeout_or_oversized_line() {
         for (input, close, values, error) in [
             ("1\n2\n3", true, vec![1, 2], "the peer closed the stream"),

@@ -194,8 +194,14 @@ mod tests {
         let start = Instant::now();
         // The background `sleep` inherits the output pipes, so the reader threads finish only if it
         // is killed too.
-        let late = || (start.elapsed() > Duration::from_millis(50)).then(|| "late".to_owned());
-        let error = run_cancellable(&mut shell("sleep 600 & wait"), late)
+        let marker = std::env::temp_dir().join(format!("getvpn-forked-{}", std::process::id()));
+        let mut command = shell(r#"sleep 600 & : > "$MARKER"; wait"#);
+        let late = || {
+            std::fs::remove_file(&marker)
+                .is_ok()
+                .then(|| "late".to_owned())
+        };
+        let error = run_cancellable(command.env("MARKER", &marker), late)
             .expect_err("the command should be cancelled");
         assert!(error.to_string().contains("late"), "{error}");
         assert!(start.elapsed() < Duration::from_secs(60));

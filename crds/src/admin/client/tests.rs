@@ -10,7 +10,7 @@ fn tls_config() -> Arc<rustls::ClientConfig> {
     Arc::new(config)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn skips_unresponsive_key_server_before_sending_request() {
     // The kernel completes the TCP handshake for this listener, but the TLS handshake never gets a
     // response.
@@ -23,7 +23,7 @@ async fn skips_unresponsive_key_server_before_sending_request() {
     socket.bind(any_port).expect("bind");
     let closed = socket.local_addr().expect("address").to_string();
     let client = Client::new(vec![silent, closed.clone()], tls_config())
-        .with_connect_timeout(Duration::from_millis(50));
+        .with_connect_timeout(Duration::from_secs(1));
     let error = client
         .evict(
             "group",

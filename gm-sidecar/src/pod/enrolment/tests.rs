@@ -157,10 +157,11 @@ async fn rate_limits_requests_after_immediate_empty_response() {
     let mut enrolment = enrolment(directory.path());
     enrolment.renew_at = Some(runtime::clock::now() + Duration::from_secs(3600));
     let (updates, _feed) = mpsc::channel(1);
+    let started = runtime::clock::now();
     let follower = tokio::spawn(enrolment.watch_config(updates));
-    let first = requests.recv().await.expect("first request");
+    requests.recv().await.expect("first request");
     let second = requests.recv().await.expect("second request");
     follower.abort();
-    // Allow some slack, because the interval starts before the first request reaches the server.
-    assert!(second.duration_since(first) >= MIN_REQUEST_INTERVAL / 2);
+    // A busy host can only lengthen this time. A paused clock would time out the TLS handshake.
+    assert!(second.duration_since(started) >= MIN_REQUEST_INTERVAL);
 }

@@ -499,22 +499,19 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn timeout_starts_at_first_byte_of_frame() {
         let bytes = encode(&frame()).expect("encodes");
         let (mut ours, mut theirs) = tokio::io::duplex(1024);
         let later = async {
-            for _ in 0..9 {
-                tokio::task::yield_now().await;
-            }
+            tokio::time::sleep(2 * FRAME_IO_TIMEOUT).await;
             theirs.write_all(&bytes).await.expect("written");
         };
-        // A zero timeout is enough when the whole frame arrives at once.
-        let reading = read_with_timeout(Duration::ZERO, &mut ours, |_| true);
+        let reading = read(&mut ours, |_| true);
         let (whole, ()) = tokio::join!(reading, later);
         assert!(whole.is_ok(), "{whole:?}");
         theirs.write_all(&bytes[..9]).await.expect("written");
-        let part = read_with_timeout(Duration::ZERO, &mut ours, |_| true).await;
+        let part = read(&mut ours, |_| true).await;
         assert!(matches!(part, Err(FrameError::TimedOut)), "{part:?}");
     }
 

@@ -63,9 +63,10 @@ mod tests {
         let (first, _queue) = unresponsive_address().await;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let second = listener.local_addr().expect("bound");
-        let both = [first, second];
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect_any(&both)).await;
-        let stream = stream.expect("connects within CONNECT_TIMEOUT");
+        tokio::time::pause();
+        let started = tokio::time::Instant::now();
+        let stream = connect_any(&[first, second]).await;
+        assert!((CONNECTION_ATTEMPT_DELAY..CONNECT_TIMEOUT).contains(&started.elapsed()));
         assert_eq!(stream.expect("connected").peer_addr().ok(), Some(second));
     }
 

@@ -129,7 +129,7 @@ mod tests {
         assert_eq!(addresses, ["127.0.0.7:9443".parse().expect("address")]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn alternates_between_dns_and_observed_address() {
         let peer_addresses = PeerSourceAddresses::default();
         peer_addresses.record_source_address("localhost:9443", [10, 0, 0, 7].into());

@@ -15,15 +15,13 @@ use crate::test_support::fake_api_server::FakeApiServer;
 const PODS: &str = "/api/v1/namespaces/wan/pods";
 
 /// Reconciles every GroupMember once, as after a change to their group. Returns the number of pod
-/// list requests and the number of writes. Lists caused by expiry of the two-second cache are not
-/// counted.
+/// list requests and the number of writes.
 async fn reconcile_all_members(
     server: &FakeApiServer,
     state: &Arc<ControllerState>,
     count: usize,
 ) -> (usize, usize) {
     server.take_requests();
-    let started = runtime::clock::now();
     for number in 0..count {
         let path = member_path(number);
         let object = server.get(&path).expect("a GroupMember");
@@ -37,9 +35,7 @@ async fn reconcile_all_members(
         let mut requests = requests.iter();
         requests.by_ref().filter(|it| it.starts_with(start)).count()
     };
-    let seconds =
-        usize::try_from(started.elapsed().as_secs()).expect("elapsed seconds fit in usize");
-    let list_requests = count_requests(&format!("GET {PODS}")).saturating_sub(seconds);
+    let list_requests = count_requests(&format!("GET {PODS}"));
     (list_requests, count_requests("PATCH"))
 }
 
@@ -47,7 +43,7 @@ fn member_path(number: usize) -> String {
     format!("/apis/getvpn.dev/v1alpha1/namespaces/wan/groupmembers/m-{number}")
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn members_share_pod_lists_and_write_only_changes() {
     for count in [1, 10, 100] {
         let server = FakeApiServer::default();

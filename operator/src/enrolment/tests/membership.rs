@@ -56,7 +56,7 @@ async fn enrol_without_labels(
     post(server, "web-0", ENROL, json!(request)).await.0
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pod_without_labels_keeps_its_group_member_but_cannot_use_that_of_a_gateway() {
     for (member, expected) in [("web", StatusCode::OK), ("edge", StatusCode::FORBIDDEN)] {
         let (server, _) = set_up_cluster();
@@ -67,7 +67,7 @@ async fn pod_without_labels_keeps_its_group_member_but_cannot_use_that_of_a_gate
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleting_one_of_two_group_members_does_not_remove_the_group_from_the_pod() {
     let (server, _) = set_up_cluster();
     let group = json!({
@@ -80,7 +80,7 @@ async fn deleting_one_of_two_group_members_does_not_remove_the_group_from_the_po
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn agent_removes_only_the_members_of_pods_that_opted_out() {
     let (server, _) = set_up_cluster();
     let put = |name: &str, labels: Value| {

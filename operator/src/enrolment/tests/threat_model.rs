@@ -211,7 +211,7 @@ fn request_body(name: &str) -> Body {
     Body::from(serde_json::to_vec(&request).expect("JSON"))
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn first_request_of_a_sidecar_waits_for_the_pod_ip() {
     let (server, _) = set_up_cluster();
     let path = format!("{CORE_API_PATH}/pods/web-0");
@@ -235,7 +235,7 @@ async fn first_request_of_a_sidecar_waits_for_the_pod_ip() {
     assert_eq!(response.expect("a response").status(), StatusCode::OK);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn certificate_issuance_matches_threat_model() {
     let (server, node_pod) = set_up_cluster();
     let (client, _tasks) = start_endpoint(&server).await;

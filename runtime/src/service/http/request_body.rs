@@ -125,12 +125,11 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn stalled_body_times_out() {
         let usage = Arc::<ConnectionUsage>::default();
         let request = InFlightRequest::new(Arc::new(ConnectionLimiter::new(1, 1)), usage);
-        let mut body = request.limit_body(StalledBody);
-        body.deadline = Box::pin(tokio::time::sleep(Duration::ZERO));
+        let body = request.limit_body(StalledBody);
         let result = body.collect().await.map(drop);
         assert!(matches!(result, Err(BodyError::TimedOut)), "{result:?}");
     }

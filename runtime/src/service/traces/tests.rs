@@ -48,30 +48,25 @@ fn exports_span_with_children_timing_and_status() {
     assert!(collector.services.contains("getvpn-keyserver"));
 }
 
-/// Measures the time to record many spans and shut down while the collector never responds.
-fn time_record_and_finish() -> Duration {
-    let (listener, address) = unresponsive_collector();
-    let traces = LazyTraceExporter::new("keyserver", &address).expect("an address");
-    let started = clock::now();
-    // Record more spans than the export queue holds.
-    for _ in 0..10_000 {
-        traces.record("registration", started, |_| {});
-    }
-    traces.flush_and_shut_down();
-    let elapsed = clock::now().duration_since(started);
-    listener.accept().expect("the exporter connected");
-    elapsed
-}
-
 #[test]
 fn unresponsive_collector_blocks_neither_recording_nor_exit() {
-    // A busy machine can slow down one attempt, but blocking on the collector would slow down all
-    // five.
-    let slow: Vec<Duration> = std::iter::repeat_with(time_record_and_finish)
-        .take(5)
-        .take_while(|elapsed| *elapsed >= Duration::from_secs(3))
-        .collect();
-    assert!(slow.len() < 5, "{slow:?}");
+    // The export queue holds four batches, and a fifth is in flight.
+    const PENDING_BATCHES: usize = 5;
+    let (listener, address) = unresponsive_collector();
+    let traces = LazyTraceExporter::new("keyserver", &address).expect("an address");
+    // Record more spans than the export queue holds.
+    for _ in 0..10_000 {
+        traces.record("registration", clock::now(), |_| {});
+    }
+    traces.flush_and_shut_down();
+    // Each batch has its own connection. Had either call waited for the collector, every batch
+    // would have been attempted. Keep the connections open, so that no further attempt starts.
+    let mut attempts = vec![listener.accept().expect("the exporter connected")];
+    listener
+        .set_nonblocking(true)
+        .expect("non-blocking mode is set");
+    attempts.extend(std::iter::from_fn(|| listener.accept().ok()));
+    assert!(attempts.len() < PENDING_BATCHES, "{attempts:?}");
 }
 
 #[test]
