@@ -274,27 +274,6 @@ fn learns_smaller_path_mtu() {
 
 #[test]
 #[ignore = "needs root"]
-fn reinstalling_data_plane_drops_no_packets() {
-    let pair = start_pair(PairOptions::default());
-    std::thread::scope(|scope| {
-        let transfer =
-            scope.spawn(|| transfer_tcp(&pair.left, &pair.right, pair.right.v4, 64 << 20));
-        while !transfer.is_finished() {
-            pair.install(|_| {});
-            std::thread::sleep(Duration::from_millis(2));
-        }
-    });
-    for host in [&pair.left, &pair.right] {
-        assert_eq!(
-            host.all_drops(),
-            [],
-            "sequence counters survive a reinstall, so no packet looks replayed"
-        );
-    }
-}
-
-#[test]
-#[ignore = "needs root"]
 fn a_multicast_packet_is_encrypted_once_and_arrives() {
     let pair = start_pair(PairOptions::default());
     let capture = Capture::start(&pair.left);
@@ -304,4 +283,30 @@ fn a_multicast_packet_is_encrypted_once_and_arrives() {
         pair.left.handle.counters().totals.sent_packets == 1
     });
     assert_eq!(pair.right.all_drops(), []);
+}
+
+/// Tests that require zero packet loss under load.
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn reinstalling_data_plane_drops_no_packets() {
+        let pair = start_pair(PairOptions::default());
+        std::thread::scope(|scope| {
+            let transfer =
+                scope.spawn(|| transfer_tcp(&pair.left, &pair.right, pair.right.v4, 64 << 20));
+            while !transfer.is_finished() {
+                pair.install(|_| {});
+                std::thread::sleep(Duration::from_millis(2));
+            }
+        });
+        for host in [&pair.left, &pair.right] {
+            assert_eq!(
+                host.all_drops(),
+                [],
+                "sequence counters survive a reinstall, so no packet looks replayed"
+            );
+        }
+    }
 }

@@ -22,18 +22,21 @@ fn pattern(length: usize) -> Vec<u8> {
 
 /// Sends three pings with a payload of the given size and asserts that `ping` succeeds.
 pub(crate) fn ping(from: &TestHost, to: IpAddr, bytes: usize) {
-    ping_with(from, to, &format!("-s {bytes}"));
+    ping_with(from, to, &format!("-c 3 -i 0.1 -s {bytes}"));
 }
 
 /// Sends three pings with traffic class `class` and asserts that `ping` succeeds. The kernel copies
 /// the received class into its replies.
 pub(crate) fn ping_with_class(from: &TestHost, to: IpAddr, class: u8) {
-    ping_with(from, to, &format!("-Q {class:#04x}"));
+    // After the first reply, `ping` waits only briefly for the others.
+    for _ in 0..3 {
+        ping_with(from, to, &format!("-c 1 -Q {class:#04x}"));
+    }
 }
 
 fn ping_with(from: &TestHost, to: IpAddr, option: &str) {
     let status = from
-        .command(&format!("ping -q -c 3 -i 0.1 -W 5 {option} {to}"))
+        .command(&format!("ping -q -W {} {option} {to}", TIMEOUT.as_secs()))
         .stdout(Stdio::null())
         .status()
         .expect("ping runs");

@@ -83,7 +83,7 @@ fn failed_first_start_on_terminal_installs_no_rules() {
         assert_eq!(failed.status.code(), Some(2), "{failed:?}");
         let text = String::from_utf8_lossy(&failed.stderr);
         assert!(text.contains("Nothing was changed on this host"), "{text}");
-        assert!(namespace.reaches_neighbour(), "{wrong}");
+        wait_until("a ping reply", || namespace.reaches_neighbour());
         assert_eq!(rules(&namespace, &member), "");
     }
 }

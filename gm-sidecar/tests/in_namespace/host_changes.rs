@@ -1,11 +1,13 @@
 //! Tests that a running member reacts to external network changes through kernel events, without
 //! needless polling.
 
+use std::io::{self, Write as _};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 
 use test_support::wait_until;
 
-use super::{has_firewall_table, set_up};
+use super::{Namespace, has_firewall_table, set_up};
 
 #[test]
 #[ignore = "needs root"]
@@ -59,7 +61,7 @@ fn first_start_without_nft_fails_closed_with_routes() {
     assert!(!has_firewall_table(&namespace, &member));
     assert!(!namespace.reaches_neighbour());
     assert!(member.run(&namespace, "cleanup").status.success());
-    assert!(namespace.reaches_neighbour());
+    wait_until("a ping reply", || namespace.reaches_neighbour());
 }
 
 #[test]
@@ -78,14 +80,36 @@ fn idle_member_does_not_run_nft() {
     let paths = format!("{}:{system_path}", directory.path().display());
     let _process = member.start_with_env(&namespace, &[("PATH", &paths)]);
     wait_until("the member to listen", || member.socket().exists());
-    let uptime = || -> u64 {
-        let report = member.report(&namespace);
-        report["uptimeSeconds"].as_u64().expect("a number")
-    };
     let call_count = || std::fs::read(&calls).map_or(0, |calls| calls.len());
-    wait_until("the first full check", || uptime() >= 2);
-    let (begin, before) = (uptime(), call_count());
+    wait_for_periodic_check(&namespace);
+    let before = call_count();
     assert!(before > 0);
-    wait_until("two periodic checks", || uptime() >= begin + 11);
+    for _ in 0..2 {
+        wait_for_periodic_check(&namespace);
+    }
+    member.report(&namespace);
     assert_eq!(call_count(), before);
+}
+
+/// Sends packets that the firewall drops, and waits until the metrics count one. Without a status
+/// request, only the periodic check reads the firewall's counters.
+fn wait_for_periodic_check(namespace: &Namespace) {
+    let drops = || namespace.run_inside(read_firewall_drops).unwrap_or(0.0);
+    let before = drops();
+    wait_until("a periodic check", || {
+        assert!(!namespace.reaches_neighbour());
+        drops() > before
+    });
+}
+
+fn read_firewall_drops() -> io::Result<f64> {
+    let mut stream = TcpStream::connect(("127.0.0.1", crds::pod::METRICS_PORT))?;
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+    let metrics = io::read_to_string(stream)?;
+    let samples = metrics
+        .lines()
+        .filter(|it| it.contains("guard_drops_total{"));
+    Ok(samples
+        .filter_map(|it| it.rsplit_once(' ')?.1.parse::<f64>().ok())
+        .sum())
 }

@@ -22,8 +22,11 @@ const PLUGIN: &str = env!("CARGO_BIN_EXE_kubectl-getvpn");
 /// Timeout for each wait in these tests.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time to wait before concluding that a datagram was not delivered.
+/// Time to wait for a datagram before sending another.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Payload of the datagrams that are sent across a partition.
+const PARTITIONED: &[u8] = b"partitioned";
 
 /// A lab that is torn down on drop.
 struct TestLab(LabName);
@@ -125,11 +128,19 @@ fn datagram_arrives(from: &UdpSocket, to: &UdpSocket) -> bool {
     let mut buffer = [0; 16];
     // Skip delayed datagrams from earlier calls.
     while let Ok((length, source)) = to.recv_from(&mut buffer) {
+        assert_ne!(&buffer[..length], PARTITIONED, "it crossed a partition");
         if buffer[..length] == number {
             return source == from.local_addr().expect("address");
         }
     }
     false
+}
+
+/// Sends a datagram that must be dropped. Otherwise, the next [`wait_until_reachable`] for these
+/// sockets receives it first and fails.
+fn send_across_partition(from: &UdpSocket, to: &UdpSocket) {
+    let target = to.local_addr().expect("address");
+    from.send_to(PARTITIONED, target).expect("send");
 }
 
 /// Retries until a datagram from `from` arrives at `to`. Links take time to come up, especially on
@@ -157,13 +168,16 @@ fn nodes_reach_each_other_unless_partitioned() {
         network::add_partition(&lab.0, PartitionScope::Pair("m-1", "m-2")).expect("cut");
         network::add_partition(&lab.0, PartitionScope::Pair("m-1", "m-2"))
             .expect("partitioning is idempotent");
-        assert!(!datagram_arrives(&first, &second) && !datagram_arrives(&second, &first));
+        send_across_partition(&first, &second);
+        send_across_partition(&second, &first);
         wait_until_reachable(&first, &server);
         network::remove_partition(&lab.0, PartitionScope::Pair("m-2", "m-1")).expect("join");
         wait_until_reachable(&first, &second);
+        wait_until_reachable(&second, &first);
 
         network::add_partition(&lab.0, PartitionScope::Node("m-1")).expect("cut");
-        assert!(!datagram_arrives(&first, &server) && !datagram_arrives(&second, &first));
+        send_across_partition(&first, &server);
+        send_across_partition(&second, &first);
         network::remove_all_partitions(&lab.0).expect("join");
         wait_until_reachable(&first, &server);
         wait_until_reachable(&second, &first);
@@ -218,13 +232,12 @@ fn multicast_reaches_every_other_node_once() {
             .expect("socket");
         let (length, source) = listener.recv_from(&mut buffer).expect("multicast arrives");
         assert_eq!((length, source), (3, sender.local_addr().expect("address")));
-        listener
-            .set_read_timeout(Some(RECEIVE_TIMEOUT))
-            .expect("socket");
-        assert!(
-            listener.recv_from(&mut buffer).is_err(),
-            "multicast arrives only once"
-        );
+    }
+    // A duplicate would arrive before this datagram.
+    sender.send_to(b"last", (group, 7001)).expect("send");
+    for listener in &listeners {
+        let length = listener.recv(&mut buffer).expect("multicast arrives");
+        assert_eq!(&buffer[..length], b"last", "multicast arrives only once");
     }
     router.kill().expect("kill");
     router.wait().expect("wait");
