@@ -30,6 +30,8 @@ pub(super) struct OpenConnections {
     /// lead to.
     pub(super) unmoved: BTreeMap<TcpTuple, BTreeSet<SocketAddr>>,
     remaining_keepalive_rounds: u8,
+    /// Former members' addresses whose connections could not be listed yet.
+    vacated: BTreeSet<IpAddr>,
 }
 
 impl State {
@@ -143,6 +145,7 @@ impl State {
     /// Resets the connections that are left from the former members at `addresses`. Their mark is
     /// not enough, because conntrack forgets a half-closed connection after a minute.
     pub(super) fn reset_connections_to(&mut self, addresses: &BTreeSet<IpAddr>) {
+        let addresses = addresses | &std::mem::take(&mut self.connections.vacated);
         if addresses.is_empty() || self.rules.step == InboundOnly {
             return;
         }
@@ -159,7 +162,10 @@ impl State {
                     .map(|it| it.0)
                     .collect(),
             ),
-            Err(error) => tracing::warn!(%error, "cannot list the connections to former members"),
+            Err(error) => {
+                tracing::warn!(%error, "cannot list the connections to former members; retrying");
+                self.connections.vacated = addresses;
+            }
         }
     }
 
@@ -179,6 +185,7 @@ impl State {
     /// Forgets the connections that have been reset, and makes the idle ones send a packet, to
     /// which the kernel responds with the reset.
     pub(super) fn finish_resets(&mut self) {
+        self.reset_connections_to(&BTreeSet::new());
         if !self.elements.resets.is_empty()
             && let Ok(open) = open_connections::list_on_wire()
         {

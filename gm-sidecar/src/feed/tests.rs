@@ -9,6 +9,7 @@ use crds::feed::MigrationStep::{InboundOnly, InboundOptional};
 use crds::feed::{ExposureReason, FORMER_MEMBER_TIMEOUT, Flow, FlowDirection};
 use crds::services::ServiceProtocol::{Tcp, Udp};
 use gm_core::member::traffic_plan::RuleOrigin;
+use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 use test_support::wait_until;
 
 use super::*;
@@ -200,6 +201,24 @@ fn a_new_owner_can_connect_at_once_and_gets_nothing_from_old_connections() {
         assert!(accepted.take_error().expect("a socket").is_none());
         assert_eq!(new.peek(&mut [0]).expect("a response"), 1);
         assert_eq!(pod.send(&socket(), PEER), Plaintext);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn old_connections_are_reset_even_if_listing_them_fails_at_first() {
+    in_new_netns(|| {
+        let pod = TestPod::start(&[]);
+        let old = connect(&pod, PEER);
+        let all = capabilities(None).expect("read");
+        let effective = all.effective - CapabilitySet::NET_ADMIN;
+        set_capabilities(None, CapabilitySets { effective, ..all }).expect("dropped");
+        pod.feed
+            .lock_state()
+            .reset_connections_to(&[address(PEER)].into());
+        set_capabilities(None, all).expect("restored");
+        assert!(pod.feed.lock_state().elements.resets.is_empty());
+        expect_reset(&pod, &old);
     });
 }
 
