@@ -16,6 +16,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::SockRef;
 use testbed::namespace;
 
+use crate::waiting::wait_for;
+
 /// A marker included in every test packet. If it appears in a capture, traffic was sent
 /// unencrypted.
 pub const CANARY: &[u8] = b"getvpn-end-to-end-canary";
@@ -33,6 +35,7 @@ const MAX_IDLE_READS: u32 = 30;
 /// The maximum number of packets sent to catch up after a late wake-up. The kernel's queue between
 /// two namespaces holds 1,000 packets, so an unlimited burst after a stall would itself cause loss.
 const MAX_BURST: u128 = 256;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The endpoints, rate and packet size of a test stream.
 #[derive(Debug, Clone)]
@@ -152,6 +155,17 @@ impl Traffic {
         // counted as received but unsent.
         let received = self.received();
         self.sent().saturating_sub(received)
+    }
+
+    /// Waits until `count` more packets have arrived.
+    pub fn wait_for_packets(&self, count: u64) -> Result<()> {
+        let total = self.received() + count;
+        wait_for(
+            &format!("{count} packets"),
+            WAIT_TIMEOUT,
+            READ_TIMEOUT,
+            || Ok((self.received() >= total).then_some(())),
+        )
     }
 
     /// Stops sending, waits for in-flight packets and returns the statistics.

@@ -2,7 +2,9 @@
 //! the audit report provides.
 
 use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
 
+use runtime::lock;
 use testbed::capture::{LiveCapture, Packet, PacketClassifier, PacketKind, protocol};
 use testbed::state::Lab;
 
@@ -68,24 +70,37 @@ fn ike_exchange_type(packet: &Packet<'_>) -> Option<u8> {
 }
 
 /// A running capture that records every packet.
-pub struct Recording(LiveCapture<Vec<CapturedPacket>>);
+pub struct Recording {
+    capture: LiveCapture<()>,
+    packets: Arc<Mutex<Vec<CapturedPacket>>>,
+}
 
 impl Recording {
     /// Starts recording. The capture is active when this function returns.
     pub fn start(lab: &Lab) -> anyhow::Result<Self> {
         let classifier = PacketClassifier::new(lab);
         let core = lab.lab_name().core_router_netns_name();
-        let live = LiveCapture::start(&core, Vec::new(), move |packets, frame| {
-            packets.extend(CapturedPacket::parse(&classifier, frame.bytes));
+        let packets = Arc::new(Mutex::new(Vec::new()));
+        let recorded = Arc::clone(&packets);
+        let capture = LiveCapture::start(&core, (), move |(), frame| {
+            lock(&recorded).extend(CapturedPacket::parse(&classifier, frame.bytes));
             Ok(())
         })?;
-        Ok(Self(live))
+        Ok(Self { capture, packets })
+    }
+
+    /// Returns how many of the packets so far match `predicate`.
+    pub fn count(&self, predicate: impl Fn(&CapturedPacket) -> bool) -> usize {
+        lock(&self.packets)
+            .iter()
+            .filter(|packet| predicate(packet))
+            .count()
     }
 
     /// Stops recording and returns the captured packets. Fails if the capture dropped any.
     pub fn finish(self) -> anyhow::Result<Vec<CapturedPacket>> {
-        let (packets, dropped) = self.0.finish()?;
+        let ((), dropped) = self.capture.finish()?;
         anyhow::ensure!(dropped == 0, "the capture missed {dropped} packets");
-        Ok(packets)
+        Ok(std::mem::take(&mut lock(&self.packets)))
     }
 }

@@ -9,6 +9,7 @@
 //! CPUs with the key servers, so measured rates include the cost of both sides.
 
 pub mod credentials;
+pub mod failover;
 pub mod feed;
 pub mod fleet;
 pub mod growth;
@@ -21,6 +22,7 @@ pub mod rekey;
 pub mod roster;
 pub mod servers;
 pub mod stats;
+pub mod webhook;
 
 /// The ID of the group that simulated members join.
 pub const GROUP_ID: u32 = 8_008;

@@ -1,6 +1,7 @@
 //! Test helpers to kill and restart the processes of a lab.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use testbed::error::LabError;
 use testbed::node_control;
@@ -11,6 +12,13 @@ impl Rig {
     /// Kills a node's process with SIGKILL.
     pub fn kill(&self, node: &str) -> Result<()> {
         Ok(node_control::kill(&self.lab, node, true)?)
+    }
+
+    pub fn send_signal(&self, node: &str, signal: Signal) -> Result<()> {
+        let process = self.lab.node(node)?.process;
+        Ok(process
+            .context("the node has no running process")?
+            .send_signal(signal)?)
     }
 
     /// Kills every key server.

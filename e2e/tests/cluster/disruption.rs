@@ -110,8 +110,7 @@ fn restart_count(pod: &Value) -> Option<u64> {
 
 /// Restarts the cluster processes that are not running, as a service manager would.
 pub(crate) fn restart_missing_processes() {
-    // Run the xtask binary directly, because `cargo xtask` would wait for the lints that run
-    // concurrently.
+    // Run the xtask binary directly, because `cargo xtask` would wait for any running build.
     let test_binary = std::env::current_exe().expect("the path of the test binary");
     let xtask = test_binary.with_file_name("../xtask");
     let status = Command::new(xtask)
@@ -224,8 +223,9 @@ mod alone {
             .expect("the sidecar restarts");
         });
         println!("longest gap with the sidecar killed: {:?}", report.max_gap);
-        let report =
-            pair.measure_during("afterwards", || std::thread::sleep(Duration::from_secs(3)));
+        let traffic = pair.start_traffic();
+        traffic.wait_for_packets(1_500).expect("received");
+        let report = traffic.stop().expect("a report");
         assert_eq!(report.lost(), 0, "{report:?}");
 
         let captured = watch.finish().expect("a complete capture");

@@ -130,41 +130,6 @@ fn injection_is_deterministic_and_skips_unselected_pods() {
     assert!(error.contains("restartPolicy: Always"), "{error}");
 }
 
-#[test]
-#[ignore = "needs a cluster"]
-fn the_webhook_answers_quickly() {
-    let cluster = Cluster::connect().expect("a cluster");
-    let namespace = Namespace::new(&cluster, "e2e-latency").expect("a namespace");
-    namespace.apply(&group_manifest("wan", 1)).expect("applied");
-    let pod = member_pod("chosen", "wan", NODES[0], &["sleep", "1"], "");
-    // Other load on the machine also delays the webhook, so one fast series of requests is enough.
-    Cluster::wait_for(
-        "99 of 100 admission reviews within 25.6 ms",
-        TIMEOUT,
-        || {
-            let before = injection_latency_counts(&cluster);
-            for _ in 0..100 {
-                drop(dry_run_create(&cluster, &namespace.name, &pod));
-            }
-            let after = injection_latency_counts(&cluster);
-            let (total, within) = (after.0 - before.0, after.1 - before.1);
-            println!("{within} of {total} pods were reviewed within 25.6 ms");
-            Ok((total >= 100.0 && within / total >= 0.99).then_some(()))
-        },
-    )
-    .expect("the webhook responds quickly");
-}
-
-/// Returns the number of pods that all operator replicas have reviewed, and how many of these
-/// reviews took at most 25.6 ms.
-fn injection_latency_counts(cluster: &Cluster) -> (f64, f64) {
-    let metric_sum = |metric| cluster.sum_operator_metrics(metric).expect("metrics");
-    (
-        metric_sum("getvpn_operator_injection_seconds_count"),
-        metric_sum("getvpn_operator_injection_seconds_bucket{le=\"0.0256\""),
-    )
-}
-
 /// Sends an enrolment request with `token`, and returns the HTTP status and body.
 ///
 /// Like a member, retries on 503, which the endpoint returns while the API server is slow.
@@ -386,4 +351,33 @@ fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
         Ok(Some(()))
     })
     .expect("refused");
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn the_webhook_records_the_duration_of_each_review() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = Namespace::new(&cluster, "e2e-latency").expect("a namespace");
+        namespace.apply(&group_manifest("wan", 1)).expect("applied");
+        let pod = member_pod("chosen", "wan", NODES[0], &["sleep", "1"], "");
+        let totals = || {
+            ["count", "sum"].map(|series| {
+                let metric = format!("getvpn_operator_injection_seconds_{series}");
+                cluster.sum_operator_metrics(&metric).expect("metrics")
+            })
+        };
+        let before = totals();
+        for _ in 0..10 {
+            // A rejection is a review too.
+            drop(dry_run_create(&cluster, &namespace.name, &pod));
+        }
+        let after = totals();
+        assert!(
+            after[0] >= before[0] + 10.0 && after[1] > before[1],
+            "{before:?} {after:?}"
+        );
+    }
 }

@@ -205,22 +205,18 @@ fn policies_apply_to_encrypted_traffic_and_keep_established_connections() {
 
     let wait_for_policy = |name: &dyn std::fmt::Display, expected: &str| {
         let changed = Instant::now();
-        let converged = Cluster::wait_for(
-            "members to apply the policies",
-            Duration::from_secs(30),
-            || {
-                let after = changed.elapsed();
-                // Check twice, because an intermediate policy may briefly give the expected result.
-                for _ in 0..2 {
-                    let passing = reachable_letters(&connections);
-                    anyhow::ensure!(
-                        passing == expected,
-                        "allowed connections are {passing}, expected {expected}"
-                    );
-                }
-                Ok(Some(after))
-            },
-        );
+        let converged = Cluster::wait_for("members to apply the policies", TIMEOUT, || {
+            let after = changed.elapsed();
+            // Check twice, because an intermediate policy may briefly give the expected result.
+            for _ in 0..2 {
+                let passing = reachable_letters(&connections);
+                anyhow::ensure!(
+                    passing == expected,
+                    "allowed connections are {passing}, expected {expected}"
+                );
+            }
+            Ok(Some(after))
+        });
         let after = converged.unwrap_or_else(|error| panic!("{name}: {error:#}"));
         println!("{name}: applied after {after:.1?} at most");
     };

@@ -4,5 +4,4 @@
 mod netns_alerts;
 mod netns_group;
 mod netns_key_server_outage;
-mod netns_latency;
 mod netns_volume;

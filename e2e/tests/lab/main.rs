@@ -23,6 +23,7 @@ mod netns_fail_close;
 mod netns_gateway;
 mod netns_gateways;
 mod netns_gdoi_members;
+mod netns_hops;
 mod netns_identities;
 mod netns_management;
 mod netns_memory;

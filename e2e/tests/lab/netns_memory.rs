@@ -93,13 +93,12 @@ fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
                 .map(|half| processes::count_copies_in_memory(pid, half).expect("memory"))
                 .sum()
         };
-        let traffic = rig.start_traffic("m-1", "m-2", 200).expect("traffic");
-        let back = rig.start_traffic("m-2", "m-1", 200).expect("traffic");
+        for (from, to) in [("m-1", "m-2"), ("m-2", "m-1")] {
+            let traffic = rig.start_traffic(from, to, 200).expect("traffic");
+            traffic.wait_for_packets(100).expect("received");
+            traffic.stop().expect("traffic");
+        }
         assert!(copies() >= halves().count());
-        assert!(
-            traffic.stop().expect("traffic").received > 0
-                && back.stop().expect("traffic").received > 0
-        );
         let replace = RekeyRequest {
             replace: true,
             ..RekeyRequest::default()

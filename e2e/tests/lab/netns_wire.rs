@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
+use anyhow::ensure;
 use crds::admin::request::RekeyRequest;
 use e2e::rig::resources::read_example;
 use e2e::rig::{Rig, example_path};
@@ -284,46 +285,6 @@ fn members_contact_first_key_server_regardless_of_primary() {
     }
 }
 
-/// Captures Raft traffic for three seconds. Fails unless the primary sends all requests and
-/// contacts each secondary at least five times.
-fn check_idle_raft_traffic(rig: &Rig) -> anyhow::Result<Option<()>> {
-    let recording = rig.record()?;
-    // A fixed sleep is needed here, because the test checks for the absence of traffic.
-    std::thread::sleep(Duration::from_secs(3));
-    let captured = recording.finish()?;
-    let (primary, _) = rig.primary()?;
-    let primary = IpAddr::V4(rig.lab.node(&primary)?.addresses.ipv4);
-    let raft_packets = |to_port: bool| -> Vec<&CapturedPacket> {
-        let with_port = |packet: &&CapturedPacket| {
-            packet.tcp_payload_len > 0
-                && packet
-                    .ports
-                    .is_some_and(|(from, to)| (if to_port { to } else { from }) == RAFT_PORT)
-        };
-        captured.iter().filter(with_port).collect()
-    };
-    let (requests, responses) = (raft_packets(true), raft_packets(false));
-    anyhow::ensure!(
-        requests.iter().all(|packet| packet.source == primary)
-            && responses.iter().all(|packet| packet.destination == primary),
-        "key servers other than the primary {primary} sent Raft requests"
-    );
-    for secondary in node_addresses(rig, false)
-        .into_iter()
-        .filter(|address| *address != primary)
-    {
-        let heartbeats = requests
-            .iter()
-            .filter(|packet| packet.is_between(primary, secondary));
-        let count = heartbeats.count();
-        anyhow::ensure!(
-            count >= 5,
-            "{secondary} received only {count} heartbeats from the primary"
-        );
-    }
-    Ok(Some(()))
-}
-
 mod alone {
     use super::*;
 
@@ -377,8 +338,38 @@ mod alone {
     #[ignore = "needs root"]
     fn in_idle_group_only_primary_sends_raft_requests() {
         let rig = Rig::up(&example_path("quickstart.yaml"), "wireidle", Some(2)).expect("lab");
-        // Retry, because secondaries miss heartbeats and contact each other if the machine stalls.
-        Rig::wait_for("an idle period", TIMEOUT, || check_idle_raft_traffic(&rig))
-            .expect("only the primary sends Raft requests");
+        let is_request = |packet: &CapturedPacket| {
+            packet.tcp_payload_len > 0 && matches!(packet.ports, Some((_, RAFT_PORT)))
+        };
+        let is_response = |packet: &CapturedPacket| {
+            packet.tcp_payload_len > 0 && matches!(packet.ports, Some((RAFT_PORT, _)))
+        };
+        // Secondaries contact each other until the cluster has formed, so wait for an idle period.
+        Rig::wait_for("an idle period", TIMEOUT, || {
+            let primary = IpAddr::V4(rig.lab.node(&rig.primary()?.0)?.addresses.ipv4);
+            let recording = rig.record()?;
+            for secondary in node_addresses(&rig, false)
+                .into_iter()
+                .filter(|it| *it != primary)
+            {
+                Rig::wait_for("20 heartbeats", TIMEOUT, || {
+                    let count =
+                        recording.count(|it| is_request(it) && it.is_between(primary, secondary));
+                    Ok((count >= 20).then_some(()))
+                })?;
+            }
+            for packet in recording.finish()? {
+                ensure!(
+                    !is_request(&packet) || packet.source == primary,
+                    "{packet:?}"
+                );
+                ensure!(
+                    !is_response(&packet) || packet.destination == primary,
+                    "{packet:?}"
+                );
+            }
+            Ok(Some(()))
+        })
+        .expect("only the primary sends Raft requests");
     }
 }

@@ -9,7 +9,7 @@ use clap::{Command, CommandFactory};
 use e2e::manual::code_blocks;
 use e2e_exposition as exposition;
 
-pub(crate) fn repo_root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("..")
         .canonicalize()
@@ -17,12 +17,7 @@ pub(crate) fn repo_root() -> PathBuf {
 }
 
 /// Returns the path and text of every Markdown file that Git does not ignore.
-pub(crate) fn markdown_pages() -> Vec<(PathBuf, String)> {
-    read_files("*.md")
-}
-
-/// Returns the path and content of every file that matches `pattern` and that git does not ignore.
-pub(crate) fn read_files(pattern: &str) -> Vec<(PathBuf, String)> {
+fn markdown_pages() -> Vec<(PathBuf, String)> {
     let listed = Program::new("git")
         .current_dir(repo_root())
         .args([
@@ -30,7 +25,7 @@ pub(crate) fn read_files(pattern: &str) -> Vec<(PathBuf, String)> {
             "--cached",
             "--others",
             "--exclude-standard",
-            pattern,
+            "*.md",
         ])
         .output()
         .expect("git");
@@ -49,7 +44,7 @@ pub(crate) fn read_files(pattern: &str) -> Vec<(PathBuf, String)> {
 }
 
 /// Formats `path` relative to the repository root.
-pub(crate) fn relative_path(path: &Path) -> String {
+fn relative_path(path: &Path) -> String {
     path.strip_prefix(repo_root())
         .unwrap_or(path)
         .display()
@@ -57,7 +52,7 @@ pub(crate) fn relative_path(path: &Path) -> String {
 }
 
 /// Returns Markdown text without its code blocks and inline code.
-pub(crate) fn strip_code(text: &str) -> String {
+fn strip_code(text: &str) -> String {
     let mut in_code_block = false;
     let mut prose = String::new();
     for line in text.lines() {

@@ -17,7 +17,7 @@ use anyhow::{Context, Result, bail, ensure};
 use benchmarks::load::credentials::{self, MemberAuthMethod};
 use benchmarks::load::registrations::ExternalServers;
 use benchmarks::load::servers::GroupOptions;
-use benchmarks::load::{feed, growth, pods, registrations, rekey, roster};
+use benchmarks::load::{failover, feed, growth, pods, registrations, rekey, roster, webhook};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use e2e::program;
 use gikev2::exchange::proposal::KeyExchangeChoice;
@@ -81,6 +81,11 @@ enum Command {
         after_help = "Run `cargo xtask cluster install --profile release` first, and `cargo xtask cluster down` afterwards."
     )]
     Feed(feed::FeedPlan),
+    /// Measure how long a group has no primary after it is stopped, killed or suspended. Requires
+    /// root
+    Failover,
+    /// Measure how long the injection webhook takes to review a pod. Requires a cluster
+    Webhook,
     /// Compare the start time and idle CPU usage of pods without a member, with a sidecar and with
     /// a node agent. Requires root, a cluster and an otherwise idle machine
     Pods {
@@ -221,26 +226,21 @@ async fn run_until_interrupted(command: &Command) -> Result<bool> {
     }
 }
 
+async fn print_report(measure: impl FnOnce() -> Result<String> + Send + 'static) -> Result<bool> {
+    print!("{}", tokio::task::spawn_blocking(measure).await??);
+    Ok(true)
+}
+
 async fn run(command: &Command) -> Result<bool> {
     match command {
-        &Command::Pods { count } => {
-            print!(
-                "{}",
-                tokio::task::spawn_blocking(move || pods::run(count)).await??
-            );
-            Ok(true)
-        }
+        Command::Failover => print_report(failover::run).await,
+        Command::Webhook => print_report(webhook::run).await,
+        &Command::Pods { count } => print_report(move || pods::run(count)).await,
         Command::Roster { scenarios, count } => {
             let (scenarios, count) = (scenarios.clone(), *count);
             tokio::task::spawn_blocking(move || roster::run(&scenarios, count)).await?
         }
-        &Command::Feed(plan) => {
-            print!(
-                "{}",
-                tokio::task::spawn_blocking(move || feed::run(plan)).await??
-            );
-            Ok(true)
-        }
+        &Command::Feed(plan) => print_report(move || feed::run(plan)).await,
         Command::Growth { programs, cluster } => {
             let print_line = |line: &str| println!("{line}");
             if *cluster {

@@ -5,7 +5,6 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use crds::admin::request::RekeyRequest;
 use crds::admin::status::ServerRole;
 use e2e::rig::{Rig, example_path};
@@ -117,7 +116,7 @@ impl PrimaryFailure {
     fn inject(self, rig: &Rig, name: &str) -> anyhow::Result<()> {
         match self {
             Self::Killed => rig.kill(name),
-            Self::Frozen => send_signal(rig, name, Signal::SIGSTOP),
+            Self::Frozen => rig.send_signal(name, Signal::SIGSTOP),
             Self::Partitioned => Ok(network::add_partition(
                 rig.lab.lab_name(),
                 PartitionScope::Node(name),
@@ -127,19 +126,10 @@ impl PrimaryFailure {
 
     fn recover(self, rig: &mut Rig, name: &str) -> anyhow::Result<()> {
         if matches!(self, Self::Frozen) {
-            send_signal(rig, name, Signal::SIGCONT)?;
+            rig.send_signal(name, Signal::SIGCONT)?;
         }
         rig.heal(name)
     }
-}
-
-fn send_signal(rig: &Rig, name: &str, signal: Signal) -> anyhow::Result<()> {
-    let process = rig
-        .lab
-        .node(name)?
-        .process
-        .context("the node has no running process")?;
-    Ok(process.send_signal(signal)?)
 }
 
 // GET VPN row 69
@@ -155,7 +145,6 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
     let traffic = rig
         .start_traffic("m-1", "m-2", packet_rate())
         .expect("traffic");
-    let mut times = Vec::new();
     for round in 0..ci_or_full(3, 20) {
         let failure = PrimaryFailure::ALL[round as usize % 3];
         let (old_primary, _) = rig.primary().expect("primary");
@@ -165,7 +154,6 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
             .filter(|node| node.name != old_primary);
         let next = survivors.max_by_key(|node| node.priority).expect("others");
         let next = next.clone();
-        let started = Instant::now();
         failure.inject(&rig, &old_primary).expect("lost");
         Rig::wait_for(&format!("{} to lead", next.name), TIMEOUT, || {
             let status = admin.fetch_status(&next);
@@ -174,12 +162,6 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
                 .then_some(()))
         })
         .expect("the survivor with the highest priority becomes primary");
-        times.push(started.elapsed());
-        println!(
-            "{old_primary} {failure:?}: {} leads after {:?}",
-            next.name,
-            started.elapsed()
-        );
         let accepted = rig.rekey_and_wait(&RekeyRequest::default());
         accepted.expect("every member accepts a rekey from the new primary");
         failure.recover(&mut rig, &old_primary).expect("heal");
@@ -194,13 +176,6 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
             state["packets"], state["drops"], state["guard"]["drops"]
         );
     }
-    times.sort();
-    let median = times[times.len() / 2];
-    println!(
-        "fail-over: median {median:?}, slowest {:?} of {}; {report:?}; {audit:?}",
-        times.last(),
-        times.len()
-    );
     assert_eq!(report.lost(), 0, "{report:?}");
     assert!(audit.has_passed_audit(), "{audit:?}");
     assert_eq!(
@@ -224,7 +199,7 @@ fn killed_member_leaks_nothing_and_restarts_with_new_sender_id() {
     })
     .expect("traffic");
     rig.kill("m-1").expect("kill");
-    let start = std::time::Instant::now();
+    let start = Instant::now();
     rig.heal("m-1").expect("heal");
     let recovery_time = start.elapsed();
     let received = traffic.received();
@@ -264,7 +239,7 @@ fn evicted_member_cannot_decrypt_new_traffic_and_others_lose_nothing() {
     })
     .expect("traffic");
     let old = rig.active_spi("m-1").expect("status");
-    let start = std::time::Instant::now();
+    let start = Instant::now();
     rig.evict("m-4").expect("evict");
     Rig::wait_for("a new key", TIMEOUT, || {
         Ok((rig.active_spi("m-3")? != old).then_some(()))

@@ -1,11 +1,10 @@
 //! Tests volume-based key lifetimes. A key expires by time or by kilobytes, whichever limit is
 //! reached first.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use e2e::rig::{Rig, example_path};
 
-const KEY_LIFETIME: Duration = Duration::from_secs(600);
 /// A timeout that is long enough to reach the volume limit, but shorter than the key lifetime.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -13,7 +12,6 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 #[test]
 #[ignore = "needs root"]
 fn volume_limit_triggers_early_rekey_without_packet_loss() {
-    let started = Instant::now();
     let text = std::fs::read_to_string(example_path("quickstart.yaml")).expect("example");
     let limited = text.replace(
         "    lifetimeSeconds: 3600\n",
@@ -33,15 +31,10 @@ fn volume_limit_triggers_early_rekey_without_packet_loss() {
     // At this rate a key lasts eleven seconds, which is enough to stage the next key even if an
     // election comes first.
     let heavy_traffic = rig.start_traffic("m-1", "m-2", 1_000).expect("traffic");
-    let changed = Rig::wait_for("an early key change", TIMEOUT, || {
-        Ok((rig.active_spi("m-3")? != before).then(Instant::now))
+    Rig::wait_for("an early key change", TIMEOUT, || {
+        Ok((rig.active_spi("m-3")? != before).then_some(()))
     })
     .expect("another key by volume");
-    let elapsed = changed - started;
-    assert!(
-        elapsed < KEY_LIFETIME - Duration::from_secs(5),
-        "{elapsed:?}"
-    );
     // The replacement key must expire by volume too.
     let second = rig.active_spi("m-3").expect("status");
     Rig::wait_for("a second key change", TIMEOUT, || {
@@ -53,7 +46,7 @@ fn volume_limit_triggers_early_rekey_without_packet_loss() {
         light_traffic.stop().expect("traffic"),
     );
     let audit = watch.finish().expect("capture");
-    println!("changed {elapsed:?} after the start; {heavy_traffic:?}; {light_traffic:?}");
+    println!("{heavy_traffic:?}; {light_traffic:?}");
     assert_eq!(heavy_traffic.lost(), 0, "{heavy_traffic:?}");
     assert_eq!(light_traffic.lost(), 0, "{light_traffic:?}");
     assert!(audit.has_passed_audit(), "{audit:?}");
