@@ -1,4 +1,4 @@
-# Searches for new failures with fresh seeds. Each command prints how to repeat a failure.
+# Runs all tests, and searches for new failures with fresh seeds. Each search prints how to repeat a failure.
 name: Nightly
 
 on:
@@ -10,6 +10,13 @@ permissions:
   contents: read
 
 jobs:
+  all:
+    uses: ./.github/workflows/tier.yml
+    with:
+      name: all
+      command: cargo xtask test --all
+      timeout-minutes: 240
+
   search:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -24,6 +31,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ strategy.job-index }}
       - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v4
         if: failure()

@@ -12,6 +12,13 @@ jobs:
   test:
     uses: ./.github/workflows/test.yml
 
+  all:
+    uses: ./.github/workflows/tier.yml
+    with:
+      name: all
+      command: cargo xtask test --all
+      timeout-minutes: 240
+
   build:
     runs-on: ubuntu-24.04
     # The container is privileged because the upgrade test runs a Kubernetes cluster.
@@ -71,7 +78,7 @@ jobs:
           cargo xtask demo --programs target/packaged
 
   publish:
-    needs: [test, build, demo]
+    needs: [test, all, build, demo]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -68,11 +68,11 @@ impl TempCluster {
     }
 
     /// Points the tests of `stage` at this cluster, which must be running.
-    pub(crate) fn configure_stage(&self, stage: Stage) -> Result<Stage> {
-        Ok(stage
+    pub(crate) fn configure_stage(&self, stage: Stage) -> Stage {
+        stage
             .env("GETVPN_CLUSTER_DIR", &self.0.state)
             .env("GETVPN_KUBECONFIG", self.0.kubeconfig())
-            .env("KUBECONFIG", self.0.kubeconfig()))
+            .env("KUBECONFIG", self.0.kubeconfig())
     }
 }
 

@@ -45,7 +45,9 @@ const EXAMPLES: &str = "Examples:
   cargo xtask demo              run an encrypted group end to end on this machine
   cargo xtask build             build static binaries for this machine or a gateway
   cargo xtask release           build all release artifacts
-  cargo xtask test              run everything that CI checks
+  cargo xtask check             run the lints and the tests that need neither root nor real time
+  cargo xtask test              run everything that a change must pass
+  cargo xtask test --all        run everything that a release must pass
   cargo xtask test --only lab   run only the tests on real processes in network namespaces
   cargo xtask test-upgrade      test the documented upgrade from every release
   cargo xtask cluster up        start a two-node Kubernetes cluster in local namespaces
@@ -63,8 +65,10 @@ enum Command {
     Demo(demo::Arguments),
     /// Build all binaries, statically linked and optimised, into `target/programs`
     Build(BuildArgs),
-    /// Check formatting, lints, layers and documentation, and run the unit, property, lab and
-    /// interoperability tests
+    /// Check formatting, lints and generated files, and run the simulation and all tests that need
+    /// neither root nor real time
+    Check,
+    /// Run `check`, then the tests with real processes, in the lab and on one cluster
     Test(tests::Arguments),
     /// Build the earlier releases from their commits, and upgrade each on a cluster, under traffic
     TestUpgrade(upgrade::Arguments),
@@ -107,7 +111,8 @@ fn main() -> ExitCode {
         Command::Build(arguments) => workspace::build_production(&arguments.profile)
             .map(|programs| println!("the binaries are in {}", programs.display())),
         Command::Demo(arguments) => demo::run(&arguments),
-        Command::Test(arguments) => tests::run(&arguments),
+        Command::Check => tests::check(),
+        Command::Test(arguments) => tests::test(&arguments),
         Command::TestUpgrade(arguments) => upgrade::run(&arguments),
         Command::TestKernel(arguments) => kernel::run(&arguments),
         Command::Fuzz(arguments) => fuzz::run(&arguments),

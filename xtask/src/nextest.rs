@@ -1,4 +1,4 @@
-//! Runs tests with cargo-nextest, and counts each as passed, failed or skipped.
+//! Runs tests with cargo-nextest, and counts each as passed, flaky, failed or skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -8,7 +8,8 @@ use anyhow::{Context, Result, ensure};
 use e2e_cluster::files;
 use serde_json::Value;
 
-use crate::stage::{TestRun, at_idle_priority};
+use crate::conformance::Outcome;
+use crate::stage::TestRun;
 use crate::workspace::{self, cargo};
 use crate::{conformance, programs, root, tools};
 
@@ -20,27 +21,35 @@ const PROPTEST_SEED_VAR: &str = "PROPTEST_RNG_SEED";
 pub(crate) struct Nextest<'a> {
     run: &'a TestRun,
     program: PathBuf,
+    retries: u8,
     /// `#[ignore]` reasons, keyed by test function name.
     ignore_reasons: BTreeMap<String, String>,
 }
 
 /// One invocation of nextest.
+#[derive(Clone)]
 pub(crate) struct Stage {
-    name: String,
     /// A nextest filterset.
     filter: String,
+    ignored: Ignored,
     threads: u8,
-    idle: bool,
     environment: Vec<(&'static str, std::ffi::OsString)>,
 }
 
+/// How a stage treats tests with `#[ignore]`.
+#[derive(Clone, Copy)]
+pub(crate) enum Ignored {
+    Include,
+    Exclude,
+    Only,
+}
+
 impl Stage {
-    pub(crate) fn new(name: &str, filter: &str, threads: u8) -> Self {
+    pub(crate) fn new(filter: &str) -> Self {
         Self {
-            name: name.to_owned(),
             filter: filter.to_owned(),
-            threads,
-            idle: false,
+            ignored: Ignored::Include,
+            threads: 4,
             environment: Vec::new(),
         }
     }
@@ -50,17 +59,20 @@ impl Stage {
         self
     }
 
-    pub(crate) fn at_idle_priority(mut self) -> Self {
-        self.idle = true;
-        self
+    pub(crate) fn ignored(self, ignored: Ignored) -> Self {
+        Self { ignored, ..self }
+    }
+
+    pub(crate) fn threads(self, threads: u8) -> Self {
+        Self { threads, ..self }
     }
 }
 
 impl<'a> Nextest<'a> {
-    /// Builds the binaries and all tests with the cargo command `build`. Returns `None` if the
-    /// build fails.
-    pub(crate) fn build(run: &'a TestRun, mut build: Command) -> Result<Option<Self>> {
+    /// Builds the binaries and all tests. Returns `None` if the build fails.
+    pub(crate) fn build(run: &'a TestRun, retries: u8) -> Result<Option<Self>> {
         let program = tools::nextest()?;
+        let mut build = cargo();
         build.args(["build", "--workspace", "--all-targets", "--locked"]);
         if !run.check_command("build", &build)? {
             return Ok(None);
@@ -87,13 +99,13 @@ impl<'a> Nextest<'a> {
         Ok(Some(Self {
             run,
             program,
+            retries,
             ignore_reasons: reasons,
         }))
     }
 
-    /// Runs the tests of `stage`, including ignored tests. Skips tests that need root if the
-    /// process is not root.
-    pub(crate) fn run(&self, stage: &Stage) -> Result<()> {
+    /// Runs the tests of `stage`. Skips those that need root if the process is not root.
+    pub(crate) fn run(&self, name: &str, stage: &Stage) -> Result<()> {
         let mut pending = self.list(stage)?;
         let mut filter = format!("({})", stage.filter);
         for test in pending.extract_if(.., |test| !programs::is_root() && self.needs_root(test)) {
@@ -108,11 +120,13 @@ impl<'a> Nextest<'a> {
             return Ok(());
         }
 
-        let mut command = self.command("run", &filter);
+        let mut command = self.command("run", &filter, stage.ignored);
         command.args([
             "--message-format=libtest-json",
             "--test-threads",
             &stage.threads.to_string(),
+            "--retries",
+            &self.retries.to_string(),
         ]);
         command.env("NEXTEST_EXPERIMENTAL_LIBTEST_JSON", "1");
         command.env("GETVPN_BIN_DIR", workspace::dev_bin_dir());
@@ -122,20 +136,19 @@ impl<'a> Nextest<'a> {
             command.env(PROPTEST_SEED_VAR, "9838");
         }
         command.envs(stage.environment.iter().cloned());
-        if stage.idle {
-            command = at_idle_priority(&command);
-        }
-        let ok = self.run.execute(&stage.name, &command, "json")?;
-        let events = files::read_text(&self.run.stage_file(&stage.name, "json"))?;
+        let ok = self.run.execute(name, &command, "json")?;
+        let events = files::read_text(&self.run.stage_file(name, "json"))?;
         let results = parse_results(&events, &pending);
-        for (test, passed) in &results {
-            self.run.record_test(test, *passed);
-            if !passed && let Some(message) = panic_message(&events, test) {
+        for (test, outcome) in &results {
+            self.run.record_test(test, *outcome);
+            if *outcome == Outcome::Failed
+                && let Some(message) = panic_message(&events, test)
+            {
                 self.run.add_failure_reason(test, &message);
             }
         }
-        if !ok && results.values().all(|passed| *passed) {
-            self.run.record_check(&stage.name, false);
+        if !ok && results.values().all(|outcome| *outcome == Outcome::Passed) {
+            self.run.record_check(name, false);
         }
         Ok(())
     }
@@ -152,7 +165,7 @@ impl<'a> Nextest<'a> {
     /// `package::binary$module::function`.
     fn list(&self, stage: &Stage) -> Result<BTreeSet<String>> {
         let list = processes::run(
-            self.command("list", &stage.filter)
+            self.command("list", &stage.filter, stage.ignored)
                 .arg("--message-format=json"),
         )?;
         let list: Value = serde_json::from_str(&list)?;
@@ -170,20 +183,20 @@ impl<'a> Nextest<'a> {
                 }
             }
         }
-        ensure!(
-            !tests.is_empty(),
-            "{}: no test matches `{}`",
-            stage.name,
-            stage.filter
-        );
+        ensure!(!tests.is_empty(), "no test matches `{}`", stage.filter);
         Ok(tests)
     }
 
-    fn command(&self, action: &str, filter: &str) -> Command {
+    fn command(&self, action: &str, filter: &str, ignored: Ignored) -> Command {
+        let ignored = match ignored {
+            Ignored::Include => "--run-ignored=all",
+            Ignored::Exclude => "--run-ignored=default",
+            Ignored::Only => "--run-ignored=only",
+        };
         let mut command = Command::new(&self.program);
         command
             .current_dir(root())
-            .args(["nextest", action, "--run-ignored=all", "-E", filter]);
+            .args(["nextest", action, ignored, "-E", filter]);
         command
             .arg("--cargo-metadata")
             .arg(self.run.stage_file("metadata", "json"));
@@ -205,23 +218,34 @@ impl<'a> Nextest<'a> {
     }
 }
 
-/// Returns whether each expected test passed, from nextest's events. A test without a result has
-/// failed.
-fn parse_results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str, bool> {
-    let passed: BTreeSet<String> = parse_events(events)
-        .filter(|event| event["type"] == "test" && event["event"] == "ok")
-        .filter_map(|event| Some(event["name"].as_str()?.to_owned()))
-        .collect();
-    expected
-        .iter()
-        .map(|test| (test.as_str(), passed.contains(test)))
-        .collect()
+/// Returns the outcome of each expected test. A test without a result has failed.
+fn parse_results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str, Outcome> {
+    let mut results = BTreeMap::from_iter(expected.iter().map(|test| (&**test, Outcome::Failed)));
+    for event in parse_events(events).filter(|event| event["event"] == "ok") {
+        let (test, was_retried) = parse_name(&event);
+        if let Some(outcome) = results.get_mut(test) {
+            *outcome = if was_retried {
+                Outcome::Flaky
+            } else {
+                Outcome::Passed
+            };
+        }
+    }
+    results
+}
+
+/// Returns the test of an event, and whether it was retried. Nextest appends `#ATTEMPTS` to the
+/// name in that case.
+fn parse_name(event: &Value) -> (&str, bool) {
+    let name = event["name"].as_str().unwrap_or_default();
+    name.split_once('#')
+        .map_or((name, false), |(test, _)| (test, true))
 }
 
 /// Returns the location and the first line of the first panic of a failed test.
 fn panic_message(events: &str, test: &str) -> Option<String> {
-    let event =
-        parse_events(events).find(|event| event["event"] == "failed" && event["name"] == test)?;
+    let event = parse_events(events)
+        .find(|event| event["event"] == "failed" && parse_name(event).0 == test)?;
     let (_, panic) = event["stdout"].as_str()?.split_once("panicked at ")?;
     let message = Vec::from_iter(panic.lines().take(2)).join(" ");
     Some(message.chars().take(400).collect())
@@ -235,17 +259,23 @@ fn parse_events(events: &str) -> impl Iterator<Item = Value> {
 
 #[cfg(test)]
 mod tests {
+    use super::Outcome::{Failed, Flaky, Passed};
     use super::*;
 
     #[test]
-    fn only_a_test_that_reports_success_has_passed() {
+    fn only_a_test_that_succeeds_at_once_has_passed() {
         let events = r#"{"type":"test","event":"ok","name":"a"}
             {"type":"test","event":"failed","name":"b"}
             {"type":"test","event":"ignored","name":"c"}
-            {"type":"test","event":"started","name":"d"}"#;
-        let expected = ["a", "b", "c", "d", "e"].map(String::from).into();
-        let passed = Vec::from_iter(parse_results(events, &expected).into_values());
-        assert_eq!(passed, [true, false, false, false, false]);
+            {"type":"test","event":"started","name":"d"}
+            {"type":"test","event":"ok","name":"f#2"}
+            {"type":"test","event":"failed","name":"g#2"}"#;
+        let expected = ["a", "b", "c", "d", "e", "f", "g"].map(String::from).into();
+        let outcomes = Vec::from_iter(parse_results(events, &expected).into_values());
+        assert_eq!(
+            outcomes,
+            [Passed, Failed, Failed, Failed, Failed, Flaky, Failed]
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Runs the stages of a test run, possibly in parallel, and counts their results.
+//! Runs the stages of a test run and counts their results.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -100,7 +100,7 @@ impl TestRun {
                 .open(self.stage_file(stage, extension))
         };
         let start = Instant::now();
-        let mut child = with_prefix(&[], command)
+        let mut child = clone_command(command)
             .stdin(Stdio::null())
             .stdout(append(output)?)
             .stderr(append("log")?)
@@ -140,10 +140,13 @@ impl TestRun {
         }
     }
 
-    /// Records whether a test passed.
-    pub(crate) fn record_test(&self, test: &str, ok: bool) {
-        self.record_check(test, ok);
-        let outcome = if ok { Outcome::Passed } else { Outcome::Failed };
+    /// Records the outcome of a test that ran. A flaky test counts as failed, because a race that
+    /// loses or leaks a packet once is a fault.
+    pub(crate) fn record_test(&self, test: &str, outcome: Outcome) {
+        self.record_check(test, outcome == Outcome::Passed);
+        if outcome == Outcome::Flaky {
+            self.add_failure_reason(test, "flaky: it passed when it was retried");
+        }
         self.counts().results.record(test, outcome);
     }
 
@@ -236,24 +239,8 @@ fn status_label(ok: bool) -> &'static str {
     if ok { "ok    " } else { "FAILED" }
 }
 
-/// Wraps `command` to run under `SCHED_IDLE`, so that it does not take CPU time from the tests.
-pub(crate) fn at_idle_priority(command: &Command) -> Command {
-    // Start a new session with a low autogroup priority, because the kernel divides CPU time
-    // between sessions first (see sched(7)).
-    let script = r#"echo 19 2>/dev/null >/proc/self/autogroup; exec chrt --idle 0 "$@""#;
-    with_prefix(&["setsid", "--wait", "sh", "-c", script, "sh"], command)
-}
-
-/// Returns a copy of `command` with `prefix` before its program.
-fn with_prefix(prefix: &[&str], command: &Command) -> Command {
-    let mut copy = match prefix.split_first() {
-        Some((program, arguments)) => {
-            let mut copy = Command::new(program);
-            copy.args(arguments).arg(command.get_program());
-            copy
-        }
-        None => Command::new(command.get_program()),
-    };
+fn clone_command(command: &Command) -> Command {
+    let mut copy = Command::new(command.get_program());
     copy.args(command.get_args());
     for (name, value) in command.get_envs() {
         match value {
@@ -287,13 +274,21 @@ mod tests {
     }
 
     #[test]
+    fn a_flaky_test_is_named_and_fails_the_run() {
+        let run = TestRun::in_directory(PathBuf::new());
+        run.record_test("a", Outcome::Flaky);
+        assert!(run.counts().summary().starts_with("failed: a\n    flaky"));
+        assert!(run.finish().is_err());
+    }
+
+    #[test]
     fn skipped_tests_are_counted_by_reason_and_not_as_passed() {
         let run = TestRun::in_directory(PathBuf::new());
-        run.record_test("a", true);
+        run.record_test("a", Outcome::Passed);
         run.skip_test("b", "needs root");
         run.skip_test("c", "needs root");
         assert!(run.finish().is_ok());
-        run.record_test("d", false);
+        run.record_test("d", Outcome::Failed);
         assert_eq!(
             run.counts().summary(),
             "failed: d\n2 skipped: needs root\n1 passed, 1 failed, 2 skipped\n"

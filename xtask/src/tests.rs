@@ -1,377 +1,151 @@
-//! `cargo xtask test`: runs all checks and tests that a change must pass.
-//!
-//! CPU-heavy test stages run sequentially, because they time out when they compete for two cores.
-//! Checks that are not timing-sensitive run in parallel with them at idle priority.
+//! `cargo xtask check` and `cargo xtask test`: run the steps of a tier, one at a time.
 
-use std::path::Path;
-use std::process::Command;
+mod plan;
 
 use anyhow::Result;
 use e2e_cluster::binaries::Versions;
 use e2e_cluster::paths::ClusterPaths;
 
 use crate::cluster::TempCluster;
-use crate::nextest::{Nextest, Stage};
-use crate::stage::{TestRun, at_idle_priority};
-use crate::workspace::{self, cargo};
-use crate::{
-    cluster, conformance, generate, images, interrupt, layers, licences, programs, windows,
-};
+use crate::nextest::Nextest;
+use crate::stage::TestRun;
+use crate::{cluster, conformance, interrupt, licences, programs, upgrade};
+use plan::{Action, Shape, Step, Suite, Tier};
 
-// These nextest filtersets cover every test except those of `cargo xtask test-upgrade` and
-// `cargo xtask test-kernel`.
-const DOCS_FILTER: &str = "binary_id(e2e::pages)";
-const SIMULATION_FILTER: &str = "binary_id(simulation::worlds)";
-const CHART_FILTER: &str = "binary_id(e2e::chart)";
-const LAB_FILTER: &str = "binary_id(e2e::lab) - test(/^(alone|stock_kernel)::/)";
-const LAB_EXCLUSIVE_FILTER: &str = "binary_id(e2e::lab) & test(/^alone::/)";
-const CLUSTER_FILTER: &str = "binary_id(e2e::cluster) - test(/^(upgrade|production)::/)";
-/// Cluster tests that must run alone, because they disrupt shared components or inspect the effects
-/// of earlier tests.
-const CLUSTER_EXCLUSIVE_FILTER: &str = "binary_id(e2e::cluster) & (test(/^(departures|disruption|node_failures|uninstallation)::/) \
-    | test(/key_servers_come_go|the_operator_used_every_right/))";
-const UNIT_FILTER: &str = "not binary_id(/^(e2e|simulation)::(pages|worlds|chart|lab|cluster)$/)";
-
-/// CEL validation unit tests, which are rerun against a real API server to confirm the same
-/// results.
-const CEL_RULES_FILTER: &str = "binary_id(crds::cel_rules)";
-/// Cluster tests that run on the production-like cluster too.
-const BOTH_CLUSTERS_FILTER: &str = "binary_id(e2e::cluster) & test(/^(injection|pod_life|quickstart|services)::/) \
-    - test(the_webhook_answers_quickly)";
-/// Tests that need the production-like cluster.
-const PRODUCTION_FILTER: &str = "binary_id(e2e::cluster) & test(/^production::/)";
+const NEEDS_ROOT: &str = "needs root for a cluster";
 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Run only this test suite
+    /// Also run the long cluster scenarios, the production-like cluster, upgrades from each
+    /// release, the Windows build, the API documentation and instruction counts
+    #[arg(long)]
+    all: bool,
+    /// Run only this test suite, including its part of `--all`
     #[arg(long, value_enum)]
     only: Option<Suite>,
+    /// Retry a failed test this many times. If it then passes, it is reported as flaky, and still
+    /// fails the run
+    #[arg(long, default_value_t = 0)]
+    retries: u8,
 }
 
-/// Test suites that `--only` can select.
-#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Suite {
-    /// Format, lints, layers, generated files, documentation, licences
-    Static,
-    /// Unit and property tests, the simulation, and instruction counts
-    Unit,
-    /// Tests on real processes in network namespaces, and with independent tools
-    Lab,
-    /// Chart tests, and tests on temporary local Kubernetes clusters
-    Cluster,
+pub(crate) fn check() -> Result<()> {
+    run(Tier::Check, None, 0)
 }
 
-impl Suite {
-    const ALL: [Self; 4] = [Self::Static, Self::Unit, Self::Lab, Self::Cluster];
-
-    /// Returns the third-party tools that the suite needs.
-    fn required_tools(self) -> &'static [&'static str] {
-        match self {
-            Self::Static => &["git"],
-            Self::Unit => &["ip", "nft", "openssl", "python3", "tshark", "valgrind"],
-            Self::Lab => &[
-                "charon-systemd",
-                "curl",
-                "ip",
-                "nft",
-                "openssl",
-                "ping",
-                "prometheus",
-                "promtool",
-                "python3",
-                "swanctl",
-                "tshark",
-            ],
-            // `cluster::check_prerequisites` checks for the tools that the cluster itself needs.
-            Self::Cluster => &[
-                "busybox",
-                "conntrack",
-                "curl",
-                "etcdctl",
-                "iperf3",
-                "lua5.4",
-                "ping",
-                "promtool",
-                "python3",
-            ],
-        }
-    }
+pub(crate) fn test(arguments: &Arguments) -> Result<()> {
+    let tier = if arguments.all || arguments.only.is_some() {
+        Tier::All
+    } else {
+        Tier::Test
+    };
+    run(tier, arguments.only, arguments.retries)
 }
 
-/// Runs the selected suites and prints a summary. Fails if a check or a test failed.
-pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    let suites = arguments
-        .only
-        .map_or(Suite::ALL.to_vec(), |suite| vec![suite]);
-    let mut needed: Vec<&str> = suites
-        .iter()
-        .flat_map(|suite| suite.required_tools())
-        .copied()
-        .collect();
-    needed.sort_unstable();
-    needed.dedup();
-    programs::require(&needed, "xtask/setup --tests")?;
-    if suites.contains(&Suite::Cluster) && programs::is_root() {
+/// Runs the selected steps and prints a summary. Fails if a check or a test failed.
+fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
+    let (steps, others): (Vec<_>, Vec<_>) = plan::steps()
+        .into_iter()
+        .partition(|step| step.tier <= tier && only.is_none_or(|suite| suite == step.suite));
+    let mut tools = Vec::from_iter(steps.iter().flat_map(Step::required_tools));
+    tools.sort_unstable();
+    tools.dedup();
+    programs::require(&tools, "xtask/setup --tests")?;
+    if steps.iter().any(|step| step.shape().is_some()) && programs::is_root() {
         cluster::check_prerequisites()?;
     }
     interrupt::install_handlers()?;
 
     let run = TestRun::new("test-logs")?;
-    let mut prepared = true;
+    let mut has_kubernetes = true;
     let nextest = std::thread::scope(|scope| {
-        if suites.contains(&Suite::Cluster) {
+        if steps.iter().any(|step| step.suite == Suite::Cluster) {
             scope.spawn(|| {
-                prepared = run.check_fn("download or build Kubernetes", install_kubernetes)
+                has_kubernetes = run.check_fn("download or build Kubernetes and Helm", || {
+                    e2e_cluster::up::build(&ClusterPaths::from_environment()?, Versions::Current)
+                });
             });
         }
-        Nextest::build(&run, with_rustc_wrapper(cargo(), &suites))
+        Nextest::build(&run, retries)
     })?;
-    if let Some(nextest) = nextest.filter(|_| prepared) {
-        SuiteRunner {
-            run: &run,
-            nextest,
-            suites: &suites,
+    if let Some(nextest) = nextest.filter(|_| has_kubernetes) {
+        let runner = Runner { run: &run, nextest };
+        for steps in steps.chunk_by(|a, b| a.shape() == b.shape()) {
+            match steps[0].shape() {
+                Some(shape) if programs::is_root() => runner.run_on_cluster(shape, steps)?,
+                _ => runner.run_steps(steps, Err(NEEDS_ROOT))?,
+            }
         }
-        .run()?;
     }
-    if run.save_results()? && arguments.only.is_none() {
+    if run.save_results()? && tier >= Tier::Test && only.is_none() {
         run.check_fn("conformance rows", conformance::check_results);
     }
-    run.finish()
-}
-
-/// Tunes a cargo command for a run of all suites, unless the user has set a wrapper. A single suite
-/// keeps incremental compilation.
-fn with_rustc_wrapper(mut cargo: Command, suites: &[Suite]) -> Command {
-    if suites == Suite::ALL && std::env::var_os("RUSTC_WRAPPER").is_none() {
-        cargo.env("RUSTC_WRAPPER", crate::root().join("xtask/rustc-for-tests"));
+    let result = run.finish();
+    if let Some(next) = tier.next() {
+        println!("\n`{}` also runs:", next.command());
+        for step in others.iter().filter(|step| step.tier == next) {
+            println!("  {}", step.name);
+        }
     }
-    cargo
+    result
 }
 
-fn install_kubernetes() -> Result<()> {
-    let paths = ClusterPaths::from_environment()?;
-    e2e_cluster::up::build(&paths, Versions::Current)?;
-    if has_micromamba() && programs::is_root() {
-        Versions::Oldest.install(&paths)?;
-        e2e_cluster::kube_router::build(&paths)?;
-    }
-    Ok(())
-}
-
-fn has_micromamba() -> bool {
-    processes::find_executable("micromamba").is_some()
-}
-
-/// Runs both functions concurrently and waits for both to finish.
-fn run_concurrently(
-    first: impl FnOnce() -> Result<()> + Send,
-    second: impl FnOnce() -> Result<()>,
-) -> Result<()> {
-    std::thread::scope(|scope| {
-        let first = scope.spawn(first);
-        let second = second();
-        first
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            .and(second)
-    })
-}
-
-struct SuiteRunner<'a> {
+struct Runner<'a> {
     run: &'a TestRun,
     nextest: Nextest<'a>,
-    suites: &'a [Suite],
 }
 
-impl SuiteRunner<'_> {
-    fn run(&self) -> Result<()> {
-        if self.is_selected(Suite::Static) {
-            self.run.check_fn("layers", layers::run);
-            self.run
-                .check_fn("conformance page", conformance::check_page);
-            // This check temporarily rewrites chart files, so nothing else may run at the same
-            // time.
-            self.run.check_fn("generated files", generate::check);
-        }
-        if self.is_selected(Suite::Cluster) && programs::is_root() {
-            self.run.check_fn("images", || images::pack_all("dev"));
-        }
-        run_concurrently(
-            || self.run_background_checks(),
-            || {
-                if self.is_selected(Suite::Unit) {
-                    self.nextest
-                        .run(&Stage::new("unit tests", UNIT_FILTER, 6))?;
+impl Runner<'_> {
+    /// Runs `steps`. `cluster` is the running cluster, or the reason why there is none.
+    fn run_steps(&self, steps: &[Step], cluster: Result<&TempCluster, &str>) -> Result<()> {
+        let Self { run, nextest } = self;
+        for Step { name, action, .. } in steps {
+            match action {
+                Action::Call(function) => {
+                    run.check_fn(name, function);
                 }
-                if self.is_selected(Suite::Cluster) {
-                    self.cluster_and_lab_tests()?;
-                } else {
-                    self.lab_tests()?;
+                Action::Run(command) => {
+                    run.check_command(name, command)?;
                 }
-                if self.is_selected(Suite::Lab) {
-                    self.nextest.run(&Stage::new(
-                        "lab tests that measure",
-                        LAB_EXCLUSIVE_FILTER,
-                        1,
-                    ))?;
-                }
-                Ok(())
-            },
-        )
-    }
-
-    fn is_selected(&self, suite: Suite) -> bool {
-        self.suites.contains(&suite)
-    }
-
-    fn lab_tests(&self) -> Result<()> {
-        if self.is_selected(Suite::Lab) {
-            self.nextest.run(&Stage::new("lab tests", LAB_FILTER, 4))?;
-        }
-        Ok(())
-    }
-
-    fn cluster_and_lab_tests(&self) -> Result<()> {
-        self.on_cluster("plain", &[], |run| {
-            run(Stage::new("validation rules", CEL_RULES_FILTER, 1))?;
-            run(Stage::new(
-                "cluster tests",
-                &format!("{CLUSTER_FILTER} - ({CLUSTER_EXCLUSIVE_FILTER})"),
-                4,
-            ))?;
-            // The exclusive tests mostly wait, so run the lab and production cluster tests alongside
-            // them.
-            run_concurrently(
-                || {
-                    run(Stage::new(
-                        "exclusive cluster tests",
-                        CLUSTER_EXCLUSIVE_FILTER,
-                        1,
-                    ))
+                Action::Test(stage) => nextest.run(name, stage)?,
+                Action::TestOn(_, stage) => match cluster {
+                    Ok(cluster) => nextest.run(name, &cluster.configure_stage(stage.clone()))?,
+                    Err(reason) => nextest.skip(stage, reason)?,
                 },
-                || {
-                    self.lab_tests()
-                        .and_then(|()| self.production_cluster_tests())
-                },
-            )
-        })
-    }
-
-    fn production_cluster_tests(&self) -> Result<()> {
-        let oldest = has_micromamba().then_some("--oldest");
-        if oldest.is_none() {
-            self.run
-                .skip("the oldest supported Kubernetes needs micromamba");
-        }
-        let options = [oldest.as_slice(), &["--socket-lb"]].concat();
-        self.on_cluster("production", &options, |run| {
-            run(Stage::new(
-                "validation rules like production",
-                CEL_RULES_FILTER,
-                1,
-            ))?;
-            run(Stage::new(
-                "cluster tests like production",
-                &format!("({BOTH_CLUSTERS_FILTER}) | ({PRODUCTION_FILTER})"),
-                4,
-            ))
-        })
-    }
-
-    /// Creates a cluster, installs getvpn, calls `tests` and removes the cluster.
-    ///
-    /// `tests` receives a callback that runs a stage on the cluster, or skips the stage if the
-    /// cluster could not be created.
-    fn on_cluster(
-        &self,
-        flavor: &str,
-        options: &[&str],
-        tests: impl FnOnce(&(dyn Fn(Stage) -> Result<()> + Sync)) -> Result<()>,
-    ) -> Result<()> {
-        if !programs::is_root() {
-            return tests(&|stage| self.nextest.skip(&stage, "needs root for a cluster"));
-        }
-        let temp_cluster = TempCluster::new(&format!("getvpn-tests-{flavor}"))?;
-        temp_cluster.remove_after(self.run, || {
-            let up = temp_cluster.xtask(&[&["up", "--like", flavor], options].concat());
-            let install = temp_cluster.xtask(&["install", "--packed"]);
-            if self
-                .run
-                .check_command(&format!("create the {flavor} cluster"), &up)?
-                && self
-                    .run
-                    .check_command(&format!("install on the {flavor} cluster"), &install)?
-            {
-                tests(&|stage| self.nextest.run(&temp_cluster.configure_stage(stage)?))
-            } else {
-                tests(&|stage| self.nextest.skip(&stage, "the cluster did not start"))
+                Action::Licences => licences::check(run)?,
+                Action::Upgrades if !programs::is_root() => run.skip(NEEDS_ROOT),
+                Action::Upgrades => {
+                    if let Err(error) = upgrade::test_all(run, nextest) {
+                        run.check_fn(name, || Err(error));
+                    }
+                }
             }
+        }
+        Ok(())
+    }
+
+    /// Creates a cluster, installs getvpn, runs `steps` and removes the cluster.
+    fn run_on_cluster(&self, shape: Shape, steps: &[Step]) -> Result<()> {
+        let run = self.run;
+        let (flavor, options): (_, &[&str]) = match shape {
+            Shape::Plain => ("plain", &[]),
+            Shape::Production if processes::find_executable("micromamba").is_some() => {
+                ("production", &["--socket-lb", "--oldest"])
+            }
+            Shape::Production => {
+                run.skip("the oldest supported Kubernetes needs micromamba");
+                ("production", &["--socket-lb"])
+            }
+        };
+        let cluster = TempCluster::new(&format!("getvpn-tests-{flavor}"))?;
+        cluster.remove_after(run, || {
+            let up = cluster.xtask(&[&["up", "--like", flavor], options].concat());
+            let install = cluster.xtask(&["install"]);
+            let is_running = run.check_command(&format!("create the {flavor} cluster"), &up)?
+                && run.check_command(&format!("install on the {flavor} cluster"), &install)?;
+            let cluster = is_running.then_some(&cluster);
+            self.run_steps(steps, cluster.ok_or("the cluster did not start"))
         })
     }
-
-    /// Runs the checks whose results do not depend on how busy the machine is.
-    fn run_background_checks(&self) -> Result<()> {
-        run_concurrently(|| self.compiler_checks(), || self.background_tests())
-    }
-
-    /// Runs the checks that hold cargo's build lock.
-    fn compiler_checks(&self) -> Result<()> {
-        if self.is_selected(Suite::Static) {
-            let lints = ["clippy", "--workspace", "--all-targets", "--locked"];
-            self.check_when_idle("lints", cargo().args(lints).args(["--", "-Dwarnings"]))?;
-            // A workspace build enables every feature of this public crate.
-            let crds = ["check", "--package", "crds", "--locked"];
-            self.check_when_idle("crds with default features", cargo().args(crds))?;
-            self.check_when_idle("kubectl plugin for Windows", &windows::clippy_command())?;
-            self.check_when_idle("documentation", &doc_command())?;
-        }
-        if self.is_selected(Suite::Unit) {
-            self.check_when_idle(
-                "examples in the documentation",
-                cargo().args(["test", "--workspace", "--locked", "--doc"]),
-            )?;
-        }
-        Ok(())
-    }
-
-    fn background_tests(&self) -> Result<()> {
-        let test = |name, filter| {
-            self.nextest
-                .run(&Stage::new(name, filter, 2).at_idle_priority())
-        };
-        if self.is_selected(Suite::Static) {
-            self.check_when_idle("format", cargo().args(["fmt", "--all", "--check"]))?;
-            licences::check(self.run)?;
-            test("pages", DOCS_FILTER)?;
-        }
-        if self.is_selected(Suite::Cluster) {
-            test("charts", CHART_FILTER)?;
-        }
-        if self.is_selected(Suite::Unit) {
-            test("simulation", SIMULATION_FILTER)?;
-            self.check_when_idle("instructions", workspace::xtask().arg("instructions"))?;
-        }
-        Ok(())
-    }
-
-    fn check_when_idle(&self, name: &str, command: &Command) -> Result<()> {
-        let command = with_rustc_wrapper(at_idle_priority(command), self.suites);
-        self.run.check_command(name, &command).map(drop)
-    }
-}
-
-/// Returns a command that builds the API documentation and fails on warnings.
-fn doc_command() -> Command {
-    let mut command = cargo();
-    command.args(["doc", "--workspace", "--no-deps", "--locked"]);
-    command.arg("--document-private-items");
-    command.env("RUSTDOCFLAGS", "-D warnings");
-    // With the environment of `cargo clippy`, cargo reuses its output instead of checking the
-    // workspace again.
-    let clippy = Path::new(env!("CARGO")).with_file_name("clippy-driver");
-    command.env("RUSTC_WORKSPACE_WRAPPER", clippy);
-    command.env("CLIPPY_ARGS", "-Dwarnings__CLIPPY_HACKERY__");
-    command
 }

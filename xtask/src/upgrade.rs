@@ -17,7 +17,7 @@ use crate::stage::TestRun;
 use crate::{images, interrupt, release, root, workspace};
 
 /// Options of `cargo xtask test-upgrade`.
-#[derive(clap::Args)]
+#[derive(Default, clap::Args)]
 pub(crate) struct Arguments {
     /// Test only the release at this commit; defaults to all releases in `e2e/releases`
     #[arg(long, value_name = "COMMIT")]
@@ -33,6 +33,22 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     cluster::check_prerequisites()?;
+    let commits = select_releases(arguments)?;
+    interrupt::install_handlers()?;
+    let run = TestRun::new("upgrade-logs")?;
+    if let Some(nextest) = Nextest::build(&run, 0)? {
+        test(&run, &nextest, &commits, arguments)?;
+    }
+    run.finish()
+}
+
+/// Tests the upgrade from each release to a development build, as part of `run`.
+pub(crate) fn test_all(run: &TestRun, nextest: &Nextest<'_>) -> Result<()> {
+    let arguments = Arguments::default();
+    test(run, nextest, &select_releases(&arguments)?, &arguments)
+}
+
+fn select_releases(arguments: &Arguments) -> Result<Vec<String>> {
     let mut commits = Vec::new();
     for entry in fs::read_dir(root().join("e2e/releases"))? {
         let entry = entry?;
@@ -50,14 +66,17 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         !commits.is_empty(),
         "--release: e2e/releases has no such directory"
     );
-    interrupt::install_handlers()?;
+    Ok(commits)
+}
 
-    let run = TestRun::new("upgrade-logs")?;
+fn test(
+    run: &TestRun,
+    nextest: &Nextest<'_>,
+    commits: &[String],
+    arguments: &Arguments,
+) -> Result<()> {
     let paths = ClusterPaths::from_environment()?;
     e2e_cluster::up::build(&paths, Default::default())?;
-    let Some(nextest) = Nextest::build(&run, workspace::cargo())? else {
-        return run.finish();
-    };
     let mut pack = workspace::xtask();
     pack.args([
         "release",
@@ -67,23 +86,23 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         Architecture::host()?.name(),
     ]);
     if arguments.files.is_none() && !run.check_command("pack the new version", &pack)? {
-        return run.finish();
+        return Ok(());
     }
     let new_artifacts =
         std::path::absolute(arguments.files.clone().unwrap_or_else(release::output_dir))?;
     let cache = paths.cache.join("releases");
-    for commit in &commits {
+    for commit in commits {
         let release = Release {
             commit,
             cache: &cache,
         };
-        if release.build(&run)? {
-            release.test_upgrade(&run, &nextest, &new_artifacts, arguments.record)?;
+        if release.build(run)? {
+            release.test_upgrade(run, nextest, &new_artifacts, arguments.record)?;
         }
     }
     // Delete the shared target directory. Only the stripped binaries are needed for later runs.
     let _ = fs::remove_dir_all(cache.join("target"));
-    run.finish()
+    Ok(())
 }
 
 /// An earlier release, whose sources and binaries are cached.
@@ -158,25 +177,23 @@ impl Release<'_> {
                 return Ok(());
             }
             if record {
-                let stage = Stage::new(
+                let stage = Stage::new("package(e2e) & kind(test) & test(/^compatibility::/)")
+                    .env("GETVPN_RECORD", commit)
+                    .env("GETVPN_RELEASE_SOURCES", self.source_dir())
+                    .env("GETVPN_BIN_DIR", self.bin_dir());
+                nextest.run(
                     &format!("record {commit}"),
-                    "package(e2e) & kind(test) & test(/^compatibility::/)",
-                    3,
-                )
-                .env("GETVPN_RECORD", commit)
-                .env("GETVPN_RELEASE_SOURCES", self.source_dir())
-                .env("GETVPN_BIN_DIR", self.bin_dir());
-                nextest.run(&temp_cluster.configure_stage(stage)?)?;
+                    &temp_cluster.configure_stage(stage),
+                )?;
             }
-            let stage = Stage::new(
+            let stage = Stage::new("binary_id(e2e::cluster) & test(/^upgrade::/)")
+                .env("GETVPN_UPGRADE_FILES", new_artifacts)
+                .env("GETVPN_UPGRADE_VERSION", artifact_version(new_artifacts)?)
+                .env("NEXTEST_SUCCESS_OUTPUT", "final");
+            nextest.run(
                 &format!("upgrade from {commit}"),
-                "binary_id(e2e::cluster) & test(/^upgrade::/)",
-                1,
+                &temp_cluster.configure_stage(stage),
             )
-            .env("GETVPN_UPGRADE_FILES", new_artifacts)
-            .env("GETVPN_UPGRADE_VERSION", artifact_version(new_artifacts)?)
-            .env("NEXTEST_SUCCESS_OUTPUT", "final");
-            nextest.run(&temp_cluster.configure_stage(stage)?)
         })
     }
 

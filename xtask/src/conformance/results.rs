@@ -19,16 +19,19 @@ fn results_path() -> PathBuf {
 pub(crate) enum Outcome {
     Passed,
     Skipped,
+    /// The test passed only when it was retried.
+    Flaky,
     Failed,
 }
 
 impl Outcome {
-    const ALL: [Self; 3] = [Self::Passed, Self::Skipped, Self::Failed];
+    const ALL: [Self; 4] = [Self::Passed, Self::Skipped, Self::Flaky, Self::Failed];
 
     fn name(self) -> &'static str {
         match self {
             Self::Passed => "passed",
             Self::Skipped => "skipped",
+            Self::Flaky => "flaky",
             Self::Failed => "failed",
         }
     }

@@ -1,0 +1,193 @@
+//! Assigns every check and test to a tier and a suite.
+
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::nextest::{Ignored, Stage};
+use crate::workspace::{self, cargo};
+use crate::{conformance, generate, layers, windows};
+
+/// How much a run covers. Each tier includes those before it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tier {
+    /// Needs neither root nor real time, so the load on the machine does not affect the result.
+    Check,
+    Test,
+    All,
+}
+
+impl Tier {
+    pub(super) fn next(self) -> Option<Self> {
+        match self {
+            Self::Check => Some(Self::Test),
+            Self::Test => Some(Self::All),
+            Self::All => None,
+        }
+    }
+
+    pub(super) fn command(self) -> &'static str {
+        match self {
+            Self::Check => "cargo xtask check",
+            Self::Test => "cargo xtask test",
+            Self::All => "cargo xtask test --all",
+        }
+    }
+}
+
+/// Test suites that `--only` can select.
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Suite {
+    /// Format, lints, layers, generated files, documentation, licences
+    Static,
+    /// The tests of each crate, the simulation, and instruction counts
+    Unit,
+    /// Tests on real processes in network namespaces, and with independent tools
+    Lab,
+    /// Chart tests, and tests on temporary local Kubernetes clusters
+    Cluster,
+    /// Upgrades from each release, like `cargo xtask test-upgrade`
+    Upgrade,
+}
+
+/// The kinds of cluster that tests run on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shape {
+    Plain,
+    Production,
+}
+
+pub(super) struct Step {
+    pub(super) tier: Tier,
+    pub(super) suite: Suite,
+    pub(super) name: &'static str,
+    pub(super) action: Action,
+}
+
+pub(super) enum Action {
+    Call(fn() -> Result<()>),
+    Run(Command),
+    Test(Stage),
+    /// Consecutive steps with the same shape share one cluster.
+    TestOn(Shape, Stage),
+    Licences,
+    Upgrades,
+}
+
+// Nextest filtersets. They name binaries and modules, so renaming a test never moves it.
+const PAGES: &str = "binary_id(e2e::pages)";
+const CHARTS: &str = "binary_id(e2e::chart)";
+const SIMULATION: &str = "binary_id(simulation::worlds)";
+const LAB: &str = "binary_id(e2e::lab)";
+const CLUSTER: &str = "binary_id(e2e::cluster)";
+/// Tests that run key servers in real time, and all tests that must run alone.
+const REAL_TIME: &str = "binary_id(keyserver::all) - test(/^(check|storage|storage_damage)::/) \
+    | binary_id(benchmarks::key_server_load) | test(/(^|::)alone::/)";
+/// Modules whose ignored tests need other programs, but not root.
+const TOOLS_ONLY: &str = "package(xtask) | binary_id(gdoi::all) \
+    | binary_id(keyserver) & test(/^signing_key::/)";
+const WIRE_FORMATS: &str = "test(/^interop_(esp|ike_tshark|inband_rekey|openssl)::/)";
+/// `cargo xtask test-kernel` runs these lab tests.
+const STOCK_KERNEL: &str = "test(/^stock_kernel::/)";
+/// Unit tests of the CEL rules, which run again to show that a real API server agrees.
+const CEL_RULES: &str = "binary_id(crds::cel_rules)";
+/// Cluster tests that take minutes each. The last reads the audit log of all others.
+const LONG_SCENARIOS: &str = "test(/^(disruption|key_servers|node_failures|routers|uninstallation|used_permissions)::alone::/)";
+const OWN_CLUSTER: &str = "test(/^(production|upgrade)::/)";
+const ON_PRODUCTION: &str = "test(/^(injection|pod_life|production|quickstart|services)::/)";
+
+/// Returns all steps in the order in which they run.
+#[rustfmt::skip]
+pub(super) fn steps() -> Vec<Step> {
+    use Action::{Call, Licences, Run, TestOn, Upgrades};
+    use Shape::{Plain, Production};
+    use Suite::{Cluster, Lab, Static, Unit, Upgrade};
+    use Tier::{All, Check, Test};
+
+    // Subtract, so that a new test binary runs without being listed here.
+    let crates = format!("not ({PAGES} | {CHARTS} | {SIMULATION} | {LAB} | {CLUSTER})");
+    let unit = format!("({crates}) - ({REAL_TIME})");
+    let tests = |filter: &str| Action::Test(Stage::new(filter));
+    let some = |ignored, filter: &str| Action::Test(Stage::new(filter).ignored(ignored));
+    // These tests create objects with the same names.
+    let cel_rules = || Stage::new(CEL_RULES).threads(1);
+    let cluster = |filter: String| Stage::new(&format!("{CLUSTER} {filter}"));
+    [
+        (Check, Static, "format", Run(cargo_with("fmt --all --check"))),
+        (Check, Static, "layers", Call(layers::run)),
+        (Check, Static, "conformance page", Call(conformance::check_page)),
+        (Check, Static, "licences", Licences),
+        (Check, Static, "lints", Run(cargo_with("clippy --workspace --all-targets --locked -- -Dwarnings"))),
+        (Check, Unit, "unit tests", some(Ignored::Exclude, &unit)),
+        (Check, Unit, "unit tests with other programs", some(Ignored::Only, &format!("({unit}) & ({TOOLS_ONLY})"))),
+        (Check, Static, "pages", tests(PAGES)),
+        (Check, Static, "generated files", Call(generate::check)),
+        (Check, Cluster, "charts", tests(CHARTS)),
+        (Check, Lab, "wire formats", tests(&format!("{LAB} & {WIRE_FORMATS}"))),
+        (Check, Unit, "examples in the documentation", Run(cargo_with("test --workspace --locked --doc"))),
+        (Check, Unit, "simulation", tests(SIMULATION)),
+
+        (Test, Unit, "tests that need root", some(Ignored::Only, &format!("({unit}) - ({TOOLS_ONLY})"))),
+        (Test, Unit, "tests in real time", tests(&format!("({crates}) & ({REAL_TIME})"))),
+        (Test, Lab, "lab tests", tests(&format!("{LAB} - {WIRE_FORMATS} - {STOCK_KERNEL}"))),
+        (Test, Cluster, "validation rules on an API server", TestOn(Plain, cel_rules())),
+        (Test, Cluster, "cluster tests", TestOn(Plain, cluster(format!("- {LONG_SCENARIOS} - {OWN_CLUSTER}")))),
+
+        (All, Cluster, "cluster failures, routers and uninstallation", TestOn(Plain, cluster(format!("& {LONG_SCENARIOS}")))),
+        (All, Cluster, "validation rules like production", TestOn(Production, cel_rules())),
+        (All, Cluster, "cluster tests like production", TestOn(Production, cluster(format!("& {ON_PRODUCTION}")))),
+        (All, Unit, "instruction counts", Run(instruction_counts())),
+        // A workspace build enables every feature of this public crate.
+        (All, Static, "crds with default features", Run(cargo_with("check --package crds --locked"))),
+        (All, Static, "kubectl plugin for Windows", Run(windows::clippy_command())),
+        (All, Static, "API documentation", Run(documentation())),
+        // This step is last, because it rebuilds the programs with another version.
+        (All, Upgrade, "upgrades from each release", Upgrades),
+    ]
+    .map(|(tier, suite, name, action)| Step { tier, suite, name, action })
+    .into()
+}
+
+impl Step {
+    /// Returns the third-party programs that the step needs.
+    pub(super) fn required_tools(&self) -> impl Iterator<Item = &'static str> {
+        match (self.suite, self.tier) {
+            (Suite::Static, _) => "git",
+            (Suite::Unit | Suite::Lab, Tier::Check) => "git openssl python3 tshark",
+            (Suite::Unit, Tier::Test) => "ip nft python3 tshark",
+            (Suite::Unit, Tier::All) => "valgrind",
+            (Suite::Lab, _) => "charon-systemd curl ip nft ping prometheus promtool swanctl",
+            (Suite::Cluster, Tier::Check) => "lua5.4 promtool",
+            // `cluster::check_prerequisites` checks for the tools that the cluster itself needs.
+            (Suite::Cluster | Suite::Upgrade, _) => {
+                "busybox conntrack curl etcdctl iperf3 ping python3"
+            }
+        }
+        .split(' ')
+    }
+
+    pub(super) fn shape(&self) -> Option<Shape> {
+        match self.action {
+            Action::TestOn(shape, _) => Some(shape),
+            _ => None,
+        }
+    }
+}
+
+fn cargo_with(arguments: &str) -> Command {
+    let mut command = cargo();
+    command.args(arguments.split(' '));
+    command
+}
+
+fn instruction_counts() -> Command {
+    let mut command = workspace::xtask();
+    command.arg("instructions");
+    command
+}
+
+fn documentation() -> Command {
+    let mut command = cargo_with("doc --workspace --no-deps --locked --document-private-items");
+    command.env("RUSTDOCFLAGS", "-D warnings");
+    command
+}
