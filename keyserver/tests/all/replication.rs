@@ -303,8 +303,8 @@ async fn rejects_client_certificate_from_another_ca() {
             .await
             .expect_err("the certificate is from another CA");
         assert!(
-            !matches!(error, CallError::Rejected(_)),
-            "the request reached the Raft service: {error}"
+            matches!(error, CallError::Unreachable(_) | CallError::Closed(_)),
+            "the connection was not refused: {error}"
         );
     }
     wait_until("each attempt is counted", || {
@@ -328,8 +328,8 @@ async fn rejects_administrator_certificate_on_raft_port() {
         .await
         .expect_err("the certificate is client-only");
     assert!(
-        !matches!(error, CallError::Rejected(_)),
-        "the request reached the Raft service: {error}"
+        matches!(error, CallError::Unreachable(_) | CallError::Closed(_)),
+        "the connection was not refused: {error}"
     );
     wait_until("the attempt is counted", || {
         (cluster.node(0).rejected.get() > 0).then_some(())

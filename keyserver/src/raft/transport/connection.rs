@@ -149,6 +149,10 @@ impl Connection {
         };
         lock(&self.shared.awaiting_response_since).get_or_insert_with(runtime::clock::now);
         let closed = || CallError::Closed(self.shared.close_reason());
+        // Check after inserting the request, because closing fails only those that are pending.
+        if self.shared.closed.borrow().is_some() {
+            return Err(closed());
+        }
         let exchange = async {
             self.queue.send(bytes).await.map_err(|_| closed())?;
             response
@@ -227,5 +231,33 @@ struct PendingRequestGuard<'a> {
 impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
         lock(&self.shared.pending).remove(&self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_just_after_closing_does_not_wait_for_its_timeout() {
+        // The connection's task has failed the pending requests, but still holds the queue.
+        let (queue, _outgoing) = mpsc::channel(1);
+        let connection = Connection {
+            queue,
+            shared: Arc::default(),
+        };
+        connection.close("expired");
+        let identity = NodeIdentity {
+            node_id: 1,
+            incarnation: None,
+        };
+        let call = connection.call(
+            identity,
+            2,
+            PeerRequest::Hello(None),
+            Duration::from_secs(60),
+        );
+        let error = call.await.err().map(|error| error.to_string());
+        assert_eq!(error.as_deref(), Some("the connection was closed: expired"));
     }
 }
