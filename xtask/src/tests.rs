@@ -9,7 +9,7 @@ use e2e_cluster::paths::ClusterPaths;
 use crate::cluster::TempCluster;
 use crate::nextest::Nextest;
 use crate::stage::TestRun;
-use crate::{cluster, conformance, interrupt, licences, programs, upgrade};
+use crate::{cluster, conformance, interrupt, programs, upgrade};
 use plan::{Action, Shape, Step, Suite, Tier};
 
 const NEEDS_ROOT: &str = "needs root for a cluster";
@@ -58,6 +58,14 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
     interrupt::install_handlers()?;
 
     let run = TestRun::new("test-logs")?;
+    // Report format and lint errors without waiting for the build.
+    let mut steps = &steps[..];
+    while let [first, rest @ ..] = steps
+        && let Action::Check(check) = &first.action
+    {
+        check.run(first.name, &run)?;
+        steps = rest;
+    }
     let mut has_kubernetes = true;
     let nextest = std::thread::scope(|scope| {
         if steps.iter().any(|step| step.suite == Suite::Cluster) {
@@ -102,18 +110,12 @@ impl Runner<'_> {
         let Self { run, nextest } = self;
         for Step { name, action, .. } in steps {
             match action {
-                Action::Call(function) => {
-                    run.check_fn(name, function);
-                }
-                Action::Run(command) => {
-                    run.check_command(name, command)?;
-                }
+                Action::Check(check) => check.run(name, run)?,
                 Action::Test(stage) => nextest.run(name, stage)?,
                 Action::TestOn(_, stage) => match cluster {
                     Ok(cluster) => nextest.run(name, &cluster.configure_stage(stage.clone()))?,
                     Err(reason) => nextest.skip(stage, reason)?,
                 },
-                Action::Licences => licences::check(run)?,
                 Action::Upgrades if !programs::is_root() => run.skip(NEEDS_ROOT),
                 Action::Upgrades => {
                     if let Err(error) = upgrade::test_all(run, nextest) {

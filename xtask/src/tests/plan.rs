@@ -5,8 +5,9 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::nextest::{Ignored, Stage};
+use crate::stage::TestRun;
 use crate::workspace::{self, cargo};
-use crate::{conformance, generate, layers, windows};
+use crate::{conformance, generate, layers, licences, windows};
 
 /// How much a run covers. Each tier includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,13 +66,29 @@ pub(super) struct Step {
 }
 
 pub(super) enum Action {
-    Call(fn() -> Result<()>),
-    Run(Command),
+    Check(Checker),
     Test(Stage),
     /// Consecutive steps with the same shape share one cluster.
     TestOn(Shape, Stage),
-    Licences,
     Upgrades,
+}
+
+/// An action that needs no test binaries.
+pub(super) enum Checker {
+    Function(fn() -> Result<()>),
+    Program(Command),
+    Licences,
+}
+
+impl Checker {
+    pub(super) fn run(&self, name: &str, run: &TestRun) -> Result<()> {
+        match self {
+            Self::Function(function) => _ = run.check_fn(name, function),
+            Self::Program(command) => _ = run.check_command(name, command)?,
+            Self::Licences => licences::check(run)?,
+        }
+        Ok(())
+    }
 }
 
 // Nextest filtersets. They name binaries and modules, so renaming a test never moves it.
@@ -99,7 +116,7 @@ const ON_PRODUCTION: &str = "test(/^(injection|pod_life|production|quickstart|se
 /// Returns all steps in the order in which they run.
 #[rustfmt::skip]
 pub(super) fn steps() -> Vec<Step> {
-    use Action::{Call, Licences, Run, TestOn, Upgrades};
+    use Action::{TestOn, Upgrades};
     use Shape::{Plain, Production};
     use Suite::{Cluster, Lab, Static, Unit, Upgrade};
     use Tier::{All, Check, Test};
@@ -107,24 +124,26 @@ pub(super) fn steps() -> Vec<Step> {
     // Subtract, so that a new test binary runs without being listed here.
     let crates = format!("not ({PAGES} | {CHARTS} | {SIMULATION} | {LAB} | {CLUSTER})");
     let unit = format!("({crates}) - ({REAL_TIME})");
+    let call = |function| Action::Check(Checker::Function(function));
+    let run = |command| Action::Check(Checker::Program(command));
     let tests = |filter: &str| Action::Test(Stage::new(filter));
     let some = |ignored, filter: &str| Action::Test(Stage::new(filter).ignored(ignored));
     // These tests create objects with the same names.
     let cel_rules = || Stage::new(CEL_RULES).threads(1);
     let cluster = |filter: String| Stage::new(&format!("{CLUSTER} {filter}"));
     [
-        (Check, Static, "format", Run(cargo_with("fmt --all --check"))),
-        (Check, Static, "layers", Call(layers::run)),
-        (Check, Static, "conformance page", Call(conformance::check_page)),
-        (Check, Static, "licences", Licences),
-        (Check, Static, "lints", Run(cargo_with("clippy --workspace --all-targets --locked -- -Dwarnings"))),
+        (Check, Static, "format", run(cargo_with("fmt --all --check"))),
+        (Check, Static, "layers", call(layers::run)),
+        (Check, Static, "conformance page", call(conformance::check_page)),
+        (Check, Static, "licences", Action::Check(Checker::Licences)),
+        (Check, Static, "lints", run(cargo_with("clippy --workspace --all-targets --locked -- -Dwarnings"))),
         (Check, Unit, "unit tests", some(Ignored::Exclude, &unit)),
         (Check, Unit, "unit tests with other programs", some(Ignored::Only, &format!("({unit}) & ({TOOLS_ONLY})"))),
         (Check, Static, "pages", tests(PAGES)),
-        (Check, Static, "generated files", Call(generate::check)),
+        (Check, Static, "generated files", call(generate::check)),
         (Check, Cluster, "charts", tests(CHARTS)),
         (Check, Lab, "wire formats", tests(&format!("{LAB} & {WIRE_FORMATS}"))),
-        (Check, Unit, "examples in the documentation", Run(cargo_with("test --workspace --locked --doc"))),
+        (Check, Unit, "examples in the documentation", run(cargo_with("test --workspace --locked --doc"))),
         (Check, Unit, "simulation", tests(SIMULATION)),
 
         (Test, Unit, "tests that need root", some(Ignored::Only, &format!("({unit}) - ({TOOLS_ONLY})"))),
@@ -136,11 +155,11 @@ pub(super) fn steps() -> Vec<Step> {
         (All, Cluster, "cluster failures, routers and uninstallation", TestOn(Plain, cluster(format!("& {LONG_SCENARIOS}")))),
         (All, Cluster, "validation rules like production", TestOn(Production, cel_rules())),
         (All, Cluster, "cluster tests like production", TestOn(Production, cluster(format!("& {ON_PRODUCTION}")))),
-        (All, Unit, "instruction counts", Run(instruction_counts())),
+        (All, Unit, "instruction counts", run(instruction_counts())),
         // A workspace build enables every feature of this public crate.
-        (All, Static, "crds with default features", Run(cargo_with("check --package crds --locked"))),
-        (All, Static, "kubectl plugin for Windows", Run(windows::clippy_command())),
-        (All, Static, "API documentation", Run(documentation())),
+        (All, Static, "crds with default features", run(cargo_with("check --package crds --locked"))),
+        (All, Static, "kubectl plugin for Windows", run(windows::clippy_command())),
+        (All, Static, "API documentation", run(documentation())),
         // This step is last, because it rebuilds the programs with another version.
         (All, Upgrade, "upgrades from each release", Upgrades),
     ]
