@@ -147,7 +147,7 @@ fn measure_all(program: &Path) -> Result<Vec<Measurement>> {
 /// Runs `case` under callgrind and returns the total instruction count.
 fn callgrind(program: &Path, case: &str, iterations: u64) -> Result<u64> {
     let out: PathBuf = target_directory().join(format!("callgrind.{case}.{iterations}"));
-    // Limit CPU time instead of elapsed time, because the tests run this at idle priority.
+    // Limit CPU time instead of elapsed time, because the machine may be busy.
     let run = Command::new("prlimit")
         .args(["--cpu=300", "valgrind", "--tool=callgrind", "--quiet"])
         .arg(format!("--callgrind-out-file={}", out.display()))
