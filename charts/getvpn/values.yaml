@@ -37,7 +37,7 @@ rbac:
   # ClusterRoles.
   aggregate: true
   # Install admission policies that stop the operator's service account from changing objects that do not belong to
-  # getvpn. RBAC cannot express this restriction.
+  # getvpn, and limit the Events of node agents. RBAC cannot express these restrictions.
   restrictOperator: true
 
 # Service account of the operator.
@@ -97,7 +97,8 @@ operator:
   affinity: {}
   # Topology spread constraints for the operator pods. If empty, the pods prefer different nodes.
   topologySpreadConstraints: []
-  # Priority class of the operator pods. If empty, the cluster's default applies.
+  # Priority class of the operator pods, instead of `system-cluster-critical`. Key servers in the operator's namespace
+  # get the same class, unless their group sets one.
   priorityClassName: ""
   # PodDisruptionBudget for the operator.
   podDisruptionBudget:
@@ -173,13 +174,13 @@ nodeAgent:
   priorityClassName: ""
   # SELinux options of the agents. Nodes that enforce SELinux need `{type: spc_t}`, or `{type: super_t}` on Bottlerocket.
   seLinuxOptions: {}
-  # Resource requests and limits. All members on a node run in the agent's container. docs/benchmarks.md lists
-  # the memory that each one needs.
+  # Resource requests and limits. All members on a node run in the agent's container. The default is for 110
+  # members. During an upgrade, a node needs room for two agents; see docs/requirements.md.
   resources:
     requests:
-      cpu: 50m
-      memory: 64Mi
-  # Node selector for the agents. Pods with `placement: Node` can run only on matching nodes.
+      cpu: 200m
+      memory: 320Mi
+  # Node selector for the agents. New pods with `placement: Node` inherit it.
   nodeSelector: {}
   # Tolerations for the agents. The default tolerates all taints.
   tolerations:

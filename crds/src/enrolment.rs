@@ -14,6 +14,8 @@ pub const ENROL: &str = "/v1/enrol";
 /// The operator returns a [`WatchResponse`] as soon as the member's configuration is out of date.
 /// If nothing changes within [`WatchRequest::wait_seconds`], it returns status 204. Each request
 /// carries the member's status, so the operator also responds early if it needs a fresh status.
+///
+/// A member uses this path only while it cannot send a [`crate::feed::Request::Watch`].
 pub const WATCH: &str = "/v1/watch";
 
 /// Header of enrol and watch requests that lists the pod's gateway (next-hop) addresses, separated
@@ -162,11 +164,16 @@ pub struct MemberReport {
     pub without_multicast: Vec<String>,
     /// The member's status in each of its groups.
     pub groups: Vec<GroupReport>,
+    /// The cause, if the pod's own routes or firewall cut it off from other members.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cut_off: Option<String>,
 }
 
 impl MemberReport {
     /// Maximum length of a string in a report, in characters.
     const MAX_STRING_LEN: usize = 64;
+    /// Maximum length of [`Self::cut_off`], in characters.
+    const MAX_CAUSE_LEN: usize = 256;
     /// Maximum length of a list in a report.
     const MAX_LIST_LEN: usize = 64;
 
@@ -182,11 +189,15 @@ impl MemberReport {
     /// The report is untrusted input: it comes from a sidecar that the pod's owner controls.
     #[must_use]
     pub fn within_limits(mut self) -> Self {
-        let shorten = |text: &mut String| {
-            if let Some((end, _)) = text.char_indices().nth(Self::MAX_STRING_LEN) {
+        let truncate = |text: &mut String, max| {
+            if let Some((end, _)) = text.char_indices().nth(max) {
                 text.truncate(end);
             }
         };
+        let shorten = |text: &mut String| truncate(text, Self::MAX_STRING_LEN);
+        if let Some(cause) = &mut self.cut_off {
+            truncate(cause, Self::MAX_CAUSE_LEN);
+        }
         shorten(&mut self.version);
         self.without_multicast.truncate(Self::MAX_LIST_LEN);
         self.without_multicast.iter_mut().for_each(shorten);

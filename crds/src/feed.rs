@@ -18,6 +18,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::enrolment::{MemberReport, RejectionBody, WatchResponse};
+use crate::node_member::PodName;
+
 pub use publisher::Publisher;
 pub use report::{ExposureReason, Flow, FlowDirection, MigrationProblem, TrafficReport};
 pub use state::{
@@ -118,6 +121,13 @@ pub enum Response {
         /// Addresses of the members that have not yet acknowledged the update that added this pod.
         behind: Vec<IpAddr>,
     },
+    /// The response to a [`Request::Watch`]. It is not acknowledged.
+    Configured {
+        /// The pod's UID.
+        pod: String,
+        /// The new configuration, or the reason why the pod gets none.
+        result: Result<Box<WatchResponse>, RejectionBody>,
+    },
 }
 
 /// A message from a subscriber.
@@ -135,6 +145,27 @@ pub enum Request {
     /// A pod's report of its unencrypted traffic. If an update from the operator causes a new
     /// report, the report is sent before the `Ack` of that update.
     Report(TrafficReport),
+    /// Reports a member's status and requests its next configuration. Replaces the pod's previous
+    /// request. Send it only if the snapshot has [`FeedState::serves_configuration`], because older
+    /// publishers close the stream.
+    Watch(Box<ConfigurationWatch>),
+}
+
+/// A member's status, and its request for a configuration that differs from the current one. The
+/// request stays open until there is such a configuration, or the stream closes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ConfigurationWatch {
+    /// The pod. Ignored if a sidecar sends it.
+    pub pod: PodName,
+    /// The pod's addresses, as in [`JoinRequest::addresses`].
+    pub addresses: Vec<IpAddr>,
+    /// The pod's gateways, as in [`crate::enrolment::NEXT_HOPS`].
+    pub next_hops: Vec<IpAddr>,
+    /// Revision of the member's current configuration.
+    pub revision: String,
+    /// State of the member.
+    pub report: MemberReport,
 }
 
 /// A request to subscribe a pod to its group's updates.

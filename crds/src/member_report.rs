@@ -23,6 +23,13 @@ pub struct Report {
     pub ready: bool,
     /// Reason the member is not ready.
     pub not_ready: Option<String>,
+    /// The cause, if the pod's own routes or firewall cut it off from other members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cut_off: Option<String>,
+    /// Seconds since the member lost the operator's feed. Absent while the feed is current, and for
+    /// members without a feed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feed_stale_seconds: Option<u64>,
     /// State of the firewall rules.
     pub guard: FirewallReport,
     /// The TUN device.

@@ -17,6 +17,18 @@ pub const ARGUMENTS: [&str; 1] = ["pod"];
 /// `live`.
 pub const PROBE: &str = "probe";
 
+/// Sidecar subcommand that turns encryption off in its pod for good. It exits successfully once the
+/// firewall rules and routes are gone.
+pub const RELEASE_SUBCOMMAND: &str = "release";
+
+/// Namespace label that `kubectl getvpn unprotect --now` sets. Node agents remove the members of
+/// all pods in such a namespace. The value identifies the release.
+pub const RELEASED_LABEL: &str = "getvpn.dev/released";
+
+/// Reason of the Event in which a node agent confirms that it released a pod. The Event has the
+/// same [`RELEASED_LABEL`] as the namespace.
+pub const RELEASED_EVENT_REASON: &str = "Released";
+
 /// Port at which the member serves its metrics.
 pub const METRICS_PORT: u16 = 9446;
 

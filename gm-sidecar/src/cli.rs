@@ -47,6 +47,8 @@ pub enum Command {
     Reregister(ReregisterArguments),
     /// Run as a pod sidecar, configured by environment variables and the operator
     Pod,
+    /// Turn encryption off in this sidecar's pod for good; used by `kubectl getvpn unprotect --now`
+    Release,
     /// Run a kubelet probe against this pod's member
     Probe(ProbeArguments),
     /// Run as the Kubernetes node agent, which starts a member process for each pod with

@@ -27,8 +27,8 @@ use crate::kernel::KernelError;
 use crate::metrics::LatestReport;
 use crate::network::{NetworkError, list_other_tunnels};
 use crate::node::{agent, plugin, readiness, run_in_pod, wait_for_member};
-use crate::pod::{self, PodEnvironment, PodError, probe};
-use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
+use crate::pod::{self, PodEnvironment, PodError, heartbeat, probe, release};
+use crate::runner::{self, RunError, RunOptions, RunnerInputs};
 use crate::{privileges, reachability};
 
 /// An exit code and the error message to print.
@@ -75,6 +75,8 @@ pub fn main() -> ExitCode {
         Some(Command::Status(arguments)) => print_status(&arguments),
         Some(Command::Reregister(arguments)) => run_reregister(&arguments),
         Some(Command::Pod) => run_pod(),
+        Some(Command::Release) => release::request(Path::new(crds::pod::STATE_DIRECTORY))
+            .map_err(ExitError::runtime_error),
         Some(Command::Probe(arguments)) => run_probe(arguments),
         Some(Command::Reach(arguments)) => run_reachability_probe(arguments),
         Some(Command::NodeAgent(arguments)) if arguments.check => {
@@ -203,6 +205,21 @@ fn run_pod() -> Result<(), ExitError> {
         .thread_set_mask()
         .map_err(ExitError::runtime_error)?;
     let pod_env = PodEnvironment::from_environment().map_err(ExitError::usage_error)?;
+    if !release::is_requested(&pod_env.state_dir) {
+        run_pod_member(pod_env.clone())?;
+    }
+    if release::is_requested(&pod_env.state_dir) {
+        build_tokio_runtime()?.block_on(async {
+            let (_trigger, shutdown) =
+                Shutdown::with_signal_handlers().map_err(ExitError::runtime_error)?;
+            let result = release::run(&pod_env, shutdown).await;
+            result.map_err(ExitError::runtime_error)
+        })?;
+    }
+    Ok(())
+}
+
+fn run_pod_member(pod_env: PodEnvironment) -> Result<(), ExitError> {
     // Install the firewall first, so that no protected traffic can leak during startup.
     let installed = build_tokio_runtime()?
         .block_on(pod::install_initial_firewall(&pod_env))
@@ -226,8 +243,11 @@ fn run_pod() -> Result<(), ExitError> {
     })?;
     // A replacement member process binds the same ports as this one. Dropping the tokio runtime
     // above released those ports, so any pending handover can now finish.
-    let handed_over = handover.map_or(Ok(()), Handover::finish);
-    handed_over.map_err(|error| {
+    let Some(handover) = handover else {
+        return Ok(());
+    };
+    heartbeat::send_until_exit();
+    handover.finish().map_err(|error| {
         ExitError::runtime_error(format!(
             "cannot hand over traffic to the new member process: {error}"
         ))

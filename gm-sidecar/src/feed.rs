@@ -1,9 +1,12 @@
 //! Turns the feed, or the Services in the configuration, into desired kernel state.
 
 mod connections;
+mod journal;
 mod monitor;
 mod probes;
 mod roster_reader;
+mod silent_endpoints;
+mod staleness;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +29,7 @@ use crate::datapath::TunWriter;
 use crate::kernel::Kernel;
 use crate::nftables::{Elements, PodRules};
 use connections::OpenConnections;
+pub(crate) use journal::Journal;
 use monitor::FlowMonitor;
 use roster_reader::RosterReader;
 
@@ -49,6 +53,8 @@ pub(crate) struct PodInfo {
     pub(crate) uid_on_node: Option<String>,
     /// Whether the pod was already running, unencrypted, when it was added to a group.
     pub(crate) is_joining: bool,
+    /// Whether an earlier process was ready, so that the other members know the pod.
+    pub(crate) has_started: bool,
 }
 
 #[derive(Default)]
@@ -57,6 +63,10 @@ struct State {
     /// `None` if the member subscribes to no feed.
     settings: Option<SubscriptionSettings>,
     replicas: BTreeMap<u32, GroupReplica>,
+    /// Number of snapshots received. Each starts a new stream from the operator.
+    snapshots: u64,
+    /// Since when the feed of some group has been stale.
+    stale_since: Option<Instant>,
     configured_services: FeedState,
     plan: TrafficPlan,
     /// IDs of the groups whose policy has a member-to-member rule, and so needs the roster.
@@ -99,6 +109,7 @@ impl Feed {
     fn update(&self, change: impl FnOnce(&mut State) -> ReplicaChanges) {
         let mut state = self.lock_state();
         let changes = change(&mut state);
+        state.update_staleness(clock::now());
         state.derive_kernel_state(&changes);
         self.changed.notify_waiters();
     }
@@ -126,8 +137,14 @@ impl Feed {
                 };
                 for group in &settings.groups {
                     let replica = state.replicas.entry(group.group_id);
-                    replica.or_insert_with(|| GroupReplica::new(&settings.addresses, step));
+                    let replica =
+                        replica.or_insert_with(|| GroupReplica::new(&settings.addresses, step));
+                    if state.pod.has_started {
+                        replica.set_started();
+                    }
                 }
+                // A group that is added later must still admit the pod.
+                state.pod.has_started = false;
                 state.rules.denies_outsiders = settings.denies_outsiders;
             }
             state.settings = settings;
@@ -136,7 +153,7 @@ impl Feed {
         });
     }
 
-    /// Waits until the operator has sent the initial state of every group.
+    /// Waits until the state of every group is known. It may be stale.
     pub(crate) async fn wait_for_initial_sync(&self) {
         self.wait_until(|state| state.first_unsynced_group().is_none())
             .await;
@@ -152,6 +169,7 @@ impl Feed {
     pub(crate) fn handle_response(&self, group_id: u32, response: Response) -> bool {
         let mut needs_ack = false;
         self.update(|state| {
+            state.snapshots += u64::from(matches!(response, Response::Snapshot(_)));
             let replica = state.replicas.get_mut(&group_id);
             let changes = replica.and_then(|it| it.handle_response(response, clock::now()));
             needs_ack = changes.is_some();

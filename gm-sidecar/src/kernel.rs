@@ -7,6 +7,7 @@
 
 mod cleanup;
 mod conntrack;
+mod cut_off;
 mod events;
 mod plan;
 mod reconciler;
@@ -46,6 +47,7 @@ pub(crate) struct Status {
     /// Protected interfaces that do not support multicast.
     pub(crate) without_multicast: Vec<String>,
     pub(crate) statistics: Statistics,
+    pub(crate) cut_off: Option<cut_off::CutOff>,
 }
 
 #[derive(Debug, thiserror::Error)]

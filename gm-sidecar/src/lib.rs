@@ -37,8 +37,9 @@ pub mod runner;
 #[cfg(test)]
 mod test_support;
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::{self, DirBuilder, File};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
 /// Host directory that holds the node agent's sockets and its members' files.
@@ -63,4 +64,25 @@ async fn await_or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
 /// Creates a directory and its missing parents with mode 0700.
 fn create_private_dir(path: &Path) -> std::io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Replaces a file atomically by one with mode 0600, and returns it open for further writes.
+fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<File> {
+    // During a handover, two processes may write the same file.
+    let mut random = [0; 4];
+    runtime::entropy::fill(&mut random);
+    let new = path.with_extension(hex::encode(random));
+    let mut options = File::options();
+    let mut file = options
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&new)?;
+    let result = file
+        .write_all(content)
+        .and_then(|()| fs::rename(&new, path));
+    if result.is_err() {
+        let _ = fs::remove_file(&new);
+    }
+    result.map(|()| file)
 }

@@ -245,6 +245,62 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    POD_CUT_OFF {
+        code: "pod_cut_off",
+        severity: Warning,
+        text: "the pod's own routes or firewall cut it off from other members",
+        advice: "Change the rule that `cause` names, or take the pod out of its group.",
+        cisco: "",
+        kubernetes: "",
+    }
+    POD_RELEASED {
+        code: "pod_released",
+        severity: Warning,
+        text: "encryption was turned off for a running pod",
+        advice: "This is the result of `kubectl getvpn unprotect --now`. Finish with `kubectl getvpn unprotect` once the operator runs.",
+        cisco: "",
+        kubernetes: "",
+    }
+    FEED_NOT_SAVED {
+        code: "feed_not_saved",
+        severity: Warning,
+        text: "cannot save the feed; a restart of the member will need the operator",
+        advice: "The snapshots of all of a sidecar's groups must fit in 2 MiB. Node agents have room for larger ones.",
+        cisco: "",
+        kubernetes: "",
+    }
+    ENDPOINTS_SKIPPED {
+        code: "endpoints_skipped",
+        severity: Warning,
+        text: "Service endpoints do not respond while the feed is stale; skipping them",
+        advice: "Restore the operator, which tells sidecars about changed endpoints.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_TAKEOVER_BLOCKED {
+        code: "node_takeover_blocked",
+        severity: Warning,
+        text: "the node agent leaves the members to the previous agent; retrying",
+        advice: "Fix the cause in `error`, or roll the DaemonSet back. The rollout waits meanwhile.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_MEMBER_HUNG {
+        code: "node_member_hung",
+        severity: Warning,
+        text: "a pod's member does not respond; killing it",
+        advice: "If this repeats, check whether the node agent gets enough CPU.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_API_FAILED {
+        code: "node_api_failed",
+        severity: Warning,
+        text: "a request of the node agent to the API server failed; retrying",
+        advice: "The agent needs the API server only for `unprotect --now`, and for Services while the operator is down.",
+        cisco: "",
+        kubernetes: "",
+    }
     NODE_SUCCESSOR_LOST {
         code: "node_successor_lost",
         severity: Warning,

@@ -6,7 +6,6 @@
 //! drop reasons.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
 
 use gikev2::rekey::RekeyError;
 use gm_core::drop_reason::DropReason;
@@ -16,23 +15,31 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use runtime::lock;
 use runtime::message::EventCountCollector;
+use tokio::sync::watch;
 
 use crate::control::report::{GroupReport, PacketTotals, Report};
 use crate::messages;
 
 /// The member's latest status report. The event loop writes it, and the metrics endpoint reads it.
 #[derive(Clone, Debug, Default)]
-pub struct LatestReport(Arc<Mutex<Report>>);
+pub struct LatestReport(watch::Sender<Report>);
 
 impl LatestReport {
     pub fn set(&self, report: Report) {
-        *lock(&self.0) = report;
+        self.0.send_replace(report);
     }
 
     pub fn get(&self) -> Report {
-        lock(&self.0).clone()
+        self.0.borrow().clone()
+    }
+
+    pub(crate) async fn wait_until_ready(&self) {
+        let _ = self.0.subscribe().wait_for(|it| it.ready).await;
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Report> {
+        self.0.subscribe()
     }
 }
 
@@ -73,6 +80,11 @@ impl Collector for ReportCollector {
             "exposed",
             "Whether protected traffic may go unencrypted, because a group was never joined",
             build_unlabelled_sample(bool_to_f64(report.guard.exposed)),
+        )?;
+        scrape.encode_gauge(
+            "feed_stale_seconds",
+            "Time since the member lost the operator's feed, or 0 while it is current",
+            build_unlabelled_sample(count_to_f64(report.feed_stale_seconds.unwrap_or(0))),
         )?;
         encode_packet_metrics(&mut scrape, &report)?;
         encode_group_metrics(&mut scrape, &report.groups)

@@ -54,3 +54,11 @@ pub(crate) fn has_table(table: &TableName) -> bool {
     });
     !result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
+
+/// Returns whether iptables-legacy has the table. The kernel sends no event when one appears.
+pub(crate) fn has_legacy_table(table: &str) -> bool {
+    ["ip_tables_names", "ip6_tables_names"].iter().any(|file| {
+        let names = std::fs::read_to_string(format!("/proc/thread-self/net/{file}"));
+        names.is_ok_and(|it| it.contains(table))
+    })
+}

@@ -473,7 +473,7 @@ impl RoutingManager {
     }
 
     /// Returns the preference of the `nop` rule that follows all our other rules.
-    fn last_rule_preference(&self) -> u32 {
+    pub(crate) fn last_rule_preference(&self) -> u32 {
         self.preference.saturating_add(2 * MAX_ROUTING_RULES)
     }
 

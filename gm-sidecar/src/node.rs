@@ -10,6 +10,7 @@
 //! group.
 
 pub(crate) mod agent;
+mod api_server;
 mod cni;
 mod error;
 mod feed_relay;
@@ -19,8 +20,11 @@ mod members;
 mod netns;
 pub(crate) mod plugin;
 pub(crate) mod readiness;
+mod released_namespaces;
 pub(crate) mod run_in_pod;
 mod running_pods;
+mod service_watch;
 mod state;
+mod takeover;
 mod uninstall;
 pub(crate) mod wait_for_member;

@@ -2,22 +2,24 @@
 //! provides everything else.
 //!
 //! The member first installs its firewall rules. It then generates a key, authenticates with the
-//! pod's token, and receives its certificates and configuration. After that it long-polls for
+//! pod's token, and receives its certificates and configuration. After that it waits for
 //! configuration changes and renews its certificates before they expire. While the operator is
-//! unavailable, the member keeps its current configuration.
+//! unavailable, the member keeps its current configuration, and can restart from it.
 
 mod diagnostics;
 mod enrolment;
 pub(crate) mod feed;
 mod handover;
+pub(crate) mod heartbeat;
 pub(crate) mod log_file;
 pub mod operator;
 pub mod probe;
+pub(crate) mod release;
 mod state;
 mod trust;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -40,6 +42,7 @@ use crate::nftables::{Firewall, Rules};
 use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
 use enrolment::Enrolment;
 use operator::OperatorClient;
+use state::SavedEnrolment;
 pub use trust::OperatorTrust;
 
 /// Environment variable through which the node agent sets [`PodEnvironment::was_running`].
@@ -83,6 +86,13 @@ pub struct NodeModePod {
     pub addresses: String,
 }
 
+impl NodeModePod {
+    fn ip_addresses(&self) -> Vec<IpAddr> {
+        let listed = self.addresses.split(',');
+        listed.filter_map(|it| it.parse().ok()).collect()
+    }
+}
+
 /// Error running a member for a pod.
 #[derive(Debug, thiserror::Error)]
 pub enum PodError {
@@ -97,6 +107,8 @@ pub enum PodError {
     Run(#[from] RunError),
     #[error("cannot create a certificate signing request: {0}")]
     CertificateRequest(String),
+    #[error("the sidecar has not confirmed the release; see its log, or recreate the pod")]
+    ReleaseTimeout,
 }
 
 impl PodError {
@@ -200,14 +212,21 @@ pub(crate) async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result
     // A running pod that joins a group gets a grace period, in which it may use plaintext while it
     // waits for keys. If firewall rules already exist, the pod joined earlier and its member
     // process is just restarting. The grace period does not apply in that case.
-    let is_joining = pod_env.was_running && matches!(is_firewall_active(&firewall), Ok(false));
+    let is_restart = SavedEnrolment::load(&pod_env.state_dir).is_some();
+    let has_firewall = (is_restart || pod_env.was_running)
+        .then(|| is_firewall_active(&firewall).ok())
+        .flatten();
+    let is_joining = pod_env.was_running && has_firewall == Some(false);
     let closed = pod_env.failure_mode == FailureMode::FailClosed && !is_joining;
     let plan = TrafficPlan::for_unregistered_member(closed, Vec::new());
     let mut rules = Rules::new(firewall, plan);
     // Leave the firewall unchanged during a handover, because the previous member process is still
     // handling packets.
     if !pod_env.has_predecessor() {
-        runner::check_interfaces_and_install_firewall(&mut rules).await?;
+        // The previous process's rules have the presets, which let the kubelet's probes pass.
+        if !(is_restart && has_firewall == Some(true)) {
+            runner::check_interfaces_and_install_firewall(&mut rules).await?;
+        }
         // Remove routes left by a previous process. With those routes, reverse-path filtering would
         // drop the operator's responses.
         let removed = remove_stale_routing(&NetworkConfig::default()).await;
@@ -241,23 +260,39 @@ pub(crate) async fn run(
     let mut operator_address = operator.watch_operator_address();
     let latest = LatestReport::default();
     let is_joining = pod_env.failure_mode == FailureMode::FailClosed && !rules.plan.closed;
+    let saved = SavedEnrolment::load(&pod_env.state_dir);
     let feed = Feed::new(PodInfo {
+        has_started: saved.is_some(),
         name: format!("{}/{}", pod_env.namespace, pod_env.name),
         uid_on_node: pod_env.on_node.as_ref().map(|it| it.pod.uid.clone()),
         is_joining,
     });
     let mut enrolment = Enrolment::new(pod_env.clone(), operator, feed.clone(), latest.clone())?;
     let mut open_until = is_joining.then(|| runtime::clock::now() + PLAINTEXT_GRACE_PERIOD);
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(mark_started_when_ready(
+        pod_env.state_dir.clone(),
+        latest.clone(),
+    ));
+    match pod_env.on_node {
+        Some(_) => tasks.spawn(heartbeat::send_while_running(latest.clone())),
+        None => tasks.spawn(release::stop_when_requested(
+            pod_env.state_dir.clone(),
+            trigger.clone(),
+        )),
+    };
     let first = {
-        let mut first = std::pin::pin!(enrolment.fetch_initial_config());
+        let mut first = std::pin::pin!(enrolment.fetch_initial_config(saved));
         loop {
             tokio::select! {
-                first = &mut first => break first?,
+                first = &mut first => break first,
                 Ok(()) = operator_address.changed() => {
                     let operator = *operator_address.borrow_and_update();
                     if rules.firewall.operator != operator {
                         rules.firewall.operator = operator;
-                        install_table(&rules, TableId::Firewall)?;
+                        if !pod_env.has_predecessor() {
+                            install_table(&rules, TableId::Firewall)?;
+                        }
                     }
                 }
                 () = await_or_pending(open_until.map(|at| tokio::time::sleep_until(at.into()))) => {
@@ -280,10 +315,12 @@ pub(crate) async fn run(
         false => open_until,
     };
     let (sender, updates) = tokio::sync::mpsc::channel(1);
-    let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(enrolment.watch_config(sender));
     tasks.spawn(feed.clone().run_timers());
     tasks.spawn(feed.clone().run_flow_monitor());
+    if pod_env.on_node.is_none() {
+        tasks.spawn(feed.clone().skip_silent_endpoints());
+    }
     let inputs = RunnerInputs {
         updates,
         latest,
@@ -293,6 +330,13 @@ pub(crate) async fn run(
     let result = runner::run(first.config, rules, options, inputs, trigger, shutdown).await;
     tasks.shutdown().await;
     Ok(result?)
+}
+
+async fn mark_started_when_ready(state_dir: PathBuf, latest: LatestReport) {
+    latest.wait_until_ready().await;
+    if let Err(error) = state::mark_started(&state_dir) {
+        tracing::warn!(%error, "the next restart will need the operator");
+    }
 }
 
 /// Reads the address of the enrolment endpoint from `directory`.

@@ -7,5 +7,6 @@ pub mod member_lists;
 pub mod outsiders;
 pub mod reports;
 pub(crate) mod sharing;
+mod trim;
 pub mod unwatched_pods;
 pub mod validation_cache;

@@ -35,6 +35,9 @@ pub struct Arguments {
     /// Default key server image
     #[arg(long, env = "GETVPN_KEY_SERVER_IMAGE", default_value_t = default_image("keyserver"), value_name = "IMAGE")]
     pub key_server_image: String,
+    /// Priority class of the key servers in the operator's namespace, unless their group sets one
+    #[arg(long, env = "GETVPN_KEY_SERVER_PRIORITY_CLASS", value_name = "NAME")]
+    pub key_server_priority_class: Option<String>,
     /// Additional image repository that groups may use for key servers; `*` allows any. The
     /// repository of `--key-server-image` is always allowed. Can be repeated
     #[arg(
@@ -87,6 +90,10 @@ pub struct Arguments {
     /// sidecar
     #[arg(long, env = "GETVPN_NODE_AGENTS", value_enum, default_value_t = FeatureToggle::Disabled)]
     pub node_agents: FeatureToggle,
+    /// Label of the nodes that run an agent; new pods with `placement: Node` get it in their node
+    /// selector. Can be repeated
+    #[arg(long, env = "GETVPN_NODE_AGENT_SELECTOR", value_delimiter = ',', value_parser = parse_label, value_name = "KEY=VALUE")]
+    pub node_agent_selector: Vec<(String, String)>,
     /// Listen address for health probes and metrics
     #[arg(
         long,
@@ -172,6 +179,8 @@ impl Arguments {
 pub enum Command {
     /// Verify the installation and print one line per check; used by `helm test`
     Check,
+    /// Fail if member pods still depend on this installation; used by `helm uninstall`
+    CheckUninstall,
 }
 
 /// Value of a flag that enables or disables a feature.
@@ -198,6 +207,12 @@ pub enum RestrictGroupsMode {
 /// Returns the image reference for `name`, tagged with the operator's version.
 fn default_image(name: &str) -> String {
     format!("getvpn/{name}:{}", runtime::version::number())
+}
+
+fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+    let parts = text.split_once('=').filter(|(key, _)| !key.is_empty());
+    let (key, value) = parts.ok_or("expected KEY=VALUE, such as kubernetes.io/os=linux")?;
+    Ok((key.to_owned(), value.to_owned()))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! State shared by all components of the operator.
 
 use std::collections::{BTreeMap, HashSet};
+use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
 use kube::Client;
@@ -18,10 +19,22 @@ use crate::k8s::cluster_addresses::ClusterAddresses;
 use crate::k8s::events::EventPublisher;
 use crate::metrics::Metrics;
 
-/// Clients, caches and settings shared by all components of the operator. Clones share the same
-/// state.
+/// Clients, caches and settings shared by all components of the operator.
+///
+/// A clone copies only a pointer, because each open request of a member holds several clones.
 #[derive(Clone)]
-pub struct Context {
+pub struct Context(Arc<ContextInner>);
+
+impl Deref for Context {
+    type Target = ContextInner;
+
+    fn deref(&self) -> &ContextInner {
+        &self.0
+    }
+}
+
+/// The contents of a [`Context`].
+pub struct ContextInner {
     pub client: Client,
     pub arguments: Arguments,
     /// Watch caches of cluster objects.
@@ -57,7 +70,7 @@ impl Context {
         metrics: Metrics,
         tasks: &mut JoinSet<()>,
     ) -> Self {
-        Self {
+        Self(Arc::new(ContextInner {
             cache: ClusterCache::start(&client, &arguments, tasks),
             validations: ValidationCache::default(),
             unwatched_pods: UnwatchedPods::default(),
@@ -71,6 +84,6 @@ impl Context {
             health,
             metrics,
             cluster_addresses: ClusterAddresses::from_env(),
-        }
+        }))
     }
 }

@@ -90,6 +90,7 @@ pub fn start_controllers(
         state.applier.clone(),
     ));
     triggers.spawn(protection::protect_namespaces(context.clone()));
+    triggers.spawn(protection::report_webhook_cycles(context.clone()));
     triggers.spawn(protection::reconcile_companion_network_policies(
         context.clone(),
         state.applier.clone(),

@@ -7,6 +7,7 @@
 mod bypass_pods;
 mod caller;
 mod change_notifier;
+mod configuration_watches;
 mod feed;
 mod member_config;
 mod network_policies;
@@ -24,19 +25,19 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
 use crds::enrolment::{
-    ENROL, EnrolRequest, EnrolResponse, GroupCertificate, MAX_WAIT_SECONDS, RejectionBody, WATCH,
-    WatchRequest,
+    ENROL, EnrolRequest, EnrolResponse, GroupCertificate, MAX_WAIT_SECONDS, MemberReport,
+    RejectionBody, WATCH, WatchRequest, WatchResponse,
 };
 use crds::v1alpha1::GroupMember;
 use crds::{node_member, pod};
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::group_member::pods::is_finished_or_terminating;
+use operator_core::group_member::pods::is_finished;
 use operator_core::group_sharing::GroupKey;
 use operator_core::injection::OperatorIdentity;
 use operator_core::pod_selection::is_gateway;
 use runtime::log_limiter::LogRateLimiter;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use crate::ca::CaError;
 use crate::context::Context;
@@ -127,13 +128,18 @@ impl From<CaError> for EnrolmentError {
     }
 }
 
+impl From<EnrolmentError> for RejectionBody {
+    fn from(error: EnrolmentError) -> Self {
+        Self {
+            reason: error.reason.to_owned(),
+            message: error.message,
+        }
+    }
+}
+
 impl IntoResponse for EnrolmentError {
     fn into_response(self) -> Response {
-        let body = RejectionBody {
-            reason: self.reason.to_owned(),
-            message: self.message,
-        };
-        (self.status, Json(body)).into_response()
+        (self.status, Json(RejectionBody::from(self))).into_response()
     }
 }
 
@@ -211,14 +217,15 @@ async fn issue_certificates(
 
 /// Checks that certificates may be issued to a pod.
 ///
-/// Fails if the pod is terminated or terminating. Also fails if the pod has the same name as a
-/// gateway's GroupMember, because the two would share a certificate identity.
+/// Fails if the pod has terminated. A terminating pod qualifies, because its grace period can last
+/// hours. Also fails if the pod has the same name as a gateway's GroupMember, because the two would
+/// share a certificate identity.
 fn check_certificate_eligibility(
     pod: &Pod,
     lookup_member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
 ) -> Result<(), EnrolmentError> {
-    if is_finished_or_terminating(pod) {
-        let message = "the pod has terminated or is being deleted";
+    if is_finished(pod) {
+        let message = "the pod has terminated";
         return Err(EnrolmentError::forbidden("PodEnds", message));
     }
     let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -236,47 +243,58 @@ async fn watch_config(
     headers: HeaderMap,
     Json(request): Json<WatchRequest>,
 ) -> Result<Response, EnrolmentError> {
-    let context = &enrolment.context;
     let caller = AuthenticatedPod::authenticate(&enrolment, &headers).await;
-    let mut caller = caller.inspect_err(|rejection| {
+    let caller = caller.inspect_err(|rejection| {
         log_and_count_request(&enrolment, "watch", None, Some(rejection))
     })?;
-    let report = request.report.clone().within_limits();
-    enrolment
-        .pod_events
-        .report_missing_keys(&context.events, &caller, &report);
-    let group_ids = report.group_ids();
-    context.reports.record(caller.key.clone(), report);
     let mut wait = long_poll_timeout(&request);
     if !enrolment.feeds.is_serving() {
         wait = wait.min(FOLLOWER_POLL_TIMEOUT);
     }
-    let deadline = Instant::now() + wait;
+    let report = request.report.within_limits();
+    (enrolment.context.reports).record(caller.key.clone(), report.clone());
+    let next = next_configuration(&enrolment, caller, &request.revision, &report);
+    match timeout(wait, next).await {
+        Ok(response) => Ok(Json(response?).into_response()),
+        Err(_) => Ok(StatusCode::NO_CONTENT.into_response()),
+    }
+}
+
+/// Waits until a member's configuration differs from `revision`.
+async fn next_configuration(
+    enrolment: &EnrolmentState,
+    mut caller: AuthenticatedPod,
+    revision: &str,
+    report: &MemberReport,
+) -> Result<WatchResponse, EnrolmentError> {
+    let context = &enrolment.context;
+    enrolment
+        .pod_events
+        .report_missing_keys(&context.events, &caller, report);
+    let group_ids = report.group_ids();
     let mut subscription = enrolment.changes.new_subscription();
     subscription.subscribe(ChangeScope::Pod(caller.key.uid.clone()));
     loop {
         caller.reload_pod(context);
         match member_config::build_config_and_subscribe(
-            &enrolment,
+            enrolment,
             &caller,
             &group_ids,
             &mut subscription,
         ) {
-            Ok(pod_member) if !pod_member.response.matches_revision(&request.revision) => {
-                return Ok(Json(pod_member.response).into_response());
+            Ok(pod_member) if !pod_member.response.matches_revision(revision) => {
+                return Ok(pod_member.response);
             }
             Ok(_) => {}
-            // The new configuration is temporarily unavailable, so keep the long poll open. The pod
-            // continues with its current configuration.
+            // The new configuration is temporarily unavailable, so keep waiting. The pod continues
+            // with its current configuration.
             Err(rejection) if rejection.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Err(rejection) => {
-                log_and_count_request(&enrolment, "watch", Some(&caller), Some(&rejection));
+                log_and_count_request(enrolment, "watch", Some(&caller), Some(&rejection));
                 return Err(rejection);
             }
         }
-        if timeout_at(deadline, subscription.changed()).await.is_err() {
-            return Ok(StatusCode::NO_CONTENT.into_response());
-        }
+        subscription.changed().await;
     }
 }
 
@@ -350,6 +368,7 @@ fn log_and_count_request(
 
 #[cfg(test)]
 mod tests {
+    mod feed_watches;
     mod membership;
     mod threat_model;
 
@@ -386,7 +405,7 @@ mod tests {
         assert_eq!(check(named("edge"), "Running", "Ready"), Ok(()));
         assert_eq!(check(named("edge"), "Running", "Gateway"), Err("NameInUse"));
         assert_eq!(check(named("web"), "Failed", "Ready"), Err("PodEnds"));
-        assert_eq!(check(terminating, "Running", "Ready"), Err("PodEnds"));
+        assert_eq!(check(terminating, "Running", "Ready"), Ok(()));
     }
 
     #[test]

@@ -30,4 +30,5 @@ pub mod status;
 pub mod supervisor;
 #[cfg(test)]
 mod test_support;
+mod uninstall_check;
 pub mod webhook;

@@ -203,6 +203,15 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    WEBHOOK_CYCLE {
+        code: "WebhookCycle",
+        severity: Warning,
+        text: "a protected namespace serves an admission webhook that must admit getvpn's own pods",
+        advice: "If both are lost together, neither can start. The Event names the webhook. See \
+                 [start order](../requirements.md#start-order).",
+        cisco: "",
+        kubernetes: "",
+    }
     POD_REFUSED {
         code: "PodRefused",
         severity: Warning,

@@ -41,6 +41,7 @@ pub(crate) async fn run_controller(context: Context) {
     loop {
         // Resubscribe to discard queued pod events. The code below reconciles all pods anyway.
         let mut pod_events = context.cache.pods.subscribe();
+        let mut reports = context.reports.subscribe();
         let agents_needed = any_member_uses_agents(&context);
         let mut outcome = readiness_gate::update_all_pod_conditions(&context).await;
         if clock::now() >= removes_from {
@@ -67,11 +68,9 @@ pub(crate) async fn run_controller(context: Context) {
                     {
                         true
                     }
-                    WatchEvent::Applied(pod) => {
-                        readiness_gate::set_initial_condition(&context, pod)
-                            .await
-                            .is_err()
-                    }
+                    WatchEvent::Applied(pod) => readiness_gate::update_pod_condition(&context, pod)
+                        .await
+                        .is_err(),
                     // Nodes that run an agent have a label, which is removed once no pod needs it.
                     // Recheck the node labels if the deleted pod was an agent. Also recheck them if
                     // it may have been the last pod that used an agent.
@@ -80,6 +79,17 @@ pub(crate) async fn run_controller(context: Context) {
                     }
                 };
                 if needs_full_pass {
+                    break;
+                }
+            }
+        };
+        let report_failed = async {
+            while let Ok((namespace, name)) = reports.recv().await {
+                if let Some(pod) = context.cache.pods.get(&namespace, &name)
+                    && readiness_gate::update_pod_condition(&context, &pod)
+                        .await
+                        .is_err()
+                {
                     break;
                 }
             }
@@ -94,6 +104,7 @@ pub(crate) async fn run_controller(context: Context) {
         });
         tokio::select! {
             () = pod_changed => {}
+            () = report_failed => {}
             () = member_changed => {}
             () = tokio::time::sleep(delay) => {}
         }

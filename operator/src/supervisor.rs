@@ -25,7 +25,7 @@ use crate::k8s::crd_discovery;
 use crate::lease::KubernetesLease;
 use crate::metrics::Metrics;
 use crate::pki::serving_certificates::{self, ServingTls};
-use crate::{enrolment, webhook};
+use crate::{enrolment, node_agents, uninstall_check, webhook};
 
 /// Connection limits of the webhook.
 ///
@@ -55,8 +55,12 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs the operator until it receives a shutdown signal. Fails if startup fails or a background
 /// task exits.
 pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
-    if arguments.command == Some(Command::Check) {
-        return install_check::run(&create_client(&arguments).await?, &arguments).await;
+    if let Some(command) = arguments.command {
+        let client = create_client(&arguments).await?;
+        return match command {
+            Command::Check => install_check::run(&client, &arguments).await,
+            Command::CheckUninstall => uninstall_check::run(&client, &arguments).await,
+        };
     }
     let (trigger, shutdown) =
         Shutdown::with_signal_handlers().context("cannot install signal handlers")?;
@@ -79,7 +83,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut servers = JoinSet::new();
     let (metrics, registry) = Metrics::new(|_| {});
     let context = Context::start(client, arguments, health.clone(), metrics, &mut tasks);
-    tasks.spawn(update_flow_metrics(context.clone()));
+    tasks.spawn(update_gauges(context.clone()));
     servers.spawn(runtime::observability::serve(
         listener,
         health.clone(),
@@ -172,13 +176,17 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
         .with_context(|| format!("{flag} {address}"))
 }
 
-/// Keeps the metric of unencrypted flows up to date. Never returns.
-async fn update_flow_metrics(context: Context) {
+/// Keeps the gauges that are derived from the cache up to date. Never returns.
+async fn update_gauges(context: Context) {
     loop {
         tokio::time::sleep(Duration::from_secs(10)).await;
         context
             .metrics
             .update_unencrypted_flow_gauge(&context.cache.members.all());
+        context.metrics.update_missing_agent_gauge(
+            &context.cache.pods.all(),
+            &node_agents::nodes_with_running_agent(&context),
+        );
     }
 }
 

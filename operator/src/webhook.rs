@@ -86,6 +86,7 @@ pub(crate) fn build_injection_template(
         resources: default_sidecar_resources(),
         traces: arguments.trace_collector(),
         node_agents: arguments.node_agents == FeatureToggle::Enabled,
+        node_selector: arguments.node_agent_selector.iter().cloned().collect(),
         // Inject the operator's TLS identity only if the enrolment endpoint is enabled. Members
         // need the identity only to verify that endpoint.
         operator: (arguments.enrolment == FeatureToggle::Enabled).then_some(identity),

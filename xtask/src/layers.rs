@@ -26,7 +26,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("operator-core", &["crds"]),
     (
         "gm-sidecar",
-        &["crds", "gdoi", "gikev2", "gm-core", "runtime"],
+        &[
+            "crds",
+            "gdoi",
+            "gikev2",
+            "gm-core",
+            "operator-core",
+            "runtime",
+        ],
     ),
     (
         "keyserver",

@@ -509,3 +509,129 @@ tests:
               summary: 4 flows between members are still unencrypted
               description: A migration is waiting, is paused, or was rolled back.
               runbook_url: RUNBOOKS/members-unencrypted.md
+
+  - name: the operator is down if its last replica fails or disappears
+    interval: 1m
+    input_series:
+      - series: up{job="getvpn-operator", pod="operator-a"}
+        values: "1x2 stale"
+      - series: up{job="getvpn-operator", pod="operator-b"}
+        values: "1x9 0x9 1x9 stale"
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: GetVpnOperatorDown
+        exp_alerts: []
+      - &operator-down
+        eval_time: 13m
+        alertname: GetVpnOperatorDown
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: No getvpn operator is running
+              description: New member pods do not start, and certificates are not renewed.
+              runbook_url: RUNBOOKS/operator-down.md
+      - eval_time: 25m
+        alertname: GetVpnOperatorDown
+        exp_alerts: []
+      - <<: *operator-down
+        eval_time: 3h
+
+  - name: a site without an operator does not miss one
+    interval: 1m
+    input_series:
+      - series: up{job="getvpn-members", instance="gateway:9446"}
+        values: "1x10"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: GetVpnOperatorDown
+        exp_alerts: []
+      - eval_time: 10m
+        alertname: GetVpnOperatorNoLeader
+        exp_alerts: []
+
+  - name: a lasting lack of a leader alerts, and a change of leader does not
+    interval: 1m
+    input_series:
+      - series: getvpn_operator_leader{pod="operator-a"}
+        values: "1 1 0x13"
+      - series: getvpn_operator_leader{pod="operator-b"}
+        values: "0 0 0 1x5 0x6"
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: GetVpnOperatorNoLeader
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: GetVpnOperatorNoLeader
+        exp_alerts: []
+      - eval_time: 12m
+        alertname: GetVpnOperatorNoLeader
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: No replica of the getvpn operator is the leader
+              description: Changes are not applied, and members receive no updates.
+              runbook_url: RUNBOOKS/operator-no-leader.md
+
+  - name: a missing agent alerts once for all operator replicas, and a restart does not
+    interval: 1m
+    input_series:
+      - series: getvpn_operator_nodes_without_agent{pod="operator-a"}
+        values: "0 1 0 0 2x6"
+      - series: getvpn_operator_nodes_without_agent{pod="operator-b"}
+        values: "0 1 0 0 2x6"
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: GetVpnNodeAgentMissing
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: GetVpnNodeAgentMissing
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations:
+              summary: 2 nodes have member pods but no running node agent
+              description: The member pods on these nodes drop protected traffic, and new ones do not start.
+              runbook_url: RUNBOOKS/node-agent-missing.md
+
+  - name: a feed that stays stale alerts for each namespace, and a reconnection does not
+    interval: 1m
+    input_series:
+      - series: getvpn_member_feed_stale_seconds{namespace="shop", pod="web-0"}
+        values: "0+60x10"
+      - series: getvpn_member_feed_stale_seconds{namespace="shop", pod="web-1"}
+        values: "0+60x10"
+      - series: getvpn_member_feed_stale_seconds{namespace="shop", pod="web-2"}
+        values: "0x10"
+      - series: getvpn_member_feed_stale_seconds{namespace="data", pod="db-0"}
+        values: "0x6 15 0 0"
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: GetVpnFeedStale
+        exp_alerts:
+          - exp_labels: { severity: warning, namespace: shop }
+            exp_annotations:
+              summary: 2 members in shop receive no updates from the operator
+              description: These members use the member addresses and Services that they last received.
+              runbook_url: RUNBOOKS/feed-stale.md
+
+  - name: a member that is not ready alerts, unless it is already reported as unregistered
+    interval: 1m
+    input_series:
+      - series: getvpn_member_ready{namespace="shop", pod="cut-off"}
+        values: "1 0x9"
+      - series: getvpn_member_registered{namespace="shop", pod="cut-off", group="7"}
+        values: "1x10"
+      - series: getvpn_member_ready{namespace="shop", pod="without-keys"}
+        values: "0x10"
+      - series: getvpn_member_registered{namespace="shop", pod="without-keys", group="7"}
+        values: "0x10"
+      - series: getvpn_member_ready{namespace="shop", pod="fine"}
+        values: "0 1x9"
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: GetVpnMemberNotReady
+        exp_alerts:
+          - exp_labels: { severity: warning, namespace: shop, pod: cut-off }
+            exp_annotations:
+              summary: Member shop/cut-off is not ready
+              description: Encrypted packets do not pass, although the member is running.
+              runbook_url: RUNBOOKS/member-not-ready.md

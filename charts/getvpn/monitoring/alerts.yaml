@@ -123,6 +123,36 @@ groups:
           summary: "{{ $value }} members{{ with $labels.namespace }} in {{ . }}{{ end }} are not registered with group number {{ $labels.group }}"
           description: These members drop protected traffic, and their pods wait for registration. Where getvpn_member_exposed is 1, the traffic is sent unencrypted instead.
           runbook_url: RUNBOOKS/members-unregistered.md
+      - alert: GetVpnMemberNotReady
+        expr: |
+          getvpn_member_ready == 0
+          # GetVpnMembersUnregistered covers members without keys.
+          unless on (namespace, pod, instance) getvpn_member_registered == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Member {{ with $labels.namespace }}{{ . }}/{{ end }}{{ or $labels.pod $labels.instance }} is not ready
+          description: Encrypted packets do not pass, although the member is running.
+          runbook_url: RUNBOOKS/member-not-ready.md
+      - alert: GetVpnFeedStale
+        expr: count by (namespace) (getvpn_member_feed_stale_seconds > 0)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} members{{ with $labels.namespace }} in {{ . }}{{ end }} receive no updates from the operator"
+          description: These members use the member addresses and Services that they last received.
+          runbook_url: RUNBOOKS/feed-stale.md
+      - alert: GetVpnNodeAgentMissing
+        expr: max(getvpn_operator_nodes_without_agent) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} nodes have member pods but no running node agent"
+          description: The member pods on these nodes drop protected traffic, and new ones do not start.
+          runbook_url: RUNBOOKS/node-agent-missing.md
       - alert: GetVpnClearTraffic
         expr: |
           sum by (namespace, pod, instance, rule) (
@@ -200,6 +230,27 @@ groups:
           runbook_url: RUNBOOKS/certificate-expires-soon.md
   - name: getvpn-operator
     rules:
+      - alert: GetVpnOperatorDown
+        expr: |
+          # Fire only if the operator was a target in the last day, because sites without Kubernetes have none.
+          count(last_over_time(up{job="getvpn-operator"}[1d]))
+          unless count(up{job="getvpn-operator"} == 1)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No getvpn operator is running
+          description: New member pods do not start, and certificates are not renewed.
+          runbook_url: RUNBOOKS/operator-down.md
+      - alert: GetVpnOperatorNoLeader
+        expr: max(getvpn_operator_leader) == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No replica of the getvpn operator is the leader
+          description: Changes are not applied, and members receive no updates.
+          runbook_url: RUNBOOKS/operator-no-leader.md
       - alert: GetVpnReconcileErrors
         expr: |
           sum by (kind) (rate(getvpn_operator_reconciles_total{outcome!="Success"}[10m])) > 0

@@ -53,6 +53,69 @@ securityContext:
     type: RuntimeDefault
 {{- end }}
 
+{{/*
+Renders a ResourceQuota for a system priority class, and nothing for other classes. Takes (list root name class).
+*/}}
+{{- define "getvpn.priorityQuota" -}}
+{{- if hasPrefix "system-" (last .) }}
+# GKE admits pods of a system priority class only in namespaces that have a quota for it.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: {{ index . 1 }}
+  namespace: {{ (first .).Release.Namespace }}
+  {{- include "getvpn.metadata" (first .) | nindent 2 }}
+spec:
+  hard:
+    pods: 100k
+  scopeSelector:
+    matchExpressions:
+      - scopeName: PriorityClass
+        operator: In
+        values:
+          - {{ last . }}
+---
+{{- end }}
+{{- end }}
+
+{{/* Renders the spec of a pod that runs one of the operator's checks. Takes (list root arguments). */}}
+{{- define "getvpn.checkPodSpec" -}}
+{{- $arguments := last . }}
+{{- with first . -}}
+serviceAccountName: {{ include "getvpn.serviceAccountName" . }}
+automountServiceAccountToken: true
+enableServiceLinks: false
+restartPolicy: Never
+{{- with .Values.global.imagePullSecrets }}
+imagePullSecrets:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{ include "getvpn.podSecurityContext" . }}
+containers:
+  - name: check
+    image: {{ include "getvpn.image" (list . .Values.operator.image) }}
+    imagePullPolicy: {{ include "getvpn.pullPolicy" (list . .Values.operator.image.pullPolicy) }}
+    args:
+      - --namespace={{ .Release.Namespace }}
+      {{- toYaml $arguments | nindent 6 }}
+    {{- with .Values.operator.resources }}
+    resources:
+      {{- toYaml . | nindent 6 }}
+    {{- end }}
+    securityContext:
+      allowPrivilegeEscalation: false
+      readOnlyRootFilesystem: true
+      capabilities:
+        drop:
+          - ALL
+{{ include "getvpn.nodeSelector" .Values.operator.nodeSelector }}
+{{- with .Values.operator.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* Returns the platform's CNI directory, unless the user changed it from the default. Takes (list root valueName). */}}
 {{- define "getvpn.cniDirectory" -}}
 {{- $values := (first .).Values }}
@@ -175,8 +238,8 @@ nodeAgent:
   networkPlugins: /opt/cni/bin
   resources:
     requests:
-      cpu: 50m
-      memory: 64Mi
+      cpu: 200m
+      memory: 320Mi
   tolerations:
     - operator: Exists
 {{- end }}

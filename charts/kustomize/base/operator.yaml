@@ -1,5 +1,27 @@
 # Generated from charts/getvpn by `cargo xtask generate`. Do not edit.
 ---
+# GKE admits pods of a system priority class only in namespaces that have a quota for it.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: getvpn-operator
+  namespace: getvpn-system
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  hard:
+    pods: 100k
+  scopeSelector:
+    matchExpressions:
+      - scopeName: PriorityClass
+        operator: In
+        values:
+          - system-cluster-critical
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -134,6 +156,14 @@ rules:
       - storage.k8s.io
     resources:
       - storageclasses
+    verbs:
+      - list
+  # Finds webhooks in protected namespaces that must admit getvpn's own pods.
+  - apiGroups:
+      - admissionregistration.k8s.io
+    resources:
+      - mutatingwebhookconfigurations
+      - validatingwebhookconfigurations
     verbs:
       - list
   # Reads the namespace labels that enable injection.
@@ -530,6 +560,7 @@ spec:
       serviceAccountName: getvpn-operator
       automountServiceAccountToken: true
       enableServiceLinks: false
+      priorityClassName: system-cluster-critical
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -545,6 +576,7 @@ spec:
             # Keep the two image arguments first, because Kustomize overlays patch them by index.
             - --key-server-image=getvpn/keyserver:0.2.0
             - --sidecar-image=getvpn/gm-sidecar:0.2.0
+            - --key-server-priority-class=system-cluster-critical
             - --restrict-groups=auto
             - --tun-device=HostPath
             - --webhook=enabled
@@ -781,6 +813,76 @@ webhooks:
     sideEffects: NoneOnDryRun
     timeoutSeconds: 5
 ---
+# Refuses to delete a group whose pods encrypt. The policy reads the group's status, so it works without the operator.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-groups-in-use
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [getvpn.dev]
+        apiVersions: ["*"]
+        operations: [DELETE]
+        resources: [getvpngroups]
+  matchConditions:
+    - name: has-pods
+      expression: size(oldObject.?status.?admissions.orValue([])) > 0
+    - name: not-overridden
+      expression: oldObject.metadata.?annotations[?'getvpn.dev/allow-deletion'].orValue('') != 'true'
+    - name: not-yet-deleted
+      expression: "!has(oldObject.metadata.deletionTimestamp)"
+  validations:
+    - expression: namespaceObject.status.phase == 'Terminating'
+      messageExpression: >-
+        'the group is in use, for example by the pods of GroupMember `' + oldObject.status.admissions[0].namespace + '/'
+        + oldObject.status.admissions[0].groupMember + '`, which would lose their protected traffic; run `kubectl getvpn unprotect` or delete the pods first, or annotate the group `getvpn.dev/allow-deletion=true`'
+      reason: Forbidden
+---
+# The label `getvpn.dev/released` turns encryption off in a namespace, so it needs the permissions of `unprotect`.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-released-label
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    objectSelector:
+      matchExpressions:
+        - key: getvpn.dev/released
+          operator: Exists
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [CREATE, UPDATE]
+        # The subresources can change labels too.
+        resources: [namespaces, namespaces/finalize, namespaces/status]
+  matchConditions:
+    - name: sets-the-label
+      expression: >-
+        object.metadata.?labels[?'getvpn.dev/released'].hasValue() && (oldObject == null
+        || oldObject.metadata.?labels[?'getvpn.dev/released'] != object.metadata.?labels[?'getvpn.dev/released'])
+  validations:
+    - expression: authorizer.group('getvpn.dev').resource('groupmembers').namespace(object.metadata.name).check('patch').allowed()
+      message: "the label `getvpn.dev/released` turns encryption off, and requires permission to patch groupmembers in the namespace"
+      reason: Forbidden
+    - expression: authorizer.group('').resource('pods').namespace(object.metadata.name).check('patch').allowed()
+      message: "the label `getvpn.dev/released` turns encryption off, and requires permission to patch pods in the namespace"
+      reason: Forbidden
+---
 # Lets the operator detect when the API server's admission plugins have discovered the GroupMember CRD. The operator
 # creates the Lease `getvpn-definitions` as a dry run, which this policy rejects until the CRD is discovered.
 apiVersion: admissionregistration.k8s.io/v1
@@ -860,11 +962,13 @@ spec:
       ('getvpn.dev/inject' in object.metadata.labels && object.metadata.labels['getvpn.dev/inject'] == 'disabled')
       || ('getvpn.dev/role' in object.metadata.labels && object.metadata.labels['getvpn.dev/role'] == 'key-server'))))
   validations:
-  # A member pod needs a sidecar, unless a node agent runs its member and the pod is restricted to nodes with an agent.
+  # A member pod needs a sidecar, unless a node agent runs its member. The pod must then wait for that member, or be
+  # restricted to nodes with an agent.
   - expression: >-
       (has(object.spec.initContainers) && object.spec.initContainers.exists(container, container.name == 'getvpn'))
       || (has(object.metadata.annotations) && 'getvpn.dev/node-member' in object.metadata.annotations
-      && has(object.spec.nodeSelector) && 'getvpn.dev/node-agent' in object.spec.nodeSelector)
+      && ((has(object.spec.initContainers) && object.spec.initContainers.exists(container, container.name == 'getvpn-wait'))
+      || (has(object.spec.nodeSelector) && 'getvpn.dev/node-agent' in object.spec.nodeSelector)))
     message: "the pod says it is a getvpn member and has no sidecar `getvpn` in `initContainers`: if the webhook `getvpn-injection` was not asked, create the pod again; if another webhook removed the sidecar, let getvpn's run last"
     reason: Forbidden
   - expression: >-
@@ -947,7 +1051,8 @@ spec:
   - name: has-no-member-on-its-node
     expression: >-
       !(has(object.metadata.annotations) && 'getvpn.dev/node-member' in object.metadata.annotations
-      && has(object.spec.nodeSelector) && 'getvpn.dev/node-agent' in object.spec.nodeSelector)
+      && ((has(object.spec.initContainers) && object.spec.initContainers.exists(container, container.name == 'getvpn-wait'))
+      || (has(object.spec.nodeSelector) && 'getvpn.dev/node-agent' in object.spec.nodeSelector)))
   variables:
   - name: labels
     expression: "has(object.metadata.labels) ? object.metadata.labels : {}"
@@ -1193,6 +1298,34 @@ spec:
         || !container.securityContext.privileged)
       message: "key servers must not access their node: no host namespace, hostPath volume or privileged container"
       reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-groups-in-use
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  policyName: getvpn-groups-in-use
+  validationActions: [Deny]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-released-label
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  policyName: getvpn-released-label
+  validationActions: [Deny]
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -49,6 +49,14 @@ pub struct FeedState {
     /// The Service ports that members DNAT, indexed by an opaque key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, PortMapping>,
+    /// Whether the publisher accepts [`Request::Watch`](super::Request::Watch). Only a snapshot sets
+    /// this field.
+    #[serde(skip_serializing_if = "is_default")]
+    pub serves_configuration: bool,
+    /// Whether the stream from the operator is interrupted, so that the state may be out of date.
+    /// An update can set this field, and only a snapshot clears it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_stale: bool,
 }
 
 /// Service ports by key. The values are `Cow`s, so the operator can compute a diff without cloning
@@ -239,6 +247,13 @@ impl Update {
         Self { remove, add }
     }
 
+    /// Returns the update that sets [`FeedState::is_stale`].
+    pub fn stale() -> Self {
+        let mut update = Self::default();
+        update.add.is_stale = true;
+        update
+    }
+
     /// Returns whether the update changes nothing.
     pub fn is_empty(&self) -> bool {
         is_default(self)
@@ -248,6 +263,7 @@ impl Update {
 impl FeedState {
     /// Applies an update.
     pub fn apply(&mut self, Update { remove, add }: &Update) {
+        self.is_stale |= add.is_stale;
         apply_set_diff(&mut self.members, &remove.members, &add.members);
         for address in remove.steps.keys() {
             self.steps.remove(address);
@@ -295,7 +311,7 @@ impl FeedState {
             nodes: &self.nodes - &other.nodes,
             service_networks: &self.service_networks - &other.service_networks,
             passed: &self.passed - &other.passed,
-            ports: BTreeMap::new(),
+            ..Self::default()
         }
     }
 }

@@ -115,6 +115,7 @@ pub(crate) fn admission(input: &[u8]) {
         resources: Default::default(),
         traces: None,
         node_agents: true,
+        node_selector: Default::default(),
         operator: None,
     };
     let index = ResourceIndex::new(

@@ -34,7 +34,7 @@ fn both_charts_pass_helm_lint() {
 }
 
 #[test]
-fn templates_use_no_lookups_random_values_or_non_test_hooks() {
+fn only_tests_and_guards_use_hooks_or_lookups_and_nothing_is_random() {
     let mut templates = Vec::new();
     for chart in ["getvpn", "getvpn-crds"] {
         collect_files(
@@ -44,6 +44,9 @@ fn templates_use_no_lookups_random_values_or_non_test_hooks() {
     }
     assert!(templates.len() > 15);
     for (path, text) in templates {
+        let is_guard = path.contains("/templates/guards/");
+        // A template that renders no object cannot cause drift.
+        let may_look_up = is_guard && !text.contains("apiVersion");
         for forbidden in [
             "lookup",
             "rand",
@@ -62,10 +65,14 @@ fn templates_use_no_lookups_random_values_or_non_test_hooks() {
                 .skip(1)
                 .filter_map(|rest| rest.split("}}").next())
                 .any(|action| action.contains(forbidden));
-            assert!(!used, "{path}: {forbidden}");
+            let is_allowed = may_look_up && forbidden == "lookup";
+            assert!(!used || is_allowed, "{path}: {forbidden}");
         }
-        let is_test = path.contains("/templates/tests/");
-        assert!(is_test || !text.contains("helm.sh/hook"), "{path}: a hook");
+        let may_be_hook = is_guard || path.contains("/templates/tests/");
+        assert!(
+            may_be_hook || !text.contains("helm.sh/hook"),
+            "{path}: a hook"
+        );
     }
 }
 

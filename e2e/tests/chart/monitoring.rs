@@ -137,7 +137,7 @@ fn every_alert_has_severity_description_and_runbook() {
     for entry in known {
         let file = entry.expect("a page").file_name().display().to_string();
         assert!(
-            pages.contains(&file) || file == "index.md",
+            pages.contains(&file) || ["index.md", "emergency-exit.md"].contains(&file.as_str()),
             "no alert refers to the runbook {file}"
         );
     }

@@ -1,7 +1,7 @@
 //! Tests of the operator's Deployment and its supporting objects.
 
 use clap::Parser;
-use operator::cli::{Arguments, FeatureToggle};
+use operator::cli::{Arguments, Command, FeatureToggle};
 use serde_json::{Value, json};
 
 use crate::render::{Helm, filter_by_kind, find_object};
@@ -11,7 +11,11 @@ fn pod_template(objects: &[Value]) -> &Value {
 }
 
 fn parse_operator_args(objects: &[Value]) -> Arguments {
-    let container = &pod_template(objects)["spec"]["containers"][0];
+    parse_pod_args(pod_template(objects))
+}
+
+fn parse_pod_args(pod: &Value) -> Arguments {
+    let container = &pod["spec"]["containers"][0];
     let args = container["args"].as_array().expect("arguments");
     let words = args.iter().filter_map(Value::as_str);
     Arguments::try_parse_from(std::iter::once("operator").chain(words))
@@ -312,4 +316,53 @@ fn platform_selects_directories_and_user_ids() {
             );
         }
     }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn operator_and_key_servers_share_a_priority_class_with_a_quota_if_it_needs_one() {
+    let helm = Helm::find();
+    for (value, expected, needs_quota) in
+        [("", "system-cluster-critical", true), ("own", "own", false)]
+    {
+        let objects = helm.objects("getvpn", &[&format!("operator.priorityClassName={value}")]);
+        assert_eq!(
+            pod_template(&objects)["spec"]["priorityClassName"],
+            expected
+        );
+        let class = parse_operator_args(&objects).key_server_priority_class;
+        assert_eq!(class.as_deref(), Some(expected));
+        let has_quota = filter_by_kind(&objects, "ResourceQuota").iter().any(|it| {
+            it["spec"]["scopeSelector"]["matchExpressions"][0]["values"] == json!([expected])
+        });
+        assert_eq!(has_quota, needs_quota, "{expected}");
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn autoscalers_can_add_nodes_for_member_pods_and_leave_the_agent_running() {
+    let values = ["nodeAgent.enabled=true", "nodeAgent.nodeSelector.pool=vpn"];
+    let objects = Helm::find().objects("getvpn", &values);
+    let agent = &find_object(&objects, "DaemonSet", "getvpn-node-agent")["spec"]["template"];
+    let inherited = parse_operator_args(&objects).node_agent_selector;
+    assert_eq!(Value::from_iter(inherited), agent["spec"]["nodeSelector"]);
+    let eviction = "cluster-autoscaler.kubernetes.io/enable-ds-eviction";
+    assert_eq!(agent["metadata"]["annotations"][eviction], "false");
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn hooks_run_the_operators_checks() {
+    let objects = Helm::find().objects("getvpn", &["watchNamespaces={blue,green}"]);
+    let test = parse_pod_args(find_object(&objects, "Pod", "getvpn-test"));
+    assert_eq!(test.command, Some(Command::Check));
+    let guard = find_object(&objects, "Pod", "getvpn-no-member-pods");
+    assert_eq!(
+        guard["metadata"]["annotations"]["helm.sh/hook"],
+        "pre-delete"
+    );
+    let guard = parse_pod_args(guard);
+    assert_eq!(guard.command, Some(Command::CheckUninstall));
+    assert_eq!(guard.watch_namespaces, ["blue", "green"]);
 }

@@ -337,6 +337,10 @@ fn running_pods_switch_to_keys_of_recreated_group_without_leaking_plaintext() {
     // Delete the volumes too, or the key servers would resume from their stored state.
     let volumes = ["persistentvolumeclaim", "--selector=getvpn.dev/group=wan"];
     let recreate_group = || {
+        let allow = "getvpn.dev/allow-deletion=true";
+        namespace
+            .kubectl(&["annotate", "getvpngroup", "wan", allow])
+            .expect("annotated");
         delete(&["getvpngroup", "wan"]);
         delete(&volumes);
         namespace

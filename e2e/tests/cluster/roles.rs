@@ -1,7 +1,8 @@
-//! Tests the RBAC permissions of the operator and the isolation between tenants.
+//! Tests the RBAC permissions of the operator and the agents, and the isolation between tenants.
 
 use std::time::Duration;
 
+use crds::pod::{RELEASED_EVENT_REASON, RELEASED_LABEL};
 use e2e::cluster::{Cluster, Namespace, OPERATOR_NAMESPACE, group_manifest};
 use operator_core::rbac::{RULES, Scope};
 use serde_json::{Value, json};
@@ -130,6 +131,84 @@ fn operator_account_can_change_only_getvpn_objects() {
         let rejection = result.expect_err(expected);
         assert!(rejection.contains(expected), "{rejection}");
     }
+}
+
+#[test]
+#[ignore = "needs a cluster"]
+fn agent_account_can_only_follow_namespaces_and_endpoints_and_confirm_releases() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let agent = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-node-agent");
+    for (verb, resource, expected) in [
+        ("watch", "namespaces", true),
+        ("watch", "endpointslices.discovery.k8s.io", true),
+        ("patch", "namespaces", false),
+        ("list", "pods", false),
+        ("get", "secrets", false),
+        ("create", "events.events.k8s.io", false),
+    ] {
+        let allowed = is_allowed(&cluster, &agent, "", verb, resource);
+        assert_eq!(allowed, expected, "{verb} {resource}");
+    }
+    let create_event = |reason: &str, kind: &str| {
+        let event = json!({
+            "apiVersion": "v1", "kind": "Event", "metadata": { "name": "web", "namespace": "default" },
+            "involvedObject": { "kind": kind, "namespace": "default", "name": "web" }, "reason": reason,
+        });
+        let create = ["--as", &agent, "--dry-run=server", "create", "-f", "-"];
+        cluster.kubectl_with_input(&create, &event.to_string())
+    };
+    create_event(RELEASED_EVENT_REASON, "Pod").expect("a confirmation");
+    for (reason, kind) in [("Killing", "Pod"), (RELEASED_EVENT_REASON, "Service")] {
+        let rejection = format!("{:#}", create_event(reason, kind).expect_err(reason));
+        assert!(rejection.contains("may only create"), "{rejection}");
+    }
+}
+
+#[test]
+#[ignore = "needs a cluster"]
+fn releasing_a_namespace_needs_the_permissions_of_unprotect() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let namespace = Namespace::new(&cluster, "e2e-released-label").expect("a namespace");
+    // A Role can grant access to its own namespace.
+    let grant = |resource: &str| {
+        let name = resource.replace('/', "-");
+        let (resources, role) = (format!("--resource={resource}"), format!("--role={name}"));
+        for arguments in [
+            ["create", "role", &name, "--verb=get,patch", &resources],
+            ["create", "rolebinding", &name, "--user=owner", &role],
+        ] {
+            namespace.kubectl(&arguments).expect("created");
+        }
+        Cluster::wait_for(resource, TIMEOUT, || {
+            Ok(is_allowed(&cluster, "owner", &namespace.name, "patch", resource).then_some(()))
+        })
+        .expect("granted");
+    };
+    let label = |label: &str, value: Value, options: &[&str]| {
+        let patch = json!({ "metadata": { "labels": { label: value } } }).to_string();
+        let command = ["--as=owner", "patch", "namespace", &namespace.name];
+        cluster.kubectl(&[&command, &["--type=merge", "-p", &patch][..], options].concat())
+    };
+    let assert_refused = |options: &[&str], missing: &str| {
+        let refusal = label(RELEASED_LABEL, json!("second"), options).expect_err("refused");
+        let (refusal, expected) = (format!("{refusal:#}"), format!("to patch {missing} in"));
+        assert!(refusal.contains(&expected), "{refusal}");
+    };
+    grant("namespaces");
+    grant("namespaces/status");
+    assert_refused(&[], "groupmembers");
+    assert_refused(&["--subresource=status"], "groupmembers");
+    let first = format!("{RELEASED_LABEL}=first");
+    cluster
+        .kubectl(&["label", "namespace", &namespace.name, &first])
+        .expect("an administrator may release");
+    assert_refused(&[], "groupmembers");
+    label("team", json!("blue"), &[]).expect("other labels are not affected");
+    label(RELEASED_LABEL, Value::Null, &[]).expect("removal turns nothing off");
+    grant("groupmembers.getvpn.dev");
+    assert_refused(&[], "pods");
+    grant("pods");
+    label(RELEASED_LABEL, json!("second"), &[]).expect("released");
 }
 
 #[test]

@@ -1,5 +1,6 @@
-//! Tests installing, upgrading and uninstalling getvpn with Helm and Kustomize. These tests run
-//! last, because the other tests need getvpn installed.
+//! Tests installing, upgrading and uninstalling getvpn with Helm and Kustomize, and the guards
+//! against removing what pods depend on. The uninstallation runs last, because the other tests need
+//! getvpn installed.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -161,7 +162,8 @@ fn check_kustomize_install(cluster: &Cluster, namespace: &Namespace<'_>) {
         .kubectl(&["diff", "--server-side", "-k", &base])
         .expect("no difference");
     assert_eq!(difference, "");
-    quickstart.delete().expect("deleted");
+    // The group is refused until the API server's admission cache shows its namespace's deletion.
+    Cluster::wait_for("the deletion", TIMEOUT, || quickstart.delete().map(Some)).expect("deleted");
     cluster
         .kubectl(&[
             "delete",
@@ -175,8 +177,87 @@ fn check_kustomize_install(cluster: &Cluster, namespace: &Namespace<'_>) {
     assert_pods_start(namespace);
 }
 
+/// Creates the group `wan` in `keys`, and a pod in `namespace` whose member runs on its node.
+fn start_node_member(keys: &Namespace<'_>, namespace: &Namespace<'_>) {
+    let objects = group_manifest("wan", 1).replace(
+        "  identity:",
+        "  allowedNamespaces: { from: All }\n  identity:",
+    );
+    let (group, member) = objects.rsplit_once("---").expect("several objects");
+    keys.apply(group).expect("applied");
+    let reference = format!("groupRef: {{ namespace: {},", keys.name);
+    let member = member.replace("groupRef: {", &reference) + "  placement: Node\n";
+    namespace.apply(&member).expect("applied");
+    keys.wait_for_group_ready("wan", TIMEOUT).expect("served");
+    let pod = member_pod("member", "wan", NODES[0], &["sleep", "86400"], "");
+    namespace.apply(&pod).expect("applied");
+    wait_for_registered_pods(namespace, "wan", 1);
+}
+
+#[test]
+#[ignore = "needs a cluster"]
+fn a_group_in_use_is_deleted_only_on_request_or_with_its_namespace() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let [keys, users] = ["e2e-in-use-keys", "e2e-in-use-pods"]
+        .map(|name| Namespace::new(&cluster, name).expect("a namespace"));
+    start_node_member(&keys, &users);
+    let delete = || keys.kubectl(&["delete", "getvpngroup", "wan", "--dry-run=server"]);
+    let annotate = |annotation| {
+        keys.kubectl(&["annotate", "getvpngroup", "wan", annotation])
+            .expect("annotated");
+    };
+    let refusal = Cluster::wait_for("a refusal", TIMEOUT, || Ok(delete().err())).expect("refused");
+    let refusal = format!("{refusal:#}");
+    assert!(refusal.contains("`e2e-in-use-pods/wan`"), "{refusal}");
+    annotate("getvpn.dev/allow-deletion=true");
+    delete().expect("the annotation overrides the guard");
+    annotate("getvpn.dev/allow-deletion-");
+    delete().expect_err("the group is still in use");
+    cluster
+        .kubectl(&["delete", "namespace", &keys.name, "--timeout=300s"])
+        .expect("the namespace is deleted with its group");
+}
+
 mod alone {
     use super::*;
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn helm_does_not_remove_what_member_pods_depend_on() {
+        let cluster = Cluster::connect().expect("a cluster");
+        delete_test_namespaces(&cluster).expect("deleted");
+        let namespace = Namespace::new(&cluster, "e2e-members-remain").expect("a namespace");
+        start_node_member(&namespace, &namespace);
+        let (chart, disabled) = (chart_path("getvpn"), "--set=nodeAgent.enabled=false");
+        let upgrade = ["upgrade", "getvpn", &chart, "--reuse-values", disabled];
+        let disable_agents = || helm(&cluster, &[&upgrade[..], &["--dry-run=server"]].concat());
+        let refusal = format!("{:#}", disable_agents().expect_err("refused"));
+        assert!(refusal.contains(&namespace.name), "{refusal}");
+
+        let status = helm(&cluster, &["status", "getvpn", "-o", "json"]).expect("a release");
+        let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+        // Helm 4.0 reports a failed hook only at the timeout.
+        let uninstalled = helm(&cluster, &["uninstall", "getvpn", "--timeout=10s"]);
+        // Follow the message, so that the release can be upgraded again.
+        let revision = status["version"].to_string();
+        helm(&cluster, &["rollback", "getvpn", &revision]).expect("rolled back");
+        println!("{:#}", uninstalled.expect_err("refused"));
+        let on_hook = |arguments: &[&str]| {
+            let hook = ["pod/getvpn-no-member-pods", "-n", OPERATOR_NAMESPACE];
+            cluster.kubectl(&[arguments, &hook].concat())
+        };
+        let failed = "--for=jsonpath={.status.phase}=Failed";
+        on_hook(&["wait", failed, "--timeout=300s"]).expect("the check fails");
+        let log = on_hook(&["logs"]).expect("a log");
+        assert!(log.contains("e2e-members-remain (1)"), "{log}");
+        on_hook(&["delete"]).expect("deleted");
+
+        let released = format!("{}=now", crds::pod::RELEASED_LABEL);
+        cluster
+            .kubectl(&["label", "namespace", &namespace.name, &released])
+            .expect("labelled");
+        disable_agents().expect("released pods need no agent");
+    }
 
     #[test]
     #[ignore = "needs a cluster"]
@@ -253,14 +334,13 @@ mod alone {
         namespace
             .kubectl(&["delete", "pods", "--all", "--wait"])
             .expect("the pods are deleted");
-        namespace
-            .kubectl(&[
-                "delete",
-                "groupmembers,securityassociations,getvpngroups",
-                "--all",
-                "--timeout=300s",
-            ])
-            .expect("no finalizer hangs");
+        // The group is in use until its status shows that the pods are gone.
+        let kinds = "groupmembers,securityassociations,getvpngroups";
+        let delete = ["delete", kinds, "--all", "--timeout=300s"];
+        Cluster::wait_for("the deletion", TIMEOUT, || {
+            namespace.kubectl(&delete).map(Some)
+        })
+        .expect("no finalizer hangs");
         helm(&cluster, &["uninstall", "getvpn", "--wait"]).expect("uninstalled");
         delete_crds(&cluster);
         delete_operator_namespace(&cluster);

@@ -144,6 +144,15 @@ impl State {
         }
         let running = self.running.as_mut().ok_or(io::ErrorKind::NotFound)?;
         let mut peers = running.roster.read_peer_addresses()?;
+        // Probe even from a quiet pod whose routes would cut it off.
+        peers.extend(
+            running
+                .kernel
+                .status()
+                .cut_off
+                .as_ref()
+                .and_then(|it| it.peer),
+        );
         for connection in TcpSockets::list()?.open {
             let endpoints = self.tcp_endpoints(connection.destination);
             peers.extend(

@@ -3,7 +3,7 @@
 
 use super::KernelError;
 use crate::config::NetworkConfig;
-use crate::netfilter::layout::{TableFamily, TableId};
+use crate::netfilter::layout::{FIREWALL_CHECK_TABLE, TableFamily, TableId, TableName};
 use crate::netfilter::nft::{FirewallError, remove_table};
 use crate::{network, open_connections};
 
@@ -25,5 +25,6 @@ pub(crate) async fn remove_kernel_state(
             result => result?,
         }
     }
+    remove_table(&TableName::inet(FIREWALL_CHECK_TABLE))?;
     Ok(open_connections::stop_connection_tracking(member)?)
 }

@@ -3,16 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crds::feed::MigrationStep::InboundOnly;
 use nix::time::{ClockId, clock_gettime};
 use runtime::health::Health;
 use runtime::log_event;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use super::cut_off::{self, CutOff, FirewallCheck};
 use super::events::RulesetWatcher;
 use super::plan::{Backend, Installed, TableState};
 use super::writer::Writer;
 use super::{Kernel, KernelError, ReconcilerOptions, Request, conntrack};
+use crate::netfilter::has_legacy_table;
 use crate::netfilter::layout::{TABLE_PREFIX, TableId};
 use crate::netfilter::messages::list_chains;
 use crate::netfilter::nft::FirewallError;
@@ -33,6 +36,9 @@ struct Reconciler {
     installed: Installed,
     writer: Writer,
     network_events: NetworkEvents,
+    firewall_check: FirewallCheck,
+    /// The last result of `firewall_check`.
+    firewall_cut_off: Option<CutOff>,
 }
 
 pub(super) async fn run(
@@ -64,7 +70,8 @@ pub(super) async fn run(
             _ = ticker.tick() => {
                 (ticks, repairs) = (ticks + 1, 0);
                 this.writer.read_statistics(&member);
-                let has_new_nat = !kernel.desired_rules().host_has_snat && has_iptables_legacy_nat();
+                this.check_own_firewall();
+                let has_new_nat = !kernel.desired_rules().host_has_snat && has_legacy_table("nat");
                 checks_network = (has_new_nat && this.observe_nat()?)
                     || this.writer.routing_error.is_some()
                     || ticks.is_multiple_of(ROUTE_CHECK_TICKS);
@@ -118,6 +125,8 @@ impl Reconciler {
                 routing_error: None,
             },
             network_events,
+            firewall_check: FirewallCheck::default(),
+            firewall_cut_off: None,
         };
         this.observe_nat()?;
         Ok(this)
@@ -141,6 +150,7 @@ impl Reconciler {
             return Err(gone.into());
         }
         self.report("routes", self.writer.routing_error.as_ref());
+        self.report_cut_off();
         let firewall = self.installed.tables.get(&TableId::Firewall);
         let has_firewall = matches!(firewall, Some(TableState::Current(_)));
         self.kernel.status.send_modify(|it| {
@@ -211,6 +221,36 @@ impl Reconciler {
         }
     }
 
+    fn check_own_firewall(&mut self) {
+        let firewall = &self.kernel.desired_rules().firewall;
+        // The firewall of a gateway or VM is its administrator's, and usually drops something.
+        if firewall.operator.is_some() {
+            let result = self.firewall_check.run(&self.writer.socket, firewall);
+            self.firewall_cut_off = result.unwrap_or_else(|error| {
+                tracing::debug!(%error, "cannot check the pod's own firewall");
+                None
+            });
+        }
+    }
+
+    fn report_cut_off(&self) {
+        let desired = self.kernel.desired.borrow().1.clone();
+        let found = cut_off::check_routes(&self.writer.network, &desired)
+            .or_else(|| self.firewall_cut_off.clone());
+        // At `InboundOnly`, the pod's traffic is still plaintext and passes.
+        let cause = found.as_ref().map(|it| &it.cause);
+        self.report(
+            "cut off",
+            cause.filter(|_| desired.rules.pod.step > InboundOnly),
+        );
+        if self.kernel.status().cut_off != found {
+            if let Some(cause) = cause {
+                log_event!(&messages::POD_CUT_OFF, cause);
+            }
+            self.kernel.status.send_modify(|it| it.cut_off = found);
+        }
+    }
+
     /// Marks the tables that other programs have changed. Returns whether there are any.
     fn record_damage(&mut self) -> bool {
         let changes = std::mem::take(&mut self.writer.watcher.changes);
@@ -232,8 +272,8 @@ impl Reconciler {
         let foreign = chains
             .iter()
             .filter(|it| it.table().is_some_and(|it| !it.starts_with(TABLE_PREFIX)));
-        let hooks: Vec<_> = foreign.filter_map(|it| it.nat_hook()).collect();
-        let has_snat = hooks.contains(&libc::NF_INET_POST_ROUTING) || has_iptables_legacy_nat();
+        let hooks: Vec<_> = foreign.filter_map(|it| it.hook("nat")).collect();
+        let has_snat = hooks.contains(&libc::NF_INET_POST_ROUTING) || has_legacy_table("nat");
         let has_nat = has_snat || hooks.contains(&libc::NF_INET_PRE_ROUTING);
         Ok(self
             .kernel
@@ -254,14 +294,6 @@ fn readiness_check(table: TableId) -> &'static str {
         TableId::NetworkPolicies => "network_policies",
         _ => "guard",
     }
-}
-
-/// Returns whether iptables-legacy has a NAT table. The kernel sends no event when one appears.
-fn has_iptables_legacy_nat() -> bool {
-    ["ip_tables_names", "ip6_tables_names"].iter().any(|file| {
-        let names = std::fs::read_to_string(format!("/proc/thread-self/net/{file}"));
-        names.is_ok_and(|it| it.contains("nat"))
-    })
 }
 
 /// Returns this thread's CPU time, which other load on the host does not inflate.

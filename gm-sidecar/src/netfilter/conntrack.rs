@@ -79,19 +79,26 @@ pub(crate) fn clear_mark(
     change_matching(|entry| entry.mark & bits != 0 && matches(entry), clear)
 }
 
+pub(crate) fn for_each(mut visit: impl FnMut(ConntrackEntry)) -> io::Result<()> {
+    let socket = connect()?;
+    let dump = ConntrackMessage::Get(Vec::new());
+    send(&socket, NetfilterProtoFamily::Unspec, dump, NLM_F_DUMP)?;
+    receive(&socket, |message| {
+        parse_entry(message).into_iter().for_each(&mut visit)
+    })
+}
+
 fn change_matching(
     matches: impl Fn(&ConntrackEntry) -> bool,
     change: impl Fn(ConntrackAttribute) -> ConntrackMessage,
 ) -> io::Result<usize> {
-    let socket = connect()?;
-    let dump = ConntrackMessage::Get(Vec::new());
-    send(&socket, NetfilterProtoFamily::Unspec, dump, NLM_F_DUMP)?;
     let mut found = Vec::new();
-    receive(&socket, |message| {
-        if let Some(entry) = parse_entry(message).filter(&matches) {
+    for_each(|entry| {
+        if matches(&entry) {
             found.extend(entry.original.source.map(|source| (source, entry.key)));
         }
     })?;
+    let socket = connect()?;
     let count = found.len();
     for (source, key) in found {
         let request = change(ConntrackAttribute::CtaTupleOrig(key));

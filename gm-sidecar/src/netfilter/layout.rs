@@ -44,6 +44,8 @@ pub(crate) struct TableName {
 pub(crate) const TABLE_PREFIX: &str = "getvpn_";
 /// Temporary table in which the node agent pauses connections while it moves their NAT.
 pub(crate) const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
+/// Table that counts packets before and after a pod's own firewall.
+pub(crate) const FIREWALL_CHECK_TABLE: &str = "getvpn_check";
 /// Prefix of the temporary table that counts the plaintext of a reachability probe.
 pub(crate) const PROBE_TABLE_PREFIX: &str = "getvpn-reach-";
 
@@ -128,11 +130,14 @@ impl Hook {
     // 10: firewalld's IPv6 reverse path filter
     pub(crate) const AFTER_RP_FILTER: Self = Self("filter", "prerouting", 11);
     // Routing
+    pub(crate) const FIRST_IN: Self = Self("filter", "input", -1000);
     pub(crate) const FIREWALL_IN: Self = Self("filter", "input", 0);
     pub(crate) const RECORD_PLAINTEXT_IN: Self = Self("filter", "input", 10);
+    pub(crate) const LAST_IN: Self = Self("filter", "input", i32::MAX - 1);
     pub(crate) const FIREWALL_FORWARD: Self = Self("filter", "forward", 0);
 
     // Packets of local sockets.
+    pub(crate) const FIRST_OUT: Self = Self("filter", "output", -1000);
     pub(crate) const BEFORE_CONNTRACK_OUT: Self = Self("filter", "output", -300);
     // -200: conntrack; -100: the redirects of a service mesh
     pub(crate) const SERVICES_OUT: Self = Self("nat", "output", -99);
@@ -149,6 +154,7 @@ impl Hook {
     // 100: SNAT of other programs
     pub(crate) const SNAT_FORWARDED: Self = Self("nat", "postrouting", 101);
     pub(crate) const LEARN_MASQUERADED: Self = Self("filter", "postrouting", 101);
+    pub(crate) const LAST_OUT: Self = Self("filter", "postrouting", i32::MAX - 2);
     pub(crate) const FIREWALL_OUT: Self = Self("filter", "postrouting", i32::MAX - 1);
     pub(crate) const RECORD_PLAINTEXT_OUT: Self = Self("filter", "postrouting", i32::MAX);
     pub(crate) const FRAMES: Self = Self("filter", "egress", 0);

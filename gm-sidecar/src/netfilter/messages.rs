@@ -86,9 +86,9 @@ impl Message {
         is_chain.then(|| self.text(NFTA_CHAIN_NAME))?
     }
 
-    /// Returns the hook number of a NAT chain.
-    pub(crate) fn nat_hook(&self) -> Option<c_int> {
-        self.text(NFTA_CHAIN_TYPE).filter(|it| *it == "nat")?;
+    /// Returns the hook number of a base chain, if its type is `kind`.
+    pub(crate) fn hook(&self, kind: &str) -> Option<c_int> {
+        self.text(NFTA_CHAIN_TYPE).filter(|it| *it == kind)?;
         let number = find_attribute(self.attribute(NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
         number.try_into().ok().map(c_int::from_be_bytes)
     }

@@ -15,10 +15,10 @@ const MAX_CONFLICT_CHECK_ROUTES: usize = 256;
 
 /// A routing rule of the host that matches only on addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct HostRule {
-    pub(super) preference: u32,
-    pub(super) source: IpNet,
-    pub(super) destination: IpNet,
+pub(crate) struct HostRule {
+    pub(crate) preference: u32,
+    pub(crate) source: IpNet,
+    pub(crate) destination: IpNet,
     pub(super) table: u32,
     /// Minimum prefix length of the routes that this rule can select (from
     /// `suppress_prefixlength`).

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use super::host_routes::HostRule;
 use super::routing_plan::{NextHop, RouteKind};
 use super::{NetworkError, RoutingInputs, RoutingManager, StackedDevices, interface_address};
 use crate::nftables::firewall::UplinkAddresses;
@@ -134,6 +135,13 @@ impl RoutingManager {
             }),
             None => Ok(()),
         }
+    }
+
+    /// Returns the host's rules that take packets to a protected interface before getvpn's rules
+    /// see them, as of the last routing update.
+    pub(crate) fn overriding_rules(&self) -> &[HostRule] {
+        let inputs = self.applied_inputs.as_ref();
+        inputs.map_or(&[], |it| &it.host.overriding_rules)
     }
 
     /// Finds the devices above the protected interfaces. From the next routing update on, those

@@ -20,7 +20,8 @@ use super::error::NodeError;
 use super::installer::CniInstaller;
 use super::members::{self, Members};
 use super::readiness::{self, Readiness};
-use super::{feed_relay, member, running_pods, state, uninstall};
+use super::takeover::Takeover;
+use super::{feed_relay, member, released_namespaces, running_pods, state, uninstall};
 use crate::agent_api::{self, Request, Response, Sandbox};
 use crate::cli::NodeAgentArguments;
 use crate::messages;
@@ -44,7 +45,8 @@ struct Agent {
     installer: CniInstaller,
     /// Readiness state. The lock also serializes installation and removal of the CNI plugin.
     readiness: Mutex<Readiness>,
-    /// Whether a replacement agent has taken over by sending [`Request::HandOver`].
+    /// Whether another agent is in charge of the node: the previous one, or a replacement that has
+    /// sent [`Request::HandOver`].
     is_replaced: AtomicBool,
     /// The agent's exit result. Setting it begins the shutdown.
     exit: OnceLock<Result<(), Arc<NodeError>>>,
@@ -98,12 +100,11 @@ impl Agent {
             members: Members::default(),
             installer,
             readiness: Mutex::new(Readiness::new()),
-            is_replaced: AtomicBool::new(false),
+            is_replaced: AtomicBool::new(true),
             exit: OnceLock::new(),
         })
     }
 
-    /// Binds the sockets and spawns the main threads.
     fn start(self: &Arc<Self>) -> Result<(), NodeError> {
         let directory = state::members_directory();
         crate::create_private_dir(&directory).map_err(NodeError::with_path(&directory))?;
@@ -117,12 +118,46 @@ impl Agent {
             })
         });
 
-        // During a rolling update, the old node agent keeps running until this agent is ready.
-        // Request a handover of the old agent's member processes.
-        let has_predecessor =
-            agent_api::call_node_agent::<()>(&Request::HandOver, SOCKET_READ_TIMEOUT)
-                .inspect_err(|error| tracing::debug!(%error, "found no previous agent"))
-                .is_ok();
+        self.spawn_critical_thread("members", Self::take_over);
+        Ok(())
+    }
+
+    /// Takes the node over. During a rolling update, the previous agent keeps running until this
+    /// one is ready.
+    fn take_over(self: &Arc<Self>) -> Result<(), NodeError> {
+        let takeover = Takeover {
+            members: &self.members,
+            report: &|error| lock(&self.readiness).record_blocked_takeover(error),
+        };
+        takeover.replace_first_member();
+        if self.members.is_spawning_disabled() {
+            return Ok(());
+        }
+        self.is_replaced.store(false, Ordering::Relaxed);
+        let previous = agent_api::call_node_agent::<()>(&Request::HandOver, SOCKET_READ_TIMEOUT);
+        if let Err(error) = previous {
+            tracing::debug!(%error, "found no previous agent");
+        }
+        self.serve_sockets()?;
+        self.spawn_critical_thread("releases", |agent| {
+            released_namespaces::watch(&agent.members)
+        });
+        takeover.replace_all_members();
+        if !self.members.is_spawning_disabled() {
+            tracing::info!("took over the node's members");
+        }
+        self.spawn_critical_thread("installer", |agent| {
+            // On an inotify error, report not ready but keep running. Exiting would interrupt the
+            // members' traffic and would not fix the error.
+            if let Err(error) = agent.keep_plugin_installed() {
+                lock(&agent.readiness).record_install(Err(error));
+            }
+            Ok(())
+        });
+        running_pods::sync_with_operator(&self.members)
+    }
+
+    fn serve_sockets(self: &Arc<Self>) -> Result<(), NodeError> {
         let requests = unlink_and_bind(&agent_api::socket_path())?;
         self.spawn_critical_thread("requests", move |agent| {
             accept_loop(&requests, |stream| {
@@ -140,19 +175,6 @@ impl Agent {
             feed_relay::serve_members(feeds).map_err(NodeError::with_operation(
                 "forward address and Service updates to members",
             ))
-        });
-
-        self.spawn_critical_thread("members", move |agent| {
-            agent.members.take_over_members(has_predecessor);
-            agent.spawn_critical_thread("installer", |agent| {
-                // On an inotify error, report not ready but keep running. Exiting would interrupt
-                // the members' traffic and would not fix the error.
-                if let Err(error) = agent.keep_plugin_installed() {
-                    lock(&agent.readiness).record_install(Err(error));
-                }
-                Ok(())
-            });
-            running_pods::sync_with_operator(&agent.members)
         });
         Ok(())
     }

@@ -4,6 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crds::node_member::PodName;
+
 use crate::agent_api::RequestError;
 use crate::privileges::PrivilegeError;
 use crate::runner::RunError;
@@ -29,6 +31,17 @@ pub(crate) enum NodeError {
     CniConfigRemoved,
     #[error("the node agent is still taking over the members from the previous agent")]
     TakingOver,
+    #[error("cannot take over pod {pod} from the previous agent: {source}")]
+    TakeoverBlocked {
+        pod: PodName,
+        source: Box<NodeError>,
+    },
+    #[error("its member cannot register again, so a new one would get no keys: {reason}")]
+    CannotRegister { reason: String },
+    #[error(
+        "namespace `{0}` was released by `kubectl getvpn unprotect --now`; run that command again to free this pod"
+    )]
+    Released(String),
     #[error("the node agent is being replaced")]
     Closed,
     #[error("thread `{0}` panicked")]

@@ -1,5 +1,8 @@
 //! Relays updates from the operator to the members on this node. The updates describe member
 //! addresses and Services. The node agent holds one subscription per group.
+//!
+//! While the operator is unreachable, the relay serves the last state, which it saves for the next
+//! agent, and takes the Services from the API server.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,24 +10,30 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 
-use crds::feed::{HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode};
+use crds::feed::{
+    HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, Response, encode,
+};
 use crds::pod::ENROLMENT_DIRECTORY;
 use gm_core::feed::{Relay, RelayOutput};
 use runtime::{json_lines, lock};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::service_watch::{self, Catalogs};
+use crate::feed::Journal;
 use crate::pod::feed::reconnect_forever;
 use crate::pod::operator::OperatorClient;
 
 /// State for relaying one group's updates from the operator to the members. Includes each
 /// connection's send queue.
-#[derive(Default)]
 struct RelayState {
     relay: Relay,
+    journal: Journal,
     operator: Option<json_lines::Sender>,
     members: BTreeMap<u64, json_lines::Sender>,
+    is_stale: watch::Sender<bool>,
 }
 
 /// The tasks that relay one group's updates from the operator. All connected members share this
@@ -68,11 +77,13 @@ pub(super) fn serve_members(listener: UnixListener) -> io::Result<()> {
     crate::build_runtime()?.block_on(async {
         let listener = tokio::net::UnixListener::from_std(listener)?;
         let groups = Arc::<Mutex<BTreeMap<String, Weak<GroupRelay>>>>::default();
+        let catalogs = Catalogs::default();
+        tokio::spawn(service_watch::run_while_subscribed(catalogs.clone()));
         for id in 0.. {
             let (stream, _) = listener.accept().await?;
-            let groups = Arc::clone(&groups);
+            let (groups, catalogs) = (Arc::clone(&groups), catalogs.clone());
             tokio::spawn(async move {
-                if let Err(error) = serve_member(id, stream, &groups).await {
+                if let Err(error) = serve_member(id, stream, &groups, catalogs).await {
                     tracing::debug!(%error, "a member's feed was closed");
                 }
             });
@@ -85,6 +96,7 @@ async fn serve_member(
     id: u64,
     stream: UnixStream,
     groups: &Mutex<BTreeMap<String, Weak<GroupRelay>>>,
+    catalogs: Catalogs,
 ) -> io::Result<()> {
     let (mut stream, mut name) = (BufReader::new(stream), String::new());
     (&mut stream)
@@ -96,7 +108,8 @@ async fn serve_member(
         let mut groups = lock(groups);
         groups.retain(|_, group| group.strong_count() > 0);
         let running = groups.get(name).and_then(Weak::upgrade);
-        let group = running.unwrap_or_else(|| Arc::new(GroupRelay::start(name.to_owned())));
+        let group =
+            running.unwrap_or_else(|| Arc::new(GroupRelay::start(name.to_owned(), catalogs)));
         groups.insert(name.to_owned(), Arc::downgrade(&group));
         group
     };
@@ -126,12 +139,33 @@ async fn serve_member(
 }
 
 impl GroupRelay {
-    fn start(name: String) -> Self {
-        let (streams, mut tasks) = (Arc::<Mutex<RelayState>>::default(), JoinSet::new());
+    fn start(name: String, catalogs: Catalogs) -> Self {
+        let directory = Path::new(crate::NODE_DIRECTORY);
+        let mut state = RelayState {
+            relay: Relay::default(),
+            journal: Journal::new(directory, &name, 3 * MAX_RESPONSE_BYTES),
+            operator: None,
+            members: BTreeMap::new(),
+            is_stale: watch::Sender::new(true),
+        };
+        if let Some(saved) = state.journal.load() {
+            state.relay.restore(saved);
+        }
+        let is_stale = state.is_stale.subscribe();
+        let (streams, mut tasks) = (Arc::new(Mutex::new(state)), JoinSet::new());
+        tasks.spawn(refresh_services(Arc::clone(&streams), is_stale, catalogs));
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
             let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
-            reconnect_forever(&name, || relay_subscription(&operator, &name, &shared)).await;
+            reconnect_forever(&name, || async {
+                let result = relay_subscription(&operator, &name, &shared).await;
+                update_relay_and_send_outputs(&shared, |streams| {
+                    streams.relay.handle_disconnect();
+                    streams.is_stale.send_replace(true);
+                });
+                result
+            })
+            .await;
         });
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
@@ -145,6 +179,36 @@ impl GroupRelay {
         Self {
             streams,
             _tasks: tasks,
+        }
+    }
+}
+
+/// Takes the Services from the API server whenever the feed is stale.
+async fn refresh_services(
+    streams: Arc<Mutex<RelayState>>,
+    mut is_stale: watch::Receiver<bool>,
+    catalogs: Catalogs,
+) {
+    while is_stale.wait_for(|it| *it).await.is_ok() {
+        let mut catalogs = catalogs.subscribe();
+        catalogs.mark_changed();
+        let refresh = async {
+            while catalogs.changed().await.is_ok() {
+                let catalog = catalogs.borrow_and_update().clone();
+                update_relay_and_send_outputs(&streams, |streams| {
+                    let stale = streams.relay.state().filter(|it| it.is_stale);
+                    let update = catalog.zip(stale).map(|(it, stale)| it.refresh(stale));
+                    if let Some(update) = update.filter(|it| !it.is_empty()) {
+                        let response = Response::Update(update.clone());
+                        streams.journal.record(&response, stale);
+                        streams.relay.publish_local_update(update);
+                    }
+                });
+            }
+        };
+        tokio::select! {
+            () = refresh => return,
+            _ = is_stale.wait_for(|it| !*it) => {}
         }
     }
 }
@@ -167,6 +231,10 @@ async fn relay_subscription(
         IDLE_TIMEOUT,
         |response| {
             update_relay_and_send_outputs(streams, |streams| {
+                if matches!(response, Response::Snapshot(_)) {
+                    streams.is_stale.send_replace(false);
+                }
+                streams.journal.record(&response, streams.relay.state());
                 streams.relay.handle_response(response)
             });
             Ok(())

@@ -1,12 +1,15 @@
 //! Supervises one member process in its pod's network namespace, as directed by a
 //! [`ProcessLifecycle`].
 
-use std::io::{self, BufRead, BufReader, PipeReader};
+use std::io::{self, BufRead, BufReader};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use crds::member_report::Report;
 use crds::pod;
 use gm_core::node::{ProcessLifecycle, StartAction, StopAction};
 use nix::sys::prctl;
@@ -21,11 +24,14 @@ use super::state::{control_socket, member_directory, save_sandbox};
 use crate::agent_api::Sandbox;
 use crate::control::client;
 use crate::pod::probe::{self, Probe};
-use crate::pod::{POD_WAS_RUNNING_ENV_VAR, log_file};
+use crate::pod::{POD_WAS_RUNNING_ENV_VAR, heartbeat, log_file};
 use crate::{messages, privileges};
 
 /// Interval for polling whether a member has keys or has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of missed heartbeats after which a member is killed. Counting them, instead of reading
+/// the clock, tolerates a node that was suspended.
+const MAX_MISSED_HEARTBEATS: u32 = 5;
 
 /// The thread that keeps a member running.
 pub(super) struct Supervisor {
@@ -51,6 +57,8 @@ struct MemberProcessState {
     setup_error: Option<Arc<NodeError>>,
     /// The most recent problem that the member logged ([`LogLine::problem`]).
     last_problem: Option<String>,
+    /// Whether a process has exited with an error or by a signal.
+    has_crashed: bool,
 }
 
 /// A log line in which a member reports why it cannot work.
@@ -72,7 +80,7 @@ impl Supervisor {
         let thread = thread::Builder::new()
             .spawn(move || {
                 if shared.enter_sandbox() {
-                    shared.supervise(build_member_command);
+                    shared.supervise(build_member_command, heartbeat::INTERVAL);
                 }
             })
             .map_err(NodeError::with_operation("spawn a thread"))?;
@@ -119,22 +127,41 @@ impl Member {
     /// Blocks until the member has keys. If `deadline` passes first, returns an error that explains
     /// why the keys are missing.
     pub(super) fn wait_for_keys(&self, deadline: Instant) -> Result<(), NodeError> {
+        // A pod's own routes or firewall would cut off any other member too.
+        let has_keys =
+            |report: &Report| report.ready || (report.cut_off.is_some() && is_registered(report));
+        self.wait_for_status(has_keys, |_| Instant::now() > deadline)
+    }
+
+    /// Blocks until the member has registered with all its groups. Fails as soon as it crashes.
+    pub(super) fn wait_for_registration(&self, deadline: Instant) -> Result<(), NodeError> {
+        self.wait_for_status(is_registered, |state| {
+            state.has_crashed || Instant::now() > deadline
+        })
+    }
+
+    fn wait_for_status(
+        &self,
+        is_reached: impl Fn(&Report) -> bool,
+        gives_up: impl Fn(&MemberProcessState) -> bool,
+    ) -> Result<(), NodeError> {
         let socket = control_socket(&self.sandbox.id);
         loop {
             // Check that our child process owns the control socket. A member started by the
             // previous agent may still be listening.
             let is_ours = client::listener_pid(&socket)
                 .is_some_and(|pid| lock(&self.state).lifecycle.has_pid(pid));
-            let reason = match is_ours.then(|| probe::run(Probe::Ready, &socket)) {
-                Some(Ok(())) => return Ok(()),
-                Some(Err(reason)) => reason,
+            let reason = match is_ours.then(|| client::fetch_status(&socket)) {
+                Some(Ok(report)) if is_reached(&report) => return Ok(()),
+                Some(Ok(report)) => report.not_ready.unwrap_or_default(),
+                Some(Err(error)) => error.to_string(),
                 None => "it is not enrolled".to_owned(),
             };
             let state = lock(&self.state);
             if let Some(error) = &state.setup_error {
                 return Err(Arc::clone(error).into());
             }
-            if state.lifecycle.is_restart_disabled() || Instant::now() > deadline {
+            if state.lifecycle.is_restart_disabled() || gives_up(&state) {
                 let reason = state.last_problem.clone().unwrap_or(reason);
                 return Err(NodeError::NoKeys { reason });
             }
@@ -157,7 +184,7 @@ impl Member {
 
     /// Runs the member process and restarts it whenever it exits. Returns once restarts are
     /// disabled and the process has exited.
-    fn supervise(&self, command: impl Fn(&Sandbox) -> Command) {
+    fn supervise(&self, command: impl Fn(&Sandbox) -> Command, heartbeat_interval: Duration) {
         loop {
             // Hold the lock while spawning, so that `Supervisor::stop` always sees the new process.
             let mut state = lock(&self.state);
@@ -166,18 +193,20 @@ impl Member {
                 StartAction::Backoff(delay) => {
                     drop(self.restarts_disabled.wait_timeout(state, delay))
                 }
-                StartAction::Spawn => match spawn_with_log_pipe(command(&self.sandbox)) {
-                    Ok((child, log)) => {
-                        state.lifecycle.handle_spawn(child.id().cast_signed());
-                        drop(state);
-                        self.forward_log(log);
-                        self.reap(child);
+                StartAction::Spawn => {
+                    match spawn_with_log(command(&self.sandbox), heartbeat_interval) {
+                        Ok((mut child, log)) => {
+                            state.lifecycle.handle_spawn(child.id().cast_signed());
+                            drop(state);
+                            self.forward_log(log, &mut child);
+                            self.reap(child);
+                        }
+                        Err(error) => {
+                            state.lifecycle.handle_exit(Instant::now());
+                            log_event!(&messages::NODE_MEMBER_START_FAILED, pod = %self.sandbox.pod, fault = %error);
+                        }
                     }
-                    Err(error) => {
-                        state.lifecycle.handle_exit(Instant::now());
-                        log_event!(&messages::NODE_MEMBER_START_FAILED, pod = %self.sandbox.pod, fault = %error);
-                    }
-                },
+                }
             }
         }
     }
@@ -186,6 +215,7 @@ impl Member {
     fn reap(&self, mut child: Child) {
         let mut state = lock(&self.state);
         let status = child.wait();
+        state.has_crashed |= !status.as_ref().is_ok_and(|it| it.success());
         state.lifecycle.handle_exit(Instant::now());
         if !state.lifecycle.is_restart_disabled() {
             let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
@@ -193,27 +223,53 @@ impl Member {
         }
     }
 
-    /// Copies the member's log to its log file and to stderr until the process exits.
-    fn forward_log(&self, log: PipeReader) {
+    /// Copies the member's log until the process exits. Kills the process if it sends nothing, not
+    /// even heartbeats.
+    fn forward_log(&self, log: UnixStream, child: &mut Child) {
         let pod = &self.sandbox.pod;
-        for line in BufReader::new(log).split(b'\n') {
-            let line = match &line {
-                Ok(bytes) => String::from_utf8_lossy(bytes),
+        let (mut log, mut line, mut missed) = (BufReader::new(log), Vec::new(), 0);
+        loop {
+            match log.read_until(b'\n', &mut line) {
+                Ok(0) => return,
+                Ok(_) => {
+                    // A member whose event loop hangs may still log from other tasks.
+                    if line == b"\n" {
+                        missed = 0;
+                    } else {
+                        self.record_log_line(String::from_utf8_lossy(&line).trim_end());
+                    }
+                    line.clear();
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    missed += 1;
+                    if missed == MAX_MISSED_HEARTBEATS {
+                        log_event!(&messages::NODE_MEMBER_HUNG, %pod);
+                        return drop(child.kill());
+                    }
+                }
                 Err(error) => return tracing::debug!(%pod, %error, "cannot read a member's log"),
-            };
-            if let Ok(LogLine { problem }) = serde_json::from_str(&line) {
-                lock(&self.state).last_problem = Some(problem);
             }
-            if let Err(error) = log_file::append(&member_directory(&self.sandbox.id), &line) {
-                tracing::debug!(%pod, %error, "cannot save a member's log");
-            }
-            let line = match line.strip_prefix('{') {
-                Some(rest) => format!("{{\"member\":\"{pod}\",{rest}"),
-                None => format!("{pod}: {line}"),
-            };
-            runtime::print_error!("{line}");
         }
     }
+
+    fn record_log_line(&self, line: &str) {
+        let pod = &self.sandbox.pod;
+        if let Ok(LogLine { problem }) = serde_json::from_str(line) {
+            lock(&self.state).last_problem = Some(problem);
+        }
+        if let Err(error) = log_file::append(&member_directory(&self.sandbox.id), line) {
+            tracing::debug!(%pod, %error, "cannot save a member's log");
+        }
+        let line = match line.strip_prefix('{') {
+            Some(rest) => format!("{{\"member\":\"{pod}\",{rest}"),
+            None => format!("{pod}: {line}"),
+        };
+        runtime::print_error!("{line}");
+    }
+}
+
+fn is_registered(report: &Report) -> bool {
+    report.groups.iter().all(|it| it.registered)
 }
 
 /// Checks that the member of sandbox `id` has keys.
@@ -251,10 +307,12 @@ fn build_member_command(sandbox: &Sandbox) -> Command {
     command
 }
 
-/// Spawns a process with stdout and stderr on one pipe. Consumes `command`, which would otherwise
-/// keep the pipe open after the process exits.
-fn spawn_with_log_pipe(mut command: Command) -> io::Result<(Child, PipeReader)> {
-    let (reader, writer) = io::pipe()?;
+/// Spawns a process with stdout and stderr on one socket. Consumes `command`, which would otherwise
+/// keep the socket open after the process exits.
+fn spawn_with_log(mut command: Command, read_timeout: Duration) -> io::Result<(Child, UnixStream)> {
+    let (reader, writer) = UnixStream::pair()?;
+    reader.set_read_timeout(Some(read_timeout))?;
+    let writer = OwnedFd::from(writer);
     command
         .stdin(Stdio::null())
         .stdout(writer.try_clone()?)
@@ -268,9 +326,10 @@ mod tests {
     use crate::agent_api::tests::RELEASED_SANDBOX;
 
     #[test]
-    fn a_process_is_restarted_after_it_exits_and_reaped_when_stopped() {
-        // Exits on its first run. On its second, logs invalid UTF-8 and a problem, then blocks.
-        const SCRIPT: &str = r#"test -e ran || exec touch ran; printf '\377\n{"problem":"restarted"}\n'; exec sleep 600"#;
+    fn a_process_is_restarted_after_it_exits_or_hangs_and_reaped_when_stopped() {
+        // Exits on its first run, and hangs on its second. On its third, logs invalid UTF-8 and a
+        // problem.
+        const SCRIPT: &str = r#"test -e ran || exec touch ran; test -e hung || { touch hung; kill -STOP $$; }; printf '\377\n{"problem":"restarted"}\n'; exec sleep 600"#;
         let directory = tempfile::tempdir().expect("a directory");
         let member = Arc::new(Member {
             sandbox: serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox"),
@@ -279,11 +338,14 @@ mod tests {
         });
         let shared = Arc::clone(&member);
         let thread = thread::spawn(move || {
-            shared.supervise(|_| {
-                let mut command = Command::new("sh");
-                command.args(["-c", SCRIPT]).current_dir(&directory);
-                command
-            });
+            shared.supervise(
+                |_| {
+                    let mut command = Command::new("sh");
+                    command.args(["-c", SCRIPT]).current_dir(&directory);
+                    command
+                },
+                Duration::from_millis(100),
+            );
         });
         let deadline = Instant::now() + Duration::from_secs(30);
         while lock(&member.state).last_problem.is_none() && Instant::now() < deadline {

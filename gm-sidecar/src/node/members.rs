@@ -1,14 +1,12 @@
-//! Manages the member processes on a node, and takes them over from the previous node agent.
+//! Manages the member processes on a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use crds::node_member::PodName;
 use crds::pod::{MEMBER_NAME, TUN_NAME};
-use gm_core::node::RollingRestart;
-use runtime::{lock, log_event};
+use runtime::lock;
 
 use super::error::NodeError;
 use super::member::{Member, Supervisor};
@@ -16,7 +14,7 @@ use super::{netns, state};
 use crate::agent_api::Sandbox;
 use crate::config::NetworkConfig;
 use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpTuple};
-use crate::{messages, open_connections};
+use crate::open_connections;
 
 /// The members that this agent runs.
 #[derive(Default)]
@@ -28,6 +26,8 @@ struct Inner {
     supervisors: BTreeMap<String, Supervisor>,
     /// Whether starting members is disabled, because the agent is stopping or has been replaced.
     is_spawning_disabled: bool,
+    /// The namespaces in which no member may start.
+    released_namespaces: BTreeSet<String>,
 }
 
 impl Members {
@@ -38,6 +38,9 @@ impl Members {
         let mut inner = lock(&self.0);
         if inner.is_spawning_disabled {
             return Err(NodeError::Closed);
+        }
+        if inner.released_namespaces.contains(&sandbox.pod.namespace) {
+            return Err(NodeError::Released(sandbox.pod.namespace));
         }
         let id = sandbox.id.clone();
         if let Some(supervisor) = inner.supervisors.get(&id) {
@@ -55,7 +58,8 @@ impl Members {
         state::remove_member(id);
     }
 
-    fn stop(&self, id: &str) {
+    /// Stops a member and keeps its state.
+    pub(super) fn stop(&self, id: &str) {
         // Release the lock first, so that other members can start while this one stops.
         let supervisor = lock(&self.0).supervisors.remove(id);
         if let Some(supervisor) = supervisor {
@@ -94,31 +98,13 @@ impl Members {
         }
     }
 
-    /// Starts a new member process for each pod that the previous node agent managed.
-    ///
-    /// Set `has_predecessor` if that agent is still running. The call then blocks until the new
-    /// processes have keys or a timeout expires.
-    pub(super) fn take_over_members(&self, has_predecessor: bool) {
-        self.remove_orphaned_members();
-        let mut takeover = RollingRestart::<Arc<Member>>::new(Instant::now(), has_predecessor);
-        for sandbox in state::sandboxes() {
-            if let Some((member, deadline)) = takeover.member_to_wait_for(Instant::now())
-                && let Err(error) = member.wait_for_keys(deadline)
-            {
-                tracing::debug!(%error, "continuing the takeover with the next member");
-            }
-            let pod = sandbox.pod.clone();
-            match self.add(sandbox) {
-                Ok(member) => takeover.record_started_member(member),
-                Err(error) => log_event!(&messages::NODE_MEMBER_START_FAILED, %pod, fault = %error),
-            }
-        }
-        if let Some((started, deadline)) = takeover.finish() {
-            let results = started.iter().map(|member| member.wait_for_keys(deadline));
-            let without_keys = results.filter(Result::is_err).count();
-            let members = started.len();
-            tracing::info!(members, without_keys, "took over from the previous agent");
-        }
+    pub(super) fn get(&self, id: &str) -> Option<Arc<Member>> {
+        let inner = lock(&self.0);
+        Some(Arc::clone(&inner.supervisors.get(id)?.member))
+    }
+
+    pub(super) fn set_released_namespaces(&self, namespaces: BTreeSet<String>) {
+        lock(&self.0).released_namespaces = namespaces;
     }
 
     /// Prevents members from being started or restarted. Running members are not stopped.

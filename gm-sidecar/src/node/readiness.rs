@@ -40,7 +40,7 @@ pub(crate) fn probe_agent() -> Result<(), NodeError> {
 /// The node agent's readiness, which depends on the CNI plugin being installed.
 pub(super) struct Readiness {
     /// Result of the latest attempt to install the CNI plugin. Before the first attempt, it is
-    /// `NodeError::TakingOver`.
+    /// the state of the takeover.
     installed: Result<(), Arc<NodeError>>,
     /// The last two times that another program removed the CNI configuration, latest first.
     removals: [Option<Instant>; 2],
@@ -62,6 +62,14 @@ impl Readiness {
             return Err(NodeError::CniConfigRemoved);
         }
         Ok(())
+    }
+
+    /// Records why the takeover from the previous agent cannot continue. Logs only a new reason.
+    pub(super) fn record_blocked_takeover(&mut self, error: NodeError) {
+        if !matches!(&self.installed, Err(it) if it.to_string() == error.to_string()) {
+            log_event!(&messages::NODE_TAKEOVER_BLOCKED, %error);
+        }
+        self.installed = Err(Arc::new(error));
     }
 
     /// Records the result of installing the CNI plugin. Logs only when the result changes.

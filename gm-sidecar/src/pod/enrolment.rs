@@ -6,17 +6,18 @@ use crds::enrolment::{
     ENROL, EnrolRequest, EnrolResponse, GroupOrigin, GroupReport, MAX_WAIT_SECONDS, MemberReport,
     WATCH, WatchRequest, WatchResponse,
 };
+use crds::feed::IDLE_TIMEOUT;
 use crds::pod as pod_layout;
 use gm_core::member::FailureKind;
-use rcgen::{CertificateParams, DistinguishedName, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName};
 use tokio::sync::mpsc;
-use zeroize::Zeroizing;
 
 use super::feed::Subscriptions;
 use super::operator::OperatorClient;
+use super::state::SavedEnrolment;
 use super::{PodEnvironment, PodError, state, trust};
 use crate::config::Config;
-use crate::control::report::Report;
+use crate::control::{self, report::Report};
 use crate::credential_reload::CredentialWatcher;
 use crate::credentials;
 use crate::feed::Feed;
@@ -31,14 +32,26 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const MAX_STARTUP_BACKOFF: Duration = Duration::from_secs(2);
 /// Minimum interval between requests to the operator, regardless of the response.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum delay before a changed status report is sent to the operator.
+/// Maximum delay before a changed status report is sent to an operator that needs a new connection
+/// for each. On the feed, the delay is [`MIN_REQUEST_INTERVAL`].
 const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval for repeating a report of missing keys. The operator publishes an Event only for a
+/// problem that persists.
+const REPORT_INTERVAL_WITHOUT_KEYS: Duration = Duration::from_secs(5);
 /// Minimum certificate age for an early renewal. The member renews its certificate early if a key
 /// server rejects it.
 const MIN_AGE_FOR_EARLY_RENEWAL: Duration = Duration::from_secs(60);
 /// Timeout for the operator to send each group's member addresses and Services. It leaves time for
 /// the operator replicas to elect a leader.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time that a restarted member waits for the operator before it uses saved state. It is short,
+/// because protected traffic is dropped meanwhile.
+const RESTART_TIMEOUT: Duration = Duration::from_millis(500);
+/// Like [`RESTART_TIMEOUT`], while the previous process still handles the traffic.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which a new process withholds the report that it is not ready, so that an ordinary
+/// start does not close the pod's readiness gate.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Error from one enrolment attempt. The error is only logged, and the attempt is retried.
 type EnrolmentAttemptError = Box<dyn std::error::Error + Send + Sync>;
@@ -49,9 +62,11 @@ pub(super) struct Enrolment {
     operator: OperatorClient,
     subscriptions: Subscriptions,
     latest: LatestReport,
-    key: KeyPair,
+    feed: Feed,
     csr_pem: String,
     revision: String,
+    /// The groups of the current configuration.
+    group_ids: Vec<u32>,
     /// An opaque ID for each configured group. Like a Kubernetes UID, it changes when the group is
     /// deleted and recreated.
     origins: Vec<GroupOrigin>,
@@ -62,7 +77,7 @@ pub(super) struct Enrolment {
 }
 
 impl Enrolment {
-    /// Generates the pod's private key and certificate request without contacting the operator.
+    /// Creates the pod's certificate request without contacting the operator.
     pub(super) fn new(
         pod_env: PodEnvironment,
         operator: OperatorClient,
@@ -70,7 +85,7 @@ impl Enrolment {
         latest: LatestReport,
     ) -> Result<Self, PodError> {
         let failed = |error: rcgen::Error| PodError::CertificateRequest(error.to_string());
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = state::load_or_generate_key(&pod_env.state_dir)?;
         let identity = pod_layout::identity(&pod_env.name, &pod_env.namespace);
         let mut parameters = CertificateParams::new(vec![identity]).map_err(failed)?;
         parameters.distinguished_name = DistinguishedName::new();
@@ -79,13 +94,14 @@ impl Enrolment {
             .and_then(|request| request.pem())
             .map_err(failed)?;
         Ok(Self {
-            subscriptions: Subscriptions::new(feed, pod_env.on_node.clone()),
+            subscriptions: Subscriptions::new(feed.clone(), &pod_env),
             pod_env,
             operator,
             latest,
-            key,
+            feed,
             csr_pem: request,
             revision: String::new(),
+            group_ids: Vec::new(),
             origins: Vec::new(),
             renew_at: None,
             enrolled_at: runtime::clock::now(),
@@ -93,17 +109,27 @@ impl Enrolment {
         })
     }
 
-    /// Enrols, retrying until the operator returns a usable configuration.
-    pub(super) async fn fetch_initial_config(&mut self) -> Result<ConfigUpdate, PodError> {
-        state::write_private_key(
-            &self.pod_env.state_dir,
-            &Zeroizing::new(self.key.serialize_pem()),
-        )?;
+    /// Returns the first configuration, once the feed of each of its groups is known. Without
+    /// `saved` state, it retries until the operator has sent both.
+    pub(super) async fn fetch_initial_config(
+        &mut self,
+        saved: Option<SavedEnrolment>,
+    ) -> ConfigUpdate {
+        if let Some(saved) = saved {
+            match self.resume(saved).await {
+                Ok(update) => return update,
+                Err(problem) => {
+                    tracing::warn!(%problem, "cannot restart from the saved state; enrolling")
+                }
+            }
+        }
         let mut backoff = INITIAL_BACKOFF;
         let mut last_logged = String::new();
         loop {
             let problem = match self.enrol().await {
-                Ok(update) if self.wait_for_initial_sync().await => return Ok(update),
+                Ok(update) if self.wait_for_current_feed(INITIAL_SYNC_TIMEOUT).await => {
+                    return update;
+                }
                 Ok(_) => "the operator has not sent the member addresses and Services".to_owned(),
                 Err(problem) => problem.to_string(),
             };
@@ -116,20 +142,43 @@ impl Enrolment {
         }
     }
 
-    /// Waits until the operator has sent the member addresses and Services of every group. Returns
-    /// `false` on timeout.
-    async fn wait_for_initial_sync(&self) -> bool {
-        let synchronized = self.subscriptions.wait_for_initial_sync();
-        tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synchronized)
-            .await
-            .is_ok()
+    async fn resume(
+        &mut self,
+        saved: SavedEnrolment,
+    ) -> Result<ConfigUpdate, EnrolmentAttemptError> {
+        let until_renewal =
+            Duration::from_secs(saved.renew_at).saturating_sub(runtime::clock::since_epoch());
+        self.renew_at = runtime::clock::now().checked_add(until_renewal);
+        let mut update = self.apply_response(&saved.configured)?;
+        let mut timeout = RESTART_TIMEOUT;
+        // After a rollback, the previous process is of a release that saves nothing.
+        if self.pod_env.has_predecessor() {
+            timeout = HANDOVER_TIMEOUT;
+            if let Ok(Ok(current)) = tokio::time::timeout(timeout, self.enrol()).await {
+                update = current;
+            }
+        }
+        if !self.wait_for_current_feed(timeout).await {
+            let has_saved_feed = self.feed.wait_for_initial_sync();
+            tokio::time::timeout(INITIAL_SYNC_TIMEOUT, has_saved_feed)
+                .await
+                .map_err(|_| "the member addresses and Services were not saved")?;
+        }
+        tracing::info!(revision = self.revision, "restarting from the saved state");
+        Ok(update)
+    }
+
+    /// Returns `false` on timeout.
+    async fn wait_for_current_feed(&self, timeout: Duration) -> bool {
+        let current = self.feed.wait_until_current();
+        tokio::time::timeout(timeout, current).await.is_ok()
     }
 
     async fn enrol(&mut self) -> Result<ConfigUpdate, EnrolmentAttemptError> {
         let request = EnrolRequest {
             version: runtime::version::number().to_owned(),
             certificate_request: self.csr_pem.clone(),
-            group_ids: self.build_status_report().group_ids(),
+            group_ids: self.group_ids.clone(),
         };
         let response = self.operator.post(ENROL, &request, Duration::ZERO).await?;
         let response: EnrolResponse =
@@ -172,6 +221,8 @@ impl Enrolment {
         self.subscriptions
             .apply_settings(response.feed.as_ref(), &self.operator);
         self.revision.clone_from(&response.revision);
+        self.group_ids = config.groups.iter().map(|it| it.group_id).collect();
+        self.save(response);
         let recreated_groups = self.find_recreated_groups(response);
         // Ignore an empty `origins` list, because older operators do not send this field.
         if !response.origins.is_empty() {
@@ -182,6 +233,18 @@ impl Enrolment {
             settings,
             recreated_groups,
         })
+    }
+
+    fn save(&self, response: &WatchResponse) {
+        let now = runtime::clock::now();
+        let until_renewal = self.renew_at.unwrap_or(now).saturating_duration_since(now);
+        let saved = SavedEnrolment {
+            configured: response.clone(),
+            renew_at: (runtime::clock::since_epoch() + until_renewal).as_secs(),
+        };
+        if let Err(error) = saved.save(&self.pod_env.state_dir) {
+            tracing::warn!(%error, "cannot save the configuration for the next restart");
+        }
     }
 
     /// Returns the IDs of groups that were deleted and recreated since the operator's previous
@@ -198,15 +261,17 @@ impl Enrolment {
     /// Sends each new configuration to `updates` and renews certificates when due. Runs until the
     /// channel closes.
     pub(super) async fn watch_config(mut self, updates: mpsc::Sender<ConfigUpdate>) {
+        let _ = tokio::time::timeout(STARTUP_GRACE_PERIOD, self.latest.wait_until_ready()).await;
         let mut backoff = INITIAL_BACKOFF;
         loop {
+            let stream = self.feed.configuration_stream();
             let now = runtime::clock::now();
             let due = self.renew_at.is_none_or(|at| now >= at)
                 || should_renew_early(&self.latest.get(), now.duration_since(self.enrolled_at));
             let result = if due {
                 self.enrol().await.map(Some)
             } else {
-                self.long_poll().await
+                self.watch(stream).await
             };
             let new_config = match result {
                 Ok(new_config) => {
@@ -218,13 +283,15 @@ impl Enrolment {
                         problem = problem.to_string(),
                         "cannot reach the operator; keeping the current configuration"
                     );
-                    tokio::time::sleep(backoff).await;
+                    let reconnected = self.feed.wait_for_other_stream(stream);
+                    let _ = tokio::time::timeout(backoff, reconnected).await;
                     backoff = (backoff * 2).min(MAX_BACKOFF);
                     None
                 }
             };
             if let Some(update) = new_config.or_else(|| self.reload_credentials()) {
-                self.wait_for_initial_sync().await;
+                let synchronized = self.feed.wait_for_initial_sync();
+                let _ = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synchronized).await;
                 if updates.send(update).await.is_err() {
                     return;
                 }
@@ -241,7 +308,12 @@ impl Enrolment {
             .and_then(CredentialWatcher::reload_if_changed)
     }
 
-    async fn long_poll(&mut self) -> Result<Option<ConfigUpdate>, EnrolmentAttemptError> {
+    /// Reports the member's status and waits for a new configuration: on the feed if there is a
+    /// `stream`, and otherwise with a long poll.
+    async fn watch(
+        &mut self,
+        stream: Option<u64>,
+    ) -> Result<Option<ConfigUpdate>, EnrolmentAttemptError> {
         // Use a shorter long-poll timeout in a sidecar. A sidecar checks for a changed pre-shared
         // key only between polls.
         let max_wait = match self.pod_env.on_node {
@@ -252,26 +324,44 @@ impl Enrolment {
             at.saturating_duration_since(runtime::clock::now())
         });
         let wait = until_renewal.clamp(Duration::from_secs(1), max_wait);
+        let report = self.build_status_report();
+        let wait = match report.groups.iter().all(|it| it.registered) {
+            true => wait,
+            false => wait.min(REPORT_INTERVAL_WITHOUT_KEYS),
+        };
         let request = WatchRequest {
             revision: self.revision.clone(),
             wait_seconds: u32::try_from(wait.as_secs()).unwrap_or(1),
-            report: self.build_status_report(),
+            report,
         };
+        let interval = stream.map_or(STATUS_REPORT_INTERVAL, |_| MIN_REQUEST_INTERVAL);
         let outdated = async {
             loop {
-                tokio::time::sleep(STATUS_REPORT_INTERVAL).await;
+                tokio::time::sleep(interval).await;
+                let age = runtime::clock::now().duration_since(self.enrolled_at);
                 if self.build_status_report() != request.report
-                    || should_renew_early(&self.latest.get(), STATUS_REPORT_INTERVAL)
+                    || should_renew_early(&self.latest.get(), age)
                 {
                     break;
                 }
             }
         };
-        let response = tokio::select! {
-            response = self.operator.post(WATCH, &request, wait) => response?,
-            () = outdated => None,
+        let exchange = async {
+            if stream.is_some() {
+                return self.subscriptions.watch(&request, wait).await;
+            }
+            // While the operator elects a leader, long polls of all members would only slow it.
+            if let Some(since) = self.feed.stale_since() {
+                tokio::time::sleep_until((since + IDLE_TIMEOUT).into()).await;
+            }
+            self.operator.post(WATCH, &request, wait).await
         };
-        let Some(response) = response else {
+        let response = tokio::select! {
+            response = exchange => response?,
+            () = outdated => None,
+            () = self.feed.wait_for_other_stream(stream) => None,
+        };
+        let Some(response) = response.filter(|it| it.revision != self.revision) else {
             return Ok(None);
         };
         // Enrol again if a group was added or recreated. A recreated group may have different CAs.
@@ -296,7 +386,15 @@ impl Enrolment {
     }
 
     fn build_status_report(&self) -> MemberReport {
-        let report = self.latest.get();
+        let mut report = self.latest.get();
+        // The operator must not take a pod out of a group just because it has not reported yet.
+        if report.groups.is_empty() {
+            let unregistered = |id: &u32| control::report::GroupReport {
+                group_id: *id,
+                ..Default::default()
+            };
+            report.groups = self.group_ids.iter().map(unregistered).collect();
+        }
         let groups = report.groups.iter().map(|group| GroupReport {
             group_id: group.group_id,
             registered: group.registered && report.ready,
@@ -312,6 +410,7 @@ impl Enrolment {
             enforces_network_policies: true,
             without_multicast: report.without_multicast,
             groups: groups.collect(),
+            cut_off: report.cut_off,
         }
     }
 }

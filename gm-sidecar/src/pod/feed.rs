@@ -7,21 +7,26 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crds::enrolment::{RejectionBody, WatchRequest, WatchResponse};
 use crds::feed::{
-    IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request, SubscriptionSettings, encode,
+    ConfigurationWatch, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request, Response,
+    SubscriptionSettings, Update, encode,
 };
 use runtime::{json_lines, lock};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::NodeModePod;
-use super::operator::OperatorClient;
-use crate::feed::Feed;
+use super::operator::{OperatorClient, OperatorError, read_next_hops};
+use super::{NodeModePod, PodEnvironment};
+use crate::feed::{Feed, Journal};
+
+/// Space for the journals of all groups in a sidecar's state directory, which holds 8 MiB.
+const MAX_JOURNAL_BYTES: u64 = 6 << 20;
 
 /// Delay before the first reconnection attempt.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -67,17 +72,29 @@ pub(crate) async fn reconnect_forever<F: Future<Output = io::Result<()>>>(
 pub(super) struct Subscriptions {
     feed: Feed,
     on_node: Option<NodeModePod>,
+    state_dir: PathBuf,
     running: BTreeMap<(u32, String), AbortHandle>,
     tasks: JoinSet<()>,
+    watches: Arc<Mutex<Watches>>,
+}
+
+/// What the subscriptions share to carry the request for a new configuration.
+#[derive(Default)]
+struct Watches {
+    /// The send queue of each group's latest stream.
+    streams: BTreeMap<u32, json_lines::Sender>,
+    response: Option<oneshot::Sender<Result<Box<WatchResponse>, RejectionBody>>>,
 }
 
 impl Subscriptions {
-    pub(super) fn new(feed: Feed, on_node: Option<NodeModePod>) -> Self {
+    pub(super) fn new(feed: Feed, pod_env: &PodEnvironment) -> Self {
         Self {
             feed,
-            on_node,
+            on_node: pod_env.on_node.clone(),
+            state_dir: pod_env.state_dir.clone(),
             running: BTreeMap::new(),
             tasks: JoinSet::new(),
+            watches: Arc::default(),
         }
     }
 
@@ -89,17 +106,28 @@ impl Subscriptions {
     ) {
         self.feed.set_settings(settings.cloned());
         let mut old = std::mem::take(&mut self.running);
-        for group in settings.iter().flat_map(|it| &it.groups) {
+        let groups = settings.map_or(&[][..], |it| &it.groups);
+        for group in groups {
             let key = (group.group_id, group.name.clone());
             let task = old.remove(&key).unwrap_or_else(|| {
+                // In node mode, the agent saves the feed once for all its members.
+                let journal = self.on_node.is_none().then(|| {
+                    let max_bytes = MAX_JOURNAL_BYTES / groups.len() as u64;
+                    Journal::new(&self.state_dir, &group.name, max_bytes)
+                });
+                if let Some(saved) = journal.as_ref().and_then(Journal::load) {
+                    self.feed.restore(group.group_id, saved);
+                }
                 let subscription = Subscription {
+                    journal: journal.map(Mutex::new),
+                    watches: Arc::clone(&self.watches),
                     group: group.clone(),
                     feed: self.feed.clone(),
                     operator: operator.clone(),
                     on_node: self.on_node.clone(),
                 };
                 self.tasks.spawn(async move {
-                    reconnect_forever(&subscription.group.name, || subscription.connect()).await;
+                    reconnect_forever(&subscription.group.name, || subscription.run()).await;
                 })
             });
             self.running.insert(key, task);
@@ -108,9 +136,38 @@ impl Subscriptions {
         while self.tasks.try_join_next().is_some() {}
     }
 
-    /// Waits until the operator has sent the initial state of every group.
-    pub(super) async fn wait_for_initial_sync(&self) {
-        self.feed.wait_for_initial_sync().await;
+    /// Sends `request` on the feed of the pod's first group. Returns `None` if no new configuration
+    /// arrives within `wait`.
+    pub(super) async fn watch(
+        &self,
+        request: &WatchRequest,
+        wait: Duration,
+    ) -> Result<Option<WatchResponse>, OperatorError> {
+        let on_node = self.on_node.as_ref();
+        let line = encode(&Request::Watch(Box::new(ConfigurationWatch {
+            pod: on_node.map(|it| it.pod.clone()).unwrap_or_default(),
+            addresses: on_node.map(NodeModePod::ip_addresses).unwrap_or_default(),
+            next_hops: read_next_hops().await,
+            revision: request.revision.clone(),
+            report: request.report.clone().within_limits(),
+        })));
+        let (sender, response) = oneshot::channel();
+        {
+            let mut watches = lock(&self.watches);
+            watches.response = Some(sender);
+            let stream = self.feed.first_group_id();
+            let stream = stream.and_then(|it| watches.streams.get(&it));
+            if stream.is_none_or(|it| it.try_send(line).is_err()) {
+                return Err(OperatorError::Unreachable("the feed is closed".to_owned()));
+            }
+        }
+        match tokio::time::timeout(wait, response).await {
+            Ok(Ok(Ok(configured))) => Ok(Some(*configured)),
+            Ok(Ok(Err(RejectionBody { reason, message }))) => {
+                Err(OperatorError::Rejected { reason, message })
+            }
+            Ok(Err(_)) | Err(_) => Ok(None),
+        }
     }
 }
 
@@ -119,9 +176,34 @@ struct Subscription {
     feed: Feed,
     operator: OperatorClient,
     on_node: Option<NodeModePod>,
+    journal: Option<Mutex<Journal>>,
+    watches: Arc<Mutex<Watches>>,
 }
 
 impl Subscription {
+    async fn run(&self) -> io::Result<()> {
+        let result = self.connect().await;
+        let lost = Response::Update(Update::stale());
+        self.feed.handle_response(self.group.group_id, lost);
+        result
+    }
+
+    /// Returns whether the message must be acknowledged.
+    fn handle_response(&self, response: Response) -> bool {
+        if let Response::Configured { result, .. } = response {
+            if let Some(sender) = lock(&self.watches).response.take() {
+                let _ = sender.send(result);
+            }
+            return false;
+        }
+        let group_id = self.group.group_id;
+        if let Some(journal) = &self.journal {
+            self.feed
+                .read_group(group_id, |state| lock(journal).record(&response, state));
+        }
+        self.feed.handle_response(group_id, response)
+    }
+
     async fn connect(&self) -> io::Result<()> {
         let Some(on_node) = &self.on_node else {
             let stream = self.operator.subscribe(&self.group.name).await;
@@ -133,10 +215,9 @@ impl Subscription {
         stream
             .write_all(format!("{}\n", self.group.name).as_bytes())
             .await?;
-        let addresses = on_node.addresses.split(',');
         let join = JoinRequest {
             pod: on_node.pod.uid.clone(),
-            addresses: addresses.filter_map(|it| it.parse().ok()).collect(),
+            addresses: on_node.ip_addresses(),
             confirmed: false,
         };
         self.process_updates(stream, join).await
@@ -150,6 +231,7 @@ impl Subscription {
         let (sender, outgoing) = json_lines::channel();
         let send = |request: &Request| sender.try_send(encode(request)).map_err(io::Error::other);
         let (group_id, acknowledged) = (self.group.group_id, Notify::new());
+        lock(&self.watches).streams.insert(group_id, sender.clone());
         let last_report = Mutex::new(None);
         let send_report = || {
             let report = self.feed.poll_new_report(&mut lock(&last_report));
@@ -162,7 +244,7 @@ impl Subscription {
             MAX_RESPONSE_BYTES,
             IDLE_TIMEOUT,
             |response| {
-                if self.feed.handle_response(group_id, response) {
+                if self.handle_response(response) {
                     received.send_modify(|count| *count += 1);
                 }
                 Ok(())

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::fmt::Display;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -123,10 +123,7 @@ impl OperatorClient {
     ) -> Result<Option<A>, OperatorError> {
         let exchange = async {
             let body = serde_json::to_vec(body).map_err(to_request_error)?;
-            let next_hops = network::list_next_hops().await.unwrap_or_else(|error| {
-                tracing::debug!(%error, "cannot read the pod's default gateways for the operator");
-                Vec::new()
-            });
+            let next_hops = read_next_hops().await;
             let next_hops: Vec<String> = next_hops.iter().map(ToString::to_string).collect();
             let mut request = Request::builder()
                 .uri(path)
@@ -242,6 +239,13 @@ impl OperatorClient {
         std::fs::read_to_string(&path)
             .map_err(|error| to_request_error(format!("{}: {error}", path.display())))
     }
+}
+
+pub(super) async fn read_next_hops() -> Vec<IpAddr> {
+    network::list_next_hops().await.unwrap_or_else(|error| {
+        tracing::debug!(%error, "cannot read the pod's default gateways for the operator");
+        Vec::new()
+    })
 }
 
 async fn with_timeout<T>(

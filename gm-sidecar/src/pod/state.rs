@@ -1,27 +1,66 @@
-//! The in-memory state directory. It holds the member's private key and certificates, and no other
-//! secrets.
+//! The in-memory state directory, from which a member restarts without the operator. Its only
+//! secret is the member's private key. Traffic keys are never stored.
 
 use std::fs;
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use crds::enrolment::GroupCertificate;
+use crds::enrolment::{GroupCertificate, WatchResponse};
 use crds::pod as pod_layout;
+use rcgen::KeyPair;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
 
 use super::PodError;
 use crate::create_private_dir;
 
 /// Name of the file that stores the operator's latest CA fingerprints, one per line.
 pub(super) const CA_PINS_FILE: &str = "operator-authorities";
+const ENROLMENT_FILE: &str = "enrolment.json";
+/// Name of the empty file that exists once a member of this pod has been ready.
+const STARTED_FILE: &str = "started";
 
 /// Saves the CA fingerprints that the operator reported.
 pub(super) fn write_ca_pins(directory: &Path, fingerprints: &[String]) -> Result<(), PodError> {
     write_atomically(&directory.join(CA_PINS_FILE), &fingerprints.join("\n"))
 }
 
-pub(super) fn write_private_key(directory: &Path, pem: &str) -> Result<(), PodError> {
-    write_atomically(&directory.join(pod_layout::KEY_FILE), pem)
+/// Returns the pod's private key. The first process generates it.
+pub(super) fn load_or_generate_key(directory: &Path) -> Result<KeyPair, PodError> {
+    let path = directory.join(pod_layout::KEY_FILE);
+    let saved = fs::read_to_string(&path).map(Zeroizing::new);
+    if let Some(key) = saved.ok().and_then(|it| KeyPair::from_pem(&it).ok()) {
+        return Ok(key);
+    }
+    let key = KeyPair::generate().map_err(|error| PodError::with_path(&path, error))?;
+    write_atomically(&path, &Zeroizing::new(key.serialize_pem()))?;
+    Ok(key)
+}
+
+/// The operator's last response.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct SavedEnrolment {
+    pub(super) configured: WatchResponse,
+    /// Unix time, in seconds, at which the certificates are due for renewal.
+    pub(super) renew_at: u64,
+}
+
+impl SavedEnrolment {
+    pub(super) fn save(&self, directory: &Path) -> Result<(), PodError> {
+        let json = serde_json::to_string(self).expect("all keys are strings");
+        write_atomically(&directory.join(ENROLMENT_FILE), &json)
+    }
+
+    /// Returns `None` unless an earlier process was ready. Until then, the other members may not
+    /// know the pod, and only the operator can change that.
+    pub(super) fn load(directory: &Path) -> Option<Self> {
+        let json = fs::read(directory.join(ENROLMENT_FILE)).ok();
+        serde_json::from_slice(&json.filter(|_| directory.join(STARTED_FILE).exists())?).ok()
+    }
+}
+
+pub(super) fn mark_started(directory: &Path) -> Result<(), PodError> {
+    write_atomically(&directory.join(STARTED_FILE), "")
 }
 
 pub(super) fn write_certificates(
@@ -45,18 +84,11 @@ pub(super) fn write_certificates(
     Ok(())
 }
 
-/// Replaces the file atomically, so that readers never see partial content.
 fn write_atomically(path: &Path, text: &str) -> Result<(), PodError> {
-    let new = path.with_extension("new");
-    let written = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new)
-        .and_then(|mut file| file.write_all(text.as_bytes()))
-        .and_then(|()| fs::rename(&new, path));
-    written.map_err(|error| PodError::with_path(path, error))
+    let written = crate::replace_file(path, text.as_bytes());
+    written
+        .map(drop)
+        .map_err(|error| PodError::with_path(path, error))
 }
 
 #[cfg(test)]
@@ -76,7 +108,9 @@ mod tests {
     #[test]
     fn writes_private_files_and_rejects_path_traversal() {
         let directory = tempfile::tempdir().expect("directory");
-        write_private_key(directory.path(), "key").expect("written");
+        let [first, second] =
+            [(); 2].map(|()| load_or_generate_key(directory.path()).expect("a key"));
+        assert_eq!(first.public_key_pem(), second.public_key_pem());
         write_certificates(directory.path(), &[certificate("voice")]).expect("written");
         for file in ["member.key", "voice/chain.pem", "voice/trust.pem"] {
             let mode = fs::metadata(directory.path().join(file))

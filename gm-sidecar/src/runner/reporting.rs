@@ -37,6 +37,7 @@ impl Runner {
         let counters = self.data_path.counters();
         let statistics = self.data_path.sa_statistics();
         let mut offenders = self.data_path.replayed_packet_senders();
+        let stale_since = self.feed.stale_since();
         let kernel = self.kernel.status();
         offenders.extend_from_slice(kernel.statistics.plaintext_sources.recent_senders());
         let ready = self.health.check_readiness();
@@ -53,6 +54,8 @@ impl Runner {
             uptime_seconds: now.saturating_duration_since(self.started).as_secs(),
             ready: ready.is_ok(),
             not_ready: ready.err(),
+            cut_off: kernel.cut_off.as_ref().map(|it| it.cause.clone()),
+            feed_stale_seconds: stale_since.map(|it| now.saturating_duration_since(it).as_secs()),
             guard: self.build_firewall_report(&kernel),
             device: DeviceReport {
                 name: self.data_path.tun_name().to_owned(),

@@ -99,8 +99,17 @@ pub enum ClusterCommand {
     #[command(after_help = "Example:\n  kubectl getvpn protect namespace front shop data")]
     Protect(ProtectArgs),
     /// Undo `protect` for the given namespaces. Workloads restart if they have sidecars
-    #[command(after_help = "Example:\n  kubectl getvpn unprotect namespace data")]
-    Unprotect(NamespaceArgs),
+    #[command(
+        after_help = "Examples:\n  kubectl getvpn unprotect namespace data\n  kubectl getvpn unprotect namespace front shop data --now"
+    )]
+    Unprotect {
+        #[command(flatten)]
+        targets: NamespaceArgs,
+        /// Turn encryption off at once, without the operator and the key servers. Open connections
+        /// may break. Run `unprotect` again later to finish
+        #[arg(long)]
+        now: bool,
+    },
     /// Show the progress of a group's migration to encryption. Lists the rollout waves, the current
     /// steps and any blockers. Exit code 3 if the migration failed
     #[command(after_help = "Example:\n  kubectl getvpn migration -n shop")]

@@ -1,11 +1,13 @@
 //! Finds problems in a [`NamespaceSnapshot`] and suggests remedies. Performs no I/O.
 
 mod conditions;
+mod drops;
 mod finding;
 mod key_servers;
 mod members;
 mod membership;
 mod multicast;
+mod nodes;
 mod operator;
 mod pods;
 mod resource;
@@ -19,11 +21,12 @@ mod workloads;
 use operator_core::key_server::status::REASON_KEY_SERVER_MISMATCH;
 use serde_json::Value;
 
+pub(crate) use drops::has_drops;
 pub(crate) use finding::FindingRecorder;
 pub use finding::{Finding, Severity};
-pub use operator::OperatorObjects;
+pub use operator::{OperatorObjects, REASON_NOT_WATCHED};
 pub use resource::Resource;
-pub use snapshot::NamespaceSnapshot;
+pub use snapshot::{NamespaceSnapshot, PendingVolume};
 
 /// Returns all findings about a namespace, the most urgent first.
 pub fn diagnose(snapshot: &NamespaceSnapshot) -> Vec<Finding> {
@@ -35,7 +38,7 @@ pub fn diagnose(snapshot: &NamespaceSnapshot) -> Vec<Finding> {
         key_servers::check(row, &mut findings);
     }
     for pod in &snapshot.pods {
-        pods::check(pod, &mut findings);
+        pods::check(pod, &snapshot.pending_volumes, &mut findings);
     }
     let reports = members::check(snapshot, &mut findings);
     for group in snapshot.resources.iter().filter_map(Resource::as_group) {
@@ -43,6 +46,7 @@ pub fn diagnose(snapshot: &NamespaceSnapshot) -> Vec<Finding> {
     }
     membership::check(snapshot, &mut findings);
     workloads::check(snapshot, &mut findings);
+    nodes::check(snapshot, &mut findings);
     sort_by_urgency(findings)
 }
 

@@ -1,26 +1,30 @@
 //! Collects additional inputs for the `diagnose` command, such as the operator's health and the
 //! pods without a sidecar.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use crds::v1alpha1::GetVpnGroup;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
-use k8s_openapi::api::core::v1::{Event, Namespace, Pod};
+use k8s_openapi::api::core::v1::{Event, Namespace, Node, PersistentVolumeClaim, Pod};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
+use operator_core::group_member::pods::is_node_unready;
 use operator_core::group_member::selector::CONDITION_NO_MATCHING_PODS;
 use operator_core::{labels, names, rbac};
 
 use super::connection::{Connection, NamespacedResource};
-use super::diagnosis::{NamespaceSnapshot, OperatorObjects, Resource};
+use super::diagnosis::{
+    NamespaceSnapshot, OperatorObjects, PendingVolume, REASON_NOT_WATCHED, Resource,
+};
 use super::error::{ClusterError, is_forbidden};
 use super::support_bundle::OPERATOR_SELECTOR;
 
 /// The namespace in which the operator is installed by default.
 const DEFAULT_OPERATOR_NAMESPACE: &str = "getvpn-system";
 
-/// Adds non-member pods, pod template labels, pod creation failures and operator problems to each
-/// namespace's snapshot.
+/// Adds non-member pods, pod template labels, pod creation failures, pending volumes and operator
+/// problems to each namespace's snapshot.
 ///
 /// Returns a warning if the user lacks the permissions to check the operator. Fails on any other
 /// error while listing pods or Leases.
@@ -50,17 +54,21 @@ pub async fn collect_pod_and_operator_state(
             snapshot.template_labels = list_pod_template_labels(&namespaced).await;
         }
         snapshot.create_failures = find_pod_creation_failures(&namespaced, snapshot).await;
+        snapshot.pending_volumes = find_pending_volumes(&namespaced, &snapshot.pods).await;
     }
-    let lease = format!("metadata.name={}", rbac::LEADER_LEASE_NAME);
-    let operators = OperatorObjects {
-        pods: list_operator_objects(connection, &ListParams::default().labels(OPERATOR_SELECTOR))
-            .await?,
-        leases: list_operator_objects(connection, &ListParams::default().fields(&lease)).await?,
-    };
+    let operators = fetch_operator_objects(connection).await?;
     let now = runtime::clock::since_epoch().as_secs();
     let now = i64::try_from(now).unwrap_or(i64::MAX);
-    for (namespace, snapshot) in snapshots {
+    for (namespace, snapshot) in snapshots.iter_mut() {
         snapshot.operator_finding = operators.check(namespace, now);
+    }
+    // A missing operator may be the reason why there is nothing else to check.
+    if snapshots.is_empty()
+        && let Some(finding) = operators.check(&connection.namespace, now)
+        && finding.reason != REASON_NOT_WATCHED
+    {
+        let snapshot = snapshots.entry(connection.namespace.clone()).or_default();
+        snapshot.operator_finding = Some(finding);
     }
     let operator_unreadable = operators.pods.is_none() && operators.leases.is_none();
     Ok(operator_unreadable.then(|| {
@@ -88,6 +96,73 @@ pub async fn record_namespace_protect_labels(
             snapshots.entry(name).or_default().has_protect_label = true;
         }
     }
+}
+
+/// Returns the names of the nodes that are not ready, or none if the user may not list nodes.
+pub async fn list_unready_nodes(connection: &Connection) -> Result<BTreeSet<String>, ClusterError> {
+    let nodes = Api::<Node>::all(connection.client.clone());
+    match nodes.list(&ListParams::default().match_any()).await {
+        Ok(nodes) => {
+            let unready = nodes.iter().filter(|node| is_node_unready(node));
+            Ok(unready.map(ResourceExt::name_any).collect())
+        }
+        Err(error) if is_forbidden(&error) => Ok(BTreeSet::new()),
+        Err(error) => Err(ClusterError::wrap_api_error("list nodes")(error)),
+    }
+}
+
+/// Returns the namespaces of the groups whose `allowedNamespaces` names the connection's namespace.
+/// Returns none if the groups cannot be listed in all namespaces.
+pub async fn find_namespaces_of_allowing_groups(connection: &Connection) -> Vec<String> {
+    let groups = Api::<GetVpnGroup>::all(connection.client.clone());
+    let groups = groups.list(&ListParams::default()).await;
+    let allowing = groups.into_iter().flatten().filter(|group| {
+        let allowed = group.spec.allowed_namespaces.iter();
+        let mut names = allowed.flat_map(|it| it.names.iter().flatten());
+        names.any(|name| *name == connection.namespace)
+    });
+    allowing.filter_map(|group| group.namespace()).collect()
+}
+
+/// Finds the unbound claims of pending key server pods. Skips claims that cannot be read.
+async fn find_pending_volumes(connection: &Connection, pods: &[Pod]) -> Vec<PendingVolume> {
+    let claims = connection.namespaced_api::<PersistentVolumeClaim>();
+    let pending = pods.iter().filter(|pod| {
+        let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
+        labels::role(&pod.metadata) == Some(labels::ROLE_KEY_SERVER) && phase == Some("Pending")
+    });
+    let mut found = Vec::new();
+    for pod in pending {
+        let volumes = pod.spec.iter().flat_map(|it| &it.volumes).flatten();
+        for source in volumes.filter_map(|it| it.persistent_volume_claim.as_ref()) {
+            let name = &source.claim_name;
+            let status = claims.get(name).await.ok().and_then(|claim| claim.status);
+            if status.is_some_and(|it| it.phase.as_deref() == Some("Pending")) {
+                let events =
+                    format!("involvedObject.kind=PersistentVolumeClaim,involvedObject.name={name}");
+                found.push(PendingVolume {
+                    claim: name.clone(),
+                    pod: pod.name_any(),
+                    cause: fetch_latest_event_message(connection, &events).await,
+                });
+            }
+        }
+    }
+    found
+}
+
+async fn fetch_latest_event_message(
+    connection: &Connection,
+    field_selector: &str,
+) -> Option<String> {
+    let events = connection.namespaced_api::<Event>();
+    let events = events
+        .list(&ListParams::default().fields(field_selector))
+        .await;
+    let events = events.ok()?.into_iter();
+    events
+        .max_by_key(|event| event.last_timestamp.clone())?
+        .message
 }
 
 /// Returns whether a GroupMember's selector matches no existing pod.
@@ -157,18 +232,8 @@ async fn find_pod_creation_failures(
         let field_selector = format!(
             "involvedObject.kind=StatefulSet,involvedObject.name={set},reason=FailedCreate"
         );
-        let events = connection.namespaced_api::<Event>();
-        let Ok(events) = events
-            .list(&ListParams::default().fields(&field_selector))
-            .await
-        else {
-            continue;
-        };
-        let last = events
-            .items
-            .into_iter()
-            .max_by_key(|event| event.last_timestamp.clone());
-        found.extend(last.and_then(|event| Some((set, event.message?))));
+        let message = fetch_latest_event_message(connection, &field_selector).await;
+        found.extend(message.map(|message| (set, message)));
     }
     found
 }
@@ -202,6 +267,18 @@ async fn list_operator_objects<K: NamespacedResource>(
         Err(error) if is_forbidden(&error) => Ok(None),
         Err(error) => Err(failed(error)),
     }
+}
+
+/// Lists the operator's pods and Leases, as far as the user may.
+pub async fn fetch_operator_objects(
+    connection: &Connection,
+) -> Result<OperatorObjects, ClusterError> {
+    let lease = format!("metadata.name={}", rbac::LEADER_LEASE_NAME);
+    Ok(OperatorObjects {
+        pods: list_operator_objects(connection, &ListParams::default().labels(OPERATOR_SELECTOR))
+            .await?,
+        leases: list_operator_objects(connection, &ListParams::default().fields(&lease)).await?,
+    })
 }
 
 #[cfg(test)]
@@ -257,6 +334,16 @@ mod tests {
         } else {
             (200, list(json!([])))
         }
+    }
+
+    #[tokio::test]
+    async fn missing_operator_is_reported_in_a_namespace_without_resources() {
+        let (api, mut snapshots) = (mock_connection(false).await, BTreeMap::new());
+        collect_pod_and_operator_state(&api, &mut snapshots)
+            .await
+            .expect("API requests succeed");
+        let finding = snapshots["shop"].operator_finding.as_ref();
+        assert_eq!(finding.expect("a finding").reason, "NoOperator");
     }
 
     #[tokio::test]

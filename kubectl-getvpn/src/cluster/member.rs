@@ -73,6 +73,13 @@ pub async fn reregister(
     Ok(())
 }
 
+/// Runs `gm-sidecar release` in a pod's sidecar. It returns once the sidecar's rules are gone.
+pub async fn release_sidecar(connection: &Connection, name: &str) -> Result<(), ClusterError> {
+    let command = [PROGRAM, pod::RELEASE_SUBCOMMAND];
+    exec_in_container(connection, name, pod::CONTAINER, &command).await?;
+    Ok(())
+}
+
 /// Fetches a member's status report by running `gm-sidecar status --output json`.
 pub async fn fetch_status_report(
     connection: &Connection,

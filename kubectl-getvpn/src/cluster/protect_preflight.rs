@@ -8,6 +8,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::injection::find_quota_conflict;
+use operator_core::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
 use operator_core::namespace_protection::{
     DEFAULT_GROUP_NAME, GroupName, NamespaceProtection, check_default_storage_class,
     default_placement, has_dns_label_chars,
@@ -78,7 +79,7 @@ pub async fn resolve_protect_settings(
         namespace: system.clone(),
         name: DEFAULT_GROUP_NAME.to_owned(),
     });
-    get_namespace(connection, &group.namespace).await?;
+    let group_namespace = get_namespace(connection, &group.namespace).await?;
     let existing = connection
         .with_namespace(&group.namespace)
         .namespaced_api()
@@ -122,6 +123,10 @@ pub async fn resolve_protect_settings(
             problems.extend(conflict.map(|conflict| format!("namespace `{name}`: {conflict}")));
         }
     }
+    match check_webhooks(connection, &plan, &group_namespace, namespaces).await {
+        Err(error) if error.is_forbidden() => {}
+        result => problems.extend(result?),
+    }
     if !problems.is_empty() {
         return Err(ClusterError::Usage(format!(
             "{}\nNothing was changed.",
@@ -129,6 +134,29 @@ pub async fn resolve_protect_settings(
         )));
     }
     Ok(plan)
+}
+
+/// Returns an error message for each webhook in `namespaces` that must admit getvpn's own pods.
+async fn check_webhooks(
+    connection: &Connection,
+    plan: &NamespaceProtection,
+    group_namespace: &Namespace,
+    namespaces: &[String],
+) -> Result<Vec<String>, ClusterError> {
+    let (client, all) = (&connection.client, ListParams::default());
+    let wrap = || ClusterError::wrap_api_error("list admission webhooks");
+    let mutating = Api::all(client.clone()).list(&all).await.map_err(wrap())?;
+    let validating = Api::all(client.clone()).list(&all).await.map_err(wrap())?;
+    let webhooks = RequiredWebhooks::new(mutating.items, validating.items);
+    let operator_namespace = get_namespace(connection, &plan.operator_namespace).await?;
+    let control_plane = ControlPlane {
+        operator_namespace: &operator_namespace.metadata,
+        group_namespace: &group_namespace.metadata,
+        group: &plan.group.name,
+    };
+    Ok((namespaces.iter())
+        .flat_map(|name| webhooks.find_cycles(name, control_plane))
+        .collect())
 }
 
 /// Returns an error message if a ResourceQuota would reject pods once they have a sidecar.

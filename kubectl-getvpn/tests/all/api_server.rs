@@ -1,17 +1,18 @@
 //! A mock API server on loopback, with a matching kubeconfig. It also acts as an HTTP proxy to
 //! itself.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};
 
 use serde_json::{Value, json};
 
-/// A recorded HTTP request: the request line and the lower-cased headers.
+/// A recorded HTTP request: the request line, the lower-cased headers and the JSON body.
 pub(crate) struct Request {
     pub(crate) line: String,
     pub(crate) headers: Vec<String>,
+    pub(crate) body: Value,
 }
 
 /// An HTTP status and JSON body. `None` makes the server hang without responding.
@@ -25,6 +26,13 @@ pub(crate) struct ApiServer {
 
 impl ApiServer {
     pub(crate) fn start(handler: impl Fn(&str) -> MockResponse + Send + Clone + 'static) -> Self {
+        Self::start_with_bodies(move |line, _| handler(line))
+    }
+
+    /// Starts a server whose `handler` receives the request line and the body.
+    pub(crate) fn start_with_bodies(
+        handler: impl Fn(&str, &Value) -> MockResponse + Send + Clone + 'static,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
         let (sender, requests) = channel();
@@ -36,10 +44,10 @@ impl ApiServer {
                     let stream = stream.expect("a connection");
                     while let Some(request) = read_request(&stream) {
                         let tunnel = request.line.starts_with("CONNECT ");
-                        let line = request.line.clone();
+                        let (line, body) = (request.line.clone(), request.body.clone());
                         let _ = sender.send(request);
                         if !tunnel {
-                            return write_response(stream, handler(&line));
+                            return write_response(stream, handler(&line, &body));
                         }
                         // Accept the proxy tunnel, then serve the tunnelled request on the same
                         // connection.
@@ -71,12 +79,18 @@ impl ApiServer {
 }
 
 fn read_request(stream: &TcpStream) -> Option<Request> {
-    let mut lines = BufReader::new(stream).lines();
+    let mut reader = BufReader::new(stream);
+    let mut lines = reader.by_ref().lines();
     let line = lines.next()?.ok()?;
     let headers = lines.map_while(Result::ok).take_while(|it| !it.is_empty());
+    let headers: Vec<String> = headers.map(|it| it.to_ascii_lowercase()).collect();
+    let length = (headers.iter()).find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+    let mut body = vec![0; length.unwrap_or(0)];
+    reader.read_exact(&mut body).ok()?;
     Some(Request {
         line,
-        headers: headers.map(|it| it.to_ascii_lowercase()).collect(),
+        headers,
+        body: serde_json::from_slice(&body).unwrap_or_default(),
     })
 }
 

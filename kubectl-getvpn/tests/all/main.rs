@@ -5,3 +5,4 @@ mod cluster_command_line;
 mod command_line;
 mod import_cisco_ios;
 mod teardown;
+mod unprotect;

@@ -7,6 +7,18 @@ use operator_core::rbac::{RULES, Rule, Scope};
 
 const GENERATED_FROM: &str = "operator/core/src/rbac.rs by `cargo xtask generate`. Do not edit.";
 
+/// Describes `charts/getvpn/templates/node-agent/rbac.yaml`.
+const NODE_AGENT_SECTION: &str = "
+## Node agents
+
+| API group | Resources | Verbs | What for |
+|---|---|---|---|
+| `apps` | `daemonsets` named `getvpn-node-agent`, in the operator's namespace | `get` | Removes the CNI plugin when getvpn is uninstalled |
+| core | `namespaces` | `list`, `watch` | Releases the pods of namespaces with the label `getvpn.dev/released` |
+| `discovery.k8s.io` | `endpointslices` | `list`, `watch` | Keeps Service endpoints current while no operator runs |
+| core | `events` | `create` | Confirms that a pod was released |
+";
+
 fn main() -> std::io::Result<()> {
     fs::write(
         "charts/getvpn/templates/rbac/operator.yaml",
@@ -134,7 +146,7 @@ fn capitalize(sentence: &str) -> String {
 fn render_reference_page() -> String {
     let mut text = format!(
         "<!-- Generated from {GENERATED_FROM} -->\n\n\
-         # Permissions of the operator\n\n\
+         # Permissions\n\n\
          Everything the operator may do, and why. The Helm chart and the Kustomize base generate \
          their roles from this table.\n\n\
          If you set `watchNamespaces`, the chart grants the rules of the first table through a Role \
@@ -161,7 +173,7 @@ fn render_reference_page() -> String {
             let _ = writeln!(text, "{}", render_table_row(rule));
         }
     }
-    text
+    text + NODE_AGENT_SECTION
 }
 
 fn render_table_row(rule: &Rule) -> String {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use crds::feed::{FeedState, Frontend, PortMap, PortMapping};
 use crds::v1alpha1::MigrationStep;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::admissions::{NamespaceAdmissions, current_step};
 use crate::fingerprint;
@@ -25,7 +25,7 @@ use crate::group_member::pods::{
 use crate::group_sharing::GroupKey;
 use crate::services::{StreamedService, parse_protocol, port_number};
 
-pub use former_members::AddressOwner;
+pub use former_members::{AddressOwner, has_lost_sandbox};
 pub use topic::{MembershipTopic, POD_START_DELAY_AFTER_ELECTION, PodState, Subscriber};
 
 /// The pods, Services and nodes that the operator publishes to group members.
@@ -70,6 +70,8 @@ pub struct PublishedMemberPod {
     pub owner: Option<AddressOwner>,
     /// Whether the pod has opted out, and waits for its member to be removed.
     pub is_leaving: bool,
+    /// Whether `unprotect --now` has released the pod's namespace.
+    pub is_released: bool,
     /// The pod's groups as `NAMESPACE/NAME`, each with the pod's progress in the migration from
     /// plaintext to encryption.
     pub groups: Vec<(String, MigrationStep)>,
@@ -99,6 +101,7 @@ impl PublishedMemberPod {
             // A pod without a group may be in one whose GroupMember is not cached yet.
             owner: AddressOwner::from_pod(pod).filter(|_| !admitted.accepted.is_empty()),
             is_leaving: is_leaving(pod),
+            is_released: false,
             groups: (admitted.accepted.iter())
                 .map(|it| (GroupKey::from_member(it).to_string(), current_step(it)))
                 .collect(),
@@ -108,6 +111,12 @@ impl PublishedMemberPod {
             host_ports: build_host_port_mappings(pod),
         })
     }
+}
+
+/// Returns whether the node's `Ready` condition is true.
+pub fn is_node_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
+    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
 }
 
 /// Returns the pod's `hostPort` mappings. Ignores a mapping if its `hostIP` does not belong to the

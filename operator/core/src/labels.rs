@@ -129,6 +129,11 @@ pub fn has_opted_out(pod: &ObjectMeta) -> bool {
     get(pod, POD_INJECT_LABEL) == Some(INJECT_DISABLED)
 }
 
+/// Returns whether `kubectl getvpn unprotect --now` has released the namespace.
+pub fn is_released(namespace: &ObjectMeta) -> bool {
+    get(namespace, crds::pod::RELEASED_LABEL).is_some()
+}
+
 /// Returns whether a namespace's labels enable the injection webhook.
 pub fn is_injection_enabled(namespace: &Labels) -> bool {
     namespace

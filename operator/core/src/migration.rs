@@ -11,17 +11,22 @@ pub mod networks;
 pub mod pods;
 
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
-use crds::v1alpha1::{Migration, MigrationMode, MigrationStatus, OnFailure};
+use crds::v1alpha1::{GroupMember, Migration, MigrationMode, MigrationStatus, OnFailure};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::conditions::{
     CONDITION_MIGRATED, CONDITION_PAUSED, CONDITION_STALLED, ConditionUpdate,
-    REASON_MIGRATION_FAILED, REASON_MIGRATION_PAUSED,
+    REASON_MIGRATION_FAILED, REASON_MIGRATION_PAUSED, find_condition,
 };
+use crate::group_member::status::CONDITION_INJECTION_ALLOWED;
 use crate::{fingerprint, labels};
 
 /// Reason used in the `Migrated` condition while a migration is in progress.
 pub const REASON_MIGRATING: &str = "Migrating";
+
+/// Reason used in the `InjectionAllowed` and `Migrated` conditions of a GroupMember whose namespace
+/// `unprotect --now` has released.
+pub const REASON_RELEASED: &str = "Released";
 
 /// The text of `status.migration.waitingFor` while the migration is paused.
 const PAUSED_MESSAGE: &str = "`migration.mode` of the group is 'Paused'";
@@ -195,6 +200,19 @@ pub fn build_migration_conditions(status: &MigrationStatus) -> Vec<ConditionUpda
             ConditionUpdate::new(CONDITION_PAUSED, true, REASON_MIGRATION_PAUSED, reason)
         }));
     updates
+}
+
+/// Builds a condition of type `kind` that is false because the namespace is released.
+pub fn build_released_condition(kind: &'static str) -> ConditionUpdate {
+    let message = "`kubectl getvpn unprotect --now` has released the namespace, so its traffic is not encrypted; run `kubectl getvpn unprotect` to finish";
+    ConditionUpdate::new(kind, false, REASON_RELEASED, message)
+}
+
+/// Returns whether the GroupMember's status shows that its namespace is released.
+pub fn is_released(member: &GroupMember) -> bool {
+    let conditions = member.status.as_ref().map(|it| &it.conditions[..]);
+    find_condition(conditions.unwrap_or_default(), CONDITION_INJECTION_ALLOWED)
+        .is_some_and(|it| it.reason == REASON_RELEASED)
 }
 
 /// Formats `problem` followed by a truncated list of `names`. Returns `None` if `names` is empty.

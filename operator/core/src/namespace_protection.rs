@@ -3,6 +3,8 @@
 //! This module checks the prerequisites and builds the resources. Both `kubectl getvpn protect` and
 //! the operator use it.
 
+pub mod webhooks;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;

@@ -111,6 +111,17 @@ pub const RULES: &[Rule] = &[
         verbs: &["list"],
         reason: "checks for a default StorageClass before it creates the group `cluster`",
     },
+    Rule {
+        scope: Scope::AllNamespaces,
+        group: "admissionregistration.k8s.io",
+        resources: &[
+            "mutatingwebhookconfigurations",
+            "validatingwebhookconfigurations",
+        ],
+        names: &[],
+        verbs: &["list"],
+        reason: "finds webhooks in protected namespaces that must admit getvpn's own pods",
+    },
     // Permissions for running key servers.
     Rule {
         scope: Scope::Watched,

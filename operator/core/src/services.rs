@@ -5,6 +5,7 @@
 //! result for streaming to members. Members that run an older release get a per-pod table from
 //! [`build_pod_dnat_table`] instead.
 
+mod catalog;
 mod node_ports;
 mod ports;
 mod rules;
@@ -25,6 +26,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::labels;
 use crate::list_utils::sorted_unique;
 
+pub use catalog::ServiceCatalog;
 pub use node_ports::build_node_port_bypass_flows;
 pub use ports::{StreamedService, build_streamed_services};
 pub use rules::{ALL_NETWORKS, dnat_exempt_addresses, rule_networks};

@@ -22,6 +22,10 @@ use crate::cache::outsiders::Outsiders;
 use crate::cli::Arguments;
 use crate::k8s::watch_store::{self, IndexKey, WatchStore};
 
+/// Number of pods in one response of the initial list. A parsed pod with its `managedFields` is many
+/// times larger than a cached one, and a whole page is in memory at once.
+const POD_PAGE_SIZE: u32 = 100;
+
 /// The operator's view of the cluster: one watch store per resource kind.
 #[derive(Clone)]
 pub struct ClusterCache {
@@ -29,6 +33,8 @@ pub struct ClusterCache {
     pub associations: WatchStore<SecurityAssociation>,
     pub members: WatchStore<GroupMember>,
     /// The pods that run a member or have the `getvpn.dev/role` label, such as key servers.
+    ///
+    /// A member pod lacks most of its spec. Before reading another field, keep it in `cache::trim`.
     pub pods: WatchStore<Pod>,
     pub outsiders: Outsiders,
     /// The StatefulSets of key servers.
@@ -85,7 +91,7 @@ impl ClusterCache {
             pods: watch_store::watch_indexed(
                 client,
                 &scopes,
-                &all,
+                &all.clone().page_size(POD_PAGE_SIZE),
                 pod_index_keys,
                 |scope| outsiders.build_filter(scope),
                 tasks,
@@ -129,6 +135,13 @@ impl ClusterCache {
             && self.owned.service_accounts.is_namespace_synced(namespace)
             && self.owned.disruption_budgets.is_namespace_synced(namespace)
             && self.owned.network_policies.is_namespace_synced(namespace)
+    }
+
+    /// Returns whether `unprotect --now` has released the namespace. Always false if the operator
+    /// cannot read Namespaces.
+    pub fn is_namespace_released(&self, name: &str) -> bool {
+        let namespace = (self.namespaces.as_ref()).and_then(|it| it.get_cluster_scoped(name));
+        namespace.is_some_and(|it| labels::is_released(&it.metadata))
     }
 
     /// Returns an error message if the sidecar's `resources` violate a ResourceQuota or LimitRange

@@ -12,6 +12,8 @@ use operator_core::labels;
 use runtime::lock;
 use tokio::sync::{broadcast, watch};
 
+use super::trim::trim_member_pod;
+
 type OwnersByUid = HashMap<String, Arc<AddressOwner>>;
 
 /// The pods that run no member. Clones share the same state.
@@ -49,7 +51,7 @@ impl Outsiders {
     }
 
     /// Returns a filter for a watch of all pods in `scope`. It records the outsiders, and returns the
-    /// events for a store of the pods that run a member or have a role.
+    /// events for a store of the pods that run a member or have a role. Member pods are trimmed.
     ///
     /// A label selector cannot replace it: a member that lost its labels would look deleted.
     pub(super) fn build_filter(
@@ -58,8 +60,13 @@ impl Outsiders {
     ) -> impl FnMut(Event<Pod>) -> Option<Event<Pod>> + Send + use<> {
         let (outsiders, scope) = (self.clone(), scope.map(str::to_owned));
         let mut listed = OwnersByUid::new();
-        move |event| {
+        move |mut event| {
             outsiders.record(scope.clone(), &event, &mut listed);
+            if let Event::Apply(pod) | Event::InitApply(pod) = &mut event
+                && runs_member(pod)
+            {
+                trim_member_pod(pod);
+            }
             let is_stored = |pod: &Pod| runs_member(pod) || labels::role(&pod.metadata).is_some();
             match event {
                 Event::Apply(pod) if !is_stored(&pod) => Some(Event::Delete(pod)),

@@ -1,12 +1,11 @@
 //! Stores the status reports that this replica has received from members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use crds::enrolment::MemberReport;
 use crds::node_member::PodName;
-use operator_core::group_member::pods::MemberPod;
 use tokio::sync::broadcast;
 
 /// Time after which a member's status report expires.
@@ -19,6 +18,8 @@ const MAX_REPORT_AGE: Duration = Duration::from_secs(900);
 struct ReportTable {
     /// The latest report of each pod, with the time it was received.
     reports: BTreeMap<PodName, (MemberReport, Instant)>,
+    /// The pods whose latest report came on the feed.
+    on_feed: BTreeSet<PodName>,
     /// Time when expired reports were last removed.
     last_sweep: Option<Instant>,
 }
@@ -47,6 +48,52 @@ impl MemberReports {
         }
     }
 
+    /// Like [`Self::record`], for a member that sends every change to this replica.
+    pub fn record_from_feed(&self, pod: PodName, report: MemberReport) {
+        let is_new = self.get_current(&pod).as_ref() != Some(&report);
+        self.insert(pod.clone(), report, runtime::clock::now());
+        let mut latest = self.latest.write().unwrap_or_else(PoisonError::into_inner);
+        latest.on_feed.insert(pod.clone());
+        if is_new {
+            self.notify_subscribers((pod.namespace, pod.name));
+        }
+    }
+
+    /// Stops treating reports as current, because this replica no longer serves the feed.
+    pub fn handle_feed_closed(&self) {
+        let mut latest = self.latest.write().unwrap_or_else(PoisonError::into_inner);
+        latest.on_feed.clear();
+    }
+
+    /// Returns a pod's report if it came on the feed. A long poll can go to any replica, so another
+    /// replica may have a newer report.
+    fn get_current(&self, pod: &PodName) -> Option<MemberReport> {
+        let latest = self.latest.read().unwrap_or_else(PoisonError::into_inner);
+        let is_on_feed = latest.on_feed.contains(pod);
+        drop(latest);
+        self.get(pod).filter(|_| is_on_feed)
+    }
+
+    /// Returns the pod's report if it is current and says that the member is not ready.
+    pub fn get_current_failure(&self, pod: &PodName) -> Option<MemberReport> {
+        let report = self.get_current(pod);
+        report.filter(|it| it.groups.iter().any(|group| !group.registered))
+    }
+
+    /// Records that a pod's member exited at `exited_at`, unless a newer report has arrived.
+    pub fn record_exit(&self, pod: PodName, exited_at: Instant) {
+        let latest = self.latest.read().unwrap_or_else(PoisonError::into_inner);
+        let last = latest.reports.get(&pod).filter(|(_, at)| *at <= exited_at);
+        let last = last.map(|(report, _)| report.clone());
+        drop(latest);
+        if let Some(mut report) = last {
+            for group in &mut report.groups {
+                (group.registered, group.reason) = (false, "MemberExited".to_owned());
+            }
+            self.record_from_feed(pod, report);
+        }
+    }
+
     /// Notifies subscribers that a pod's status report has changed. `pod` is `(namespace, name)`.
     pub fn notify_subscribers(&self, pod: (String, String)) {
         // Ignore the error for a channel without receivers. Only the operator's leader replica has
@@ -66,8 +113,13 @@ impl MemberReports {
             latest
                 .reports
                 .retain(|_, (_, received_at)| age_of(*received_at) <= MAX_REPORT_AGE);
+            let ReportTable {
+                reports, on_feed, ..
+            } = &mut *latest;
+            on_feed.retain(|it| reports.contains_key(it));
             latest.last_sweep = Some(now);
         }
+        latest.on_feed.remove(&pod);
         let previous = latest.reports.insert(pod, (report.clone(), now));
         previous.is_none_or(|(previous, _)| previous != report)
     }
@@ -78,15 +130,6 @@ impl MemberReports {
         let (report, received_at) = latest.reports.get(pod)?;
         let age = runtime::clock::now().saturating_duration_since(*received_at);
         (age <= MAX_REPORT_AGE).then(|| report.clone())
-    }
-
-    /// Returns the latest unexpired report of a member pod in `namespace`.
-    pub fn latest_report_for_pod(&self, namespace: &str, pod: &MemberPod) -> Option<MemberReport> {
-        self.get(&PodName {
-            namespace: namespace.to_owned(),
-            name: pod.name.clone(),
-            uid: pod.uid.clone(),
-        })
     }
 
     /// Subscribes to changes in the pods' status reports. Each event is a pod's

@@ -123,6 +123,7 @@ async fn list_pods(
         }),
         labels: metadata.labels,
         name: metadata.name,
+        uid: metadata.uid,
         deletion_timestamp: metadata.deletion_timestamp,
         ..ObjectMeta::default()
     };

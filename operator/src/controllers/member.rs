@@ -1,6 +1,8 @@
 //! GroupMember controller: reports the state of the selected pods in the status.
 
 mod migration;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +17,8 @@ use operator_core::conditions::{ConditionUpdate, find_condition};
 use operator_core::group_member::events::build_status_change_events;
 use operator_core::group_member::gateway;
 use operator_core::group_member::pods::{
-    MemberPod, belongs_to_group_member, count_uninjectable_pods, is_finished, runs_member,
-    uninjected_pod_names, uses_host_network,
+    MemberPod, belongs_to_group_member, count_uninjectable_pods, is_finished, is_node_unready,
+    runs_member, uninjected_pod_names, uses_host_network,
 };
 use operator_core::group_member::policy_coverage::{self, PodAddresses};
 use operator_core::group_member::selector;
@@ -90,12 +92,14 @@ pub(super) async fn reconcile(
             // The pod's annotation shows whether this group is one of them.
             view.ready &=
                 registered.is_some() || injected_member_names(&pod.metadata).contains(&name);
-            if view.on_node
-                && view
-                    .node
-                    .as_ref()
-                    .is_some_and(|node| !agents.contains(node))
-            {
+            // A member on the node has no readiness probe.
+            let key = view.pod_name(&member_namespace);
+            view.ready &= !view.on_node || context.reports.get_current_failure(&key).is_none();
+            let node = view.node.as_deref();
+            let node_object = node.and_then(|name| cache.nodes.get_cluster_scoped(name));
+            if node_object.is_some_and(|it| is_node_unready(&it)) {
+                view.mark_node_unready();
+            } else if view.on_node && node.is_some_and(|name| !agents.contains(name)) {
                 view.mark_agent_unavailable();
             }
             Some((view, PodAddresses::from_pod(pod)))
@@ -124,9 +128,7 @@ pub(super) async fn reconcile(
         .filter_map(|pod| {
             Some((
                 pod.uid.clone(),
-                context
-                    .reports
-                    .latest_report_for_pod(&member_namespace, pod)?,
+                context.reports.get(&pod.pod_name(&member_namespace))?,
             ))
         })
         .collect();
@@ -273,6 +275,9 @@ fn compute_injection_allowed_condition(
     pods: &[MemberPod],
 ) -> ConditionUpdate {
     let (member_namespace, name) = (member.namespace().unwrap_or_default(), member.name_any());
+    if let Some(released) = migration::check_release(context, member, !pods.is_empty()) {
+        return released;
+    }
     let in_namespace = context.cache.pods.in_namespace(&member_namespace);
     let host_network =
         count_uninjectable_pods(in_namespace.iter().map(Arc::as_ref), &name, members);

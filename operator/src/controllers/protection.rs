@@ -15,10 +15,13 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, PostParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
+use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
+use operator_core::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
 use operator_core::namespace_protection::{
     self, DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, GroupName, NamespaceProtection,
 };
+use runtime::message::Message;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -29,11 +32,11 @@ use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::apply::Applier;
 use crate::k8s::kube_requests::{self, NamespacedResource};
 use crate::k8s::watch_store::{WatchEvent, build_change_filter, wait_for_change};
-use crate::messages::NOT_PROTECTED;
+use crate::messages::{NOT_PROTECTED, WEBHOOK_CYCLE};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between periodic reconciles. Creating the default group requires a default
-/// StorageClass. The operator does not watch StorageClasses, so it must poll for one.
+/// StorageClass. The operator watches neither StorageClasses nor webhooks, so it must poll for them.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Adds each namespace labelled `getvpn.dev/injection=protect` to the default group, creating the
@@ -129,14 +132,11 @@ async fn protect_namespace(
                 .items,
         ));
     }
+    let webhooks = list_required_webhooks(context).await?;
+    let group = (operator_namespace.as_str(), DEFAULT_GROUP_NAME);
+    problems.extend(find_webhook_cycles(context, &webhooks, &name, group));
     if !problems.is_empty() {
-        // Publish the Event inside the namespace itself, where its users can read it.
-        let mut subject = namespace.clone();
-        subject.metadata.namespace = Some(name);
-        context
-            .events
-            .log_and_publish(&subject, &NOT_PROTECTED, "Protect", &problems.join(". "))
-            .await;
+        publish_problems(context, namespace, &NOT_PROTECTED, &problems).await;
         return Ok(());
     }
     let names = BTreeSet::from([name.clone()]);
@@ -166,6 +166,90 @@ async fn protect_namespace(
         }) if status.code == 409 => Ok(()),
         result => result,
     }
+}
+
+/// Publishes an Event inside the namespace itself, where its users can read it.
+async fn publish_problems(
+    context: &Context,
+    namespace: &PartialObjectMeta<Namespace>,
+    message: &'static Message,
+    problems: &[String],
+) {
+    let mut subject = namespace.clone();
+    subject.metadata.namespace = Some(namespace.name_any());
+    context
+        .events
+        .log_and_publish(&subject, message, "Protect", &problems.join(". "))
+        .await;
+}
+
+/// Reports the webhook cycles of namespaces in which a GroupMember selects all pods. A webhook may
+/// be registered after its namespace was protected.
+pub(super) async fn report_webhook_cycles(context: Context) {
+    let Some(namespaces) = &context.cache.namespaces else {
+        return;
+    };
+    loop {
+        tokio::time::sleep(RESYNC_INTERVAL).await;
+        let mut members = context.cache.members.all();
+        members.retain(|it| it.spec.pod_selector == Some(Default::default()));
+        if members.is_empty() {
+            continue;
+        }
+        let webhooks = list_required_webhooks(&context).await;
+        let webhooks = webhooks.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot check for webhook cycles; retrying");
+            RequiredWebhooks::default()
+        });
+        for member in members {
+            let (name, group) = (
+                member.namespace().unwrap_or_default(),
+                GroupKey::from_member(&member),
+            );
+            let cycles =
+                find_webhook_cycles(&context, &webhooks, &name, (group.namespace, group.name));
+            if let Some(namespace) = namespaces.get_cluster_scoped(&name)
+                && labels::is_injection_enabled(namespace.labels())
+                && !cycles.is_empty()
+            {
+                publish_problems(&context, &namespace, &WEBHOOK_CYCLE, &cycles).await;
+            }
+        }
+    }
+}
+
+async fn list_required_webhooks(context: &Context) -> Result<RequiredWebhooks, Error> {
+    let (client, all) = (&context.client, ListParams::default());
+    let listed = async {
+        let mutating = Api::all(client.clone()).list(&all).await?;
+        let validating = Api::all(client.clone()).list(&all).await?;
+        Ok(RequiredWebhooks::new(mutating.items, validating.items))
+    };
+    match listed.await {
+        // Roles that users wrote for an earlier release lack this permission.
+        Err(kube::Error::Api(status)) if status.code == 403 => Ok(RequiredWebhooks::default()),
+        result => result.api_context(|| "list admission webhooks".to_owned()),
+    }
+}
+
+fn find_webhook_cycles(
+    context: &Context,
+    webhooks: &RequiredWebhooks,
+    namespace: &str,
+    (group_namespace, group): (&str, &str),
+) -> Vec<String> {
+    let find = |name: &str| context.cache.namespaces.as_ref()?.get_cluster_scoped(name);
+    let Some((operator_namespace, group_namespace)) =
+        find(&context.arguments.namespace).zip(find(group_namespace))
+    else {
+        return Vec::new();
+    };
+    let control_plane = ControlPlane {
+        operator_namespace: &operator_namespace.metadata,
+        group_namespace: &group_namespace.metadata,
+        group,
+    };
+    webhooks.find_cycles(namespace, control_plane)
 }
 
 /// Removes a deleted namespace from the default group's `allowedNamespaces`. Otherwise a recreated

@@ -84,6 +84,7 @@ impl ControllerState {
                 image_pull_secrets: context.arguments.image_pull_secrets.clone(),
                 platform_assigns_ids: context.arguments.platform_assigns_ids,
                 operator_namespace: context.arguments.namespace.clone(),
+                priority_class: context.arguments.key_server_priority_class.clone(),
                 traces: context.arguments.trace_collector(),
             },
             admission: KeyServerRestrictions::default(),

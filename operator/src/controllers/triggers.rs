@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota};
 use kube::ResourceExt;
-use operator_core::group_member::pods::{group_members_for_pod, runs_member};
+use operator_core::group_member::pods::{group_members_for_pod, is_node_unready, runs_member};
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::pod_selection::SelectorIndex;
@@ -17,7 +17,7 @@ use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::sharing;
 use crate::context::Context;
 use crate::k8s::kube_requests::StaticResource;
-use crate::k8s::watch_store::{self, WatchEvent, WatchStore};
+use crate::k8s::watch_store::{self, IndexKey, WatchEvent, WatchStore};
 use crate::node_agents::is_agent;
 use crate::node_agents::running_pods::has_node_placement;
 
@@ -63,6 +63,18 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
     });
     listeners.spawn_listener(cache.pods.subscribe(), |queues, cache, event| {
         enqueue_objects_affected_by_pod(queues, cache, event.object());
+    });
+    // The Pod objects of a dead node keep their last container statuses.
+    let mut changed = watch_store::build_change_filter(is_node_unready);
+    listeners.spawn_listener(cache.nodes.subscribe(), move |queues, cache, event| {
+        if changed(&event) {
+            let node = IndexKey::Node(event.object().name_any());
+            for pod in cache.pods.list_by_index(&node) {
+                if runs_member(&pod) {
+                    enqueue_objects_affected_by_pod(queues, cache, &pod);
+                }
+            }
+        }
     });
     if let Some(namespaces) = &cache.namespaces {
         // When a namespace changes, enqueue its GroupMembers and all groups with

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use crds::enrolment::{ENFORCES_NETWORK_POLICIES, NEXT_HOPS};
+use crds::feed::ConfigurationWatch;
 use crds::node_member::{self, FOR_POD, POD_ADDRESSES, PodName};
 use crds::pod::TOKEN_AUDIENCE;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
@@ -83,6 +84,31 @@ impl AuthenticatedPod {
         })
     }
 
+    /// Returns the pod for which `owner` sent `watch`. Only members that support the feed and
+    /// NetworkPolicies send such requests.
+    pub(super) async fn from_watch(
+        context: &Context,
+        owner: &StreamOwner,
+        watch: &ConfigurationWatch,
+    ) -> Result<Self, EnrolmentError> {
+        let (key, addresses) = match owner {
+            StreamOwner::Agent { .. } => (&watch.pod, &watch.addresses[..]),
+            StreamOwner::Sidecar(key) => (key, &[][..]),
+        };
+        let pod = find_pod(context, key).await?;
+        if !owner.runs_member_of(&pod) {
+            return Err(not_node_agent_error());
+        }
+        let join = |all: &[IpAddr]| Vec::from_iter(all.iter().map(IpAddr::to_string)).join(",");
+        Ok(Self {
+            key: key.clone(),
+            pod: fill_missing_pod_ips(pod, &join(addresses)),
+            next_hops: parse_next_hops(&join(&watch.next_hops)),
+            enforces_network_policies: true,
+            follows_feed: true,
+        })
+    }
+
     /// Waits until the Pod status has an IP address.
     ///
     /// The kubelet reports the address only after it has started the sidecar. Rejecting the
@@ -141,6 +167,36 @@ pub(super) enum AuthenticatedSubscriber {
     Sidecar(AuthenticatedPod),
 }
 
+/// The pods for which a stream of the feed may carry requests.
+#[derive(Clone)]
+pub(super) enum StreamOwner {
+    Agent { node: String },
+    Sidecar(PodName),
+}
+
+impl StreamOwner {
+    pub(super) fn runs_member_of(&self, pod: &Pod) -> bool {
+        match self {
+            Self::Agent { node } => is_run_by_agent(pod, node),
+            Self::Sidecar(key) => has_expected_uid(pod, key),
+        }
+    }
+}
+
+impl From<&AuthenticatedSubscriber> for StreamOwner {
+    fn from(subscriber: &AuthenticatedSubscriber) -> Self {
+        match subscriber {
+            AuthenticatedSubscriber::Agent(node) => Self::Agent { node: node.clone() },
+            AuthenticatedSubscriber::Sidecar(caller) => Self::Sidecar(caller.key.clone()),
+        }
+    }
+}
+
+fn is_run_by_agent(pod: &Pod, node: &str) -> bool {
+    let spec = pod.spec.as_ref();
+    uses_node_agent(pod) && spec.is_some_and(|it| it.node_name.as_deref() == Some(node))
+}
+
 pub(super) async fn authenticate_subscriber(
     enrolment: &EnrolmentState,
     headers: &HeaderMap,
@@ -186,10 +242,7 @@ async fn resolve_pod_for_agent(
     let pod_header = pod_header.to_str().unwrap_or_default();
     let key: PodName = pod_header.parse().map_err(invalid_token_error)?;
     let pod = find_pod(context, &key).await?;
-    let spec = pod.spec.as_ref();
-    let is_on_agent_node =
-        uses_node_agent(&pod) && spec.is_some_and(|spec| spec.node_name.as_ref() == Some(&node));
-    if !is_on_agent_node {
+    if !is_run_by_agent(&pod, &node) {
         return Err(not_node_agent_error());
     }
     let reported_addresses = headers.get(POD_ADDRESSES).and_then(|it| it.to_str().ok());

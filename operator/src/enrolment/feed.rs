@@ -12,17 +12,17 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use crds::feed::{self, IDLE_TIMEOUT, MAX_REQUEST_BYTES, Request};
 use hyper_util::rt::TokioIo;
-use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::feed::{ClusterState, MembershipTopic, Subscriber};
+use operator_core::feed::{ClusterState, MembershipTopic, Subscriber, is_node_ready};
 use operator_core::group_sharing::GroupKey;
 use operator_core::node_context::pod_location_for_node;
 use runtime::{clock, json_lines, lock};
 use tokio::sync::{broadcast, mpsc};
 
-use super::caller::{self, AuthenticatedSubscriber};
+use super::caller::{self, AuthenticatedSubscriber, StreamOwner};
+use super::configuration_watches::ConfigurationWatches;
 use super::{ChangeNotifier, EnrolmentError, EnrolmentState, log_and_count_request, member_config};
 use crate::cache::sharing;
 use crate::context::Context;
@@ -123,13 +123,17 @@ pub(super) async fn subscribe(
         .and_then(|it| it.to_str().ok());
     let group = group.unwrap_or_default().to_owned();
     let peer = caller::authenticate_subscriber(&enrolment, &headers).await;
-    let subscriber = peer.and_then(|peer| authorize_subscription(&enrolment, peer, &group));
-    let subscriber = subscriber.inspect_err(|rejection| {
+    let subscriber = peer.and_then(|peer| {
+        let owner = StreamOwner::from(&peer);
+        Ok((owner, authorize_subscription(&enrolment, peer, &group)?))
+    });
+    let (owner, subscriber) = subscriber.inspect_err(|rejection| {
         log_and_count_request(&enrolment, "watch", None, Some(rejection))
     })?;
     tokio::spawn(async move {
         let Ok(stream) = upgrade.await else { return };
         let (sender, outgoing) = json_lines::channel();
+        let mut watches = ConfigurationWatches::new(enrolment, owner, &sender);
         let subscribe = StreamEvent::Subscribe {
             group,
             subscriber,
@@ -144,6 +148,14 @@ pub(super) async fn subscribe(
             MAX_REQUEST_BYTES,
             IDLE_TIMEOUT,
             |request| {
+                match request {
+                    Request::Watch(watch) => {
+                        watches.start(watch);
+                        return Ok(());
+                    }
+                    Request::Leave(ref uid) => watches.handle_leave(uid),
+                    _ => {}
+                }
                 let queued = events.try_send((id, StreamEvent::Request(request)));
                 queued.map_err(|_| std::io::Error::other("cannot queue a subscriber's request: the operator's leader replica is overloaded or has stopped"))
             },
@@ -192,11 +204,6 @@ fn participating_namespaces(context: &Context, group: &str) -> Option<BTreeSet<S
     Some(sharing::group_namespaces(&context.cache, &group))
 }
 
-fn is_node_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
-    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
-}
-
 struct FeedServer {
     context: Context,
     elected_at: Instant,
@@ -211,6 +218,7 @@ struct FeedServer {
 impl Drop for FeedServer {
     fn drop(&mut self) {
         lock(&self.context.topics).clear();
+        self.context.reports.handle_feed_closed();
     }
 }
 

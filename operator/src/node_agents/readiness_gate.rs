@@ -1,19 +1,24 @@
-//! A readiness gate that removes pods from Service endpoints while their node's agent is not
-//! running.
+//! A readiness gate that removes a pod from Service endpoints while its node's agent is not running,
+//! or its member is not ready. A sidecar has a readiness probe instead.
 
-use crds::node_member::READINESS_GATE;
+use std::collections::BTreeSet;
+
+use crds::node_member::{PodName, READINESS_GATE};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::{
     REASON_NODE_AGENT_UNAVAILABLE, is_finished_or_terminating, is_leaving,
 };
+use operator_core::group_member::status::REASON_POD_CUT_OFF;
 use serde_json::json;
 
 use super::nodes_with_running_agent;
 use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
 use crate::status::now;
+
+const REASON_MEMBER_NOT_READY: &str = "MemberNotReady";
 
 /// Returns the pod's node name if the pod has getvpn's readiness gate. Returns `None` for an
 /// unscheduled, finished or terminating pod.
@@ -34,17 +39,10 @@ fn readiness_gate_status(pod: &Pod) -> Option<bool> {
     found.map(|it| it.status == "True")
 }
 
-/// Sets a pod's readiness gate condition if the condition is missing.
-pub(super) async fn set_initial_condition(context: &Context, pod: &Pod) -> Result<(), Error> {
-    match node_name_if_readiness_gated(pod).filter(|_| readiness_gate_status(pod).is_none()) {
-        Some(node) => {
-            set_gate_condition(
-                context,
-                pod,
-                nodes_with_running_agent(context).contains(node),
-            )
-            .await
-        }
+/// Updates the readiness gate condition of one pod.
+pub(super) async fn update_pod_condition(context: &Context, pod: &Pod) -> Result<(), Error> {
+    match node_name_if_readiness_gated(pod) {
+        Some(_) => update_condition(context, pod, &nodes_with_running_agent(context)).await,
         None => Ok(()),
     }
 }
@@ -55,28 +53,54 @@ pub(super) fn is_blocking_readiness(pod: &Pod) -> bool {
 }
 
 /// Updates getvpn's readiness gate condition on all pods that declare the gate.
-///
-/// The condition is true if the pod's node agent is running. It is also true for a pod that is
-/// leaving its groups, which needs no agent.
 pub(super) async fn update_all_pod_conditions(context: &Context) -> Result<(), Error> {
     let running = nodes_with_running_agent(context);
     let mut outcome = Ok(());
     for pod in context.cache.pods.all() {
-        let desired = node_name_if_readiness_gated(&pod)
-            .map(|node| running.contains(node) || is_leaving(&pod));
-        if let Some(open) = desired.filter(|_| desired != readiness_gate_status(&pod)) {
-            outcome = outcome.and(set_gate_condition(context, &pod, open).await);
-        }
+        outcome = outcome.and(update_condition(context, &pod, &running).await);
     }
     outcome
 }
 
-async fn set_gate_condition(context: &Context, pod: &Pod, open: bool) -> Result<(), Error> {
+/// Returns the reason and the message if the pod's encrypted packets cannot pass.
+fn find_problem(context: &Context, pod: &Pod, has_agent: bool) -> Option<(&'static str, String)> {
+    let key = PodName {
+        namespace: pod.namespace()?,
+        name: pod.name_any(),
+        uid: pod.uid()?,
+    };
+    if is_leaving(pod) || context.cache.is_namespace_released(&key.namespace) {
+        return None;
+    }
+    if !has_agent {
+        let message = "the node agent is not running".to_owned();
+        return Some((REASON_NODE_AGENT_UNAVAILABLE, message));
+    }
+    let report = context.reports.get_current_failure(&key)?;
+    let cut_off = report.cut_off.map(|cause| (REASON_POD_CUT_OFF, cause));
+    let message = || format!("see `kubectl getvpn diagnose -n {}`", key.namespace);
+    Some(cut_off.unwrap_or_else(|| (REASON_MEMBER_NOT_READY, message())))
+}
+
+/// `agents` holds the nodes whose agent runs.
+async fn update_condition(
+    context: &Context,
+    pod: &Pod,
+    agents: &BTreeSet<String>,
+) -> Result<(), Error> {
+    let Some(node) = node_name_if_readiness_gated(pod) else {
+        return Ok(());
+    };
+    let (reason, message) = find_problem(context, pod, agents.contains(node)).unzip();
+    if readiness_gate_status(pod) == Some(reason.is_none()) {
+        return Ok(());
+    }
     let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
     let condition = json!({
         "type": READINESS_GATE,
-        "status": if open { "True" } else { "False" },
-        "reason": (!open).then_some(REASON_NODE_AGENT_UNAVAILABLE),
+        "status": if reason.is_none() { "True" } else { "False" },
+        "reason": reason,
+        "message": message,
         "lastTransitionTime": now(),
     });
     // Use a strategic merge patch, so that the conditions set by the kubelet are kept.

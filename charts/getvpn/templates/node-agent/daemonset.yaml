@@ -4,25 +4,7 @@
 {{- fail "nodeAgent.enabled: agents serve the pods of all namespaces; leave watchNamespaces empty" }}
 {{- end }}
 {{- $priorityClass := .Values.nodeAgent.priorityClassName | default "system-node-critical" }}
-{{- if hasPrefix "system-" $priorityClass }}
-# GKE admits pods of a system priority class only in namespaces that have a quota for it.
-apiVersion: v1
-kind: ResourceQuota
-metadata:
-  name: getvpn-node-agent
-  namespace: {{ .Release.Namespace }}
-  {{- include "getvpn.metadata" . | nindent 2 }}
-spec:
-  hard:
-    pods: 100k
-  scopeSelector:
-    matchExpressions:
-      - scopeName: PriorityClass
-        operator: In
-        values:
-          - {{ $priorityClass }}
----
-{{- end }}
+{{- include "getvpn.priorityQuota" (list . "getvpn-node-agent" $priorityClass) }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -56,6 +38,9 @@ spec:
         {{- with .Values.commonLabels }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+      annotations:
+        # Member pods need their agent while Cluster Autoscaler drains the node.
+        cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"
     spec:
       serviceAccountName: getvpn-node-agent
       # On shutdown, the agent checks whether its DaemonSet still exists. It removes the CNI plugin on uninstall and
@@ -189,33 +174,4 @@ spec:
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-{{- if .Values.rbac.create }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: getvpn-node-agent
-  namespace: {{ .Release.Namespace }}
-  {{- include "getvpn.metadata" . | nindent 2 }}
-rules:
-  - apiGroups: [apps]
-    resources: [daemonsets]
-    resourceNames: [getvpn-node-agent]
-    verbs: [get]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: getvpn-node-agent
-  namespace: {{ .Release.Namespace }}
-  {{- include "getvpn.metadata" . | nindent 2 }}
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: getvpn-node-agent
-subjects:
-  - kind: ServiceAccount
-    name: getvpn-node-agent
-    namespace: {{ .Release.Namespace }}
-{{- end }}
 {{- end }}

@@ -1,4 +1,6 @@
 {{- include "getvpn.addDefaults" . -}}
+{{- $priorityClass := .Values.operator.priorityClassName | default "system-cluster-critical" }}
+{{- include "getvpn.priorityQuota" (list . "getvpn-operator" $priorityClass) }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -41,9 +43,7 @@ spec:
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.operator.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
+      priorityClassName: {{ $priorityClass }}
       {{- include "getvpn.podSecurityContext" . | nindent 6 }}
       terminationGracePeriodSeconds: 30
       containers:
@@ -54,6 +54,7 @@ spec:
             # Keep the two image arguments first, because Kustomize overlays patch them by index.
             - --key-server-image={{ include "getvpn.image" (list . .Values.keyServer.image) }}
             - --sidecar-image={{ include "getvpn.image" (list . .Values.groupMember.image) }}
+            - --key-server-priority-class={{ $priorityClass }}
             {{- range .Values.keyServer.admittedImages }}
             - --admitted-image={{ . }}
             {{- end }}
@@ -70,6 +71,9 @@ spec:
             - --tun-device={{ .Values.injection.tunDevice }}
             {{- if .Values.nodeAgent.enabled }}
             - --node-agents=enabled
+            {{- range $key, $value := (include "getvpn.nodeSelector" .Values.nodeAgent.nodeSelector | fromYaml).nodeSelector }}
+            - --node-agent-selector={{ $key }}={{ $value }}
+            {{- end }}
             {{- end }}
             {{- with .Values.watchNamespaces }}
             - --watch-namespace={{ join "," . }}

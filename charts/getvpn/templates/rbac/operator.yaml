@@ -98,6 +98,14 @@ rules:
       - storageclasses
     verbs:
       - list
+  # Finds webhooks in protected namespaces that must admit getvpn's own pods.
+  - apiGroups:
+      - admissionregistration.k8s.io
+    resources:
+      - mutatingwebhookconfigurations
+      - validatingwebhookconfigurations
+    verbs:
+      - list
   # Reads the namespace labels that enable injection.
   - apiGroups:
       - ""

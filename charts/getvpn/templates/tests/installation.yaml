@@ -15,36 +15,6 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  serviceAccountName: {{ include "getvpn.serviceAccountName" . }}
-  automountServiceAccountToken: true
-  enableServiceLinks: false
-  restartPolicy: Never
-  {{- with .Values.global.imagePullSecrets }}
-  imagePullSecrets:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
-  {{- include "getvpn.podSecurityContext" . | nindent 2 }}
-  containers:
-    - name: check
-      image: {{ include "getvpn.image" (list . .Values.operator.image) }}
-      imagePullPolicy: {{ include "getvpn.pullPolicy" (list . .Values.operator.image.pullPolicy) }}
-      args:
-        - --namespace={{ .Release.Namespace }}
-        - --webhook={{ eq .Values.injection.mode "Webhook" | ternary "enabled" "disabled" }}
-        - check
-      {{- with .Values.operator.resources }}
-      resources:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
-      securityContext:
-        allowPrivilegeEscalation: false
-        readOnlyRootFilesystem: true
-        capabilities:
-          drop:
-            - ALL
-  {{- include "getvpn.nodeSelector" .Values.operator.nodeSelector | nindent 2 }}
-  {{- with .Values.operator.tolerations }}
-  tolerations:
-    {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- $webhook := eq .Values.injection.mode "Webhook" | ternary "enabled" "disabled" }}
+  {{- include "getvpn.checkPodSpec" (list . (list (print "--webhook=" $webhook) "check")) | nindent 2 }}
 {{- end }}

@@ -145,9 +145,11 @@ pub fn run(plan: FeedPlan) -> Result<String> {
     for (before, after) in before.1.iter().zip(&after.1) {
         writeln!(
             report,
-            "operator: {:.3} cores, {:.0} MB",
+            "operator: {:.3} cores, {:.0} MB, of which {:.0} MB anonymous; peak {:.0} MB",
             cpu(before, after),
-            megabytes(after)
+            megabytes(after),
+            after.anonymous_bytes as f64 / 1e6,
+            after.peak_rss_bytes as f64 / 1e6
         )?;
     }
     let growth = (megabytes(&after.0) - megabytes(&baseline)) / count;

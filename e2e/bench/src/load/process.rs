@@ -12,6 +12,10 @@ pub struct ResourceUsage {
     pub cpu_time: Duration,
     /// The resident set size in bytes.
     pub rss_bytes: u64,
+    /// The part of `rss_bytes` that is not backed by a file, which the kernel cannot reclaim.
+    pub anonymous_bytes: u64,
+    /// The largest `rss_bytes` since the process started.
+    pub peak_rss_bytes: u64,
 }
 
 impl ResourceUsage {
@@ -26,18 +30,24 @@ impl ResourceUsage {
             usage.cpu_time += ProcStat::parse(&read("stat")?)
                 .with_context(|| format!("failed to parse /proc/{pid}/stat"))?
                 .cpu_time;
-            usage.rss_bytes += parse_rss(&read("status")?)
-                .with_context(|| format!("failed to parse /proc/{pid}/status"))?;
+            let status = read("status")?;
+            let bytes = |field| {
+                parse_bytes(&status, field)
+                    .with_context(|| format!("failed to parse {field} in /proc/{pid}/status"))
+            };
+            usage.rss_bytes += bytes("VmRSS")?;
+            usage.anonymous_bytes += bytes("RssAnon")?;
+            usage.peak_rss_bytes += bytes("VmHWM")?;
         }
         Ok(usage)
     }
 }
 
-/// Parses the `VmRSS` field and converts it from KiB to bytes.
-fn parse_rss(status: &str) -> Option<u64> {
+/// Parses a field of `/proc/PID/status` and converts it from KiB to bytes.
+fn parse_bytes(status: &str, field: &str) -> Option<u64> {
     let line = status
         .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+        .find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
     let kibibytes: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
     Some(kibibytes * 1024)
 }
@@ -57,8 +67,8 @@ mod tests {
     #[test]
     fn resident_memory_is_read_in_bytes() {
         let status = "Name:\tkeyserver\nVmHWM:\t   30 kB\nVmRSS:\t   20 kB\n";
-        assert_eq!(parse_rss(status), Some(20_480));
-        assert_eq!(parse_rss("Name:\tkeyserver\n"), None);
+        assert_eq!(parse_bytes(status, "VmRSS"), Some(20_480));
+        assert_eq!(parse_bytes(status, "RssAnon"), None);
     }
 
     #[test]

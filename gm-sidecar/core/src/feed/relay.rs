@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crds::feed::{
-    EncodedMessage, JoinRequest, Publisher, Request, Response, TrafficReport, Update, encode,
+    EncodedMessage, FeedState, JoinRequest, Publisher, Request, Response, TrafficReport, Update,
+    encode,
 };
 
 /// A message that a [`Relay`] sends to a member or to the operator.
@@ -25,6 +26,8 @@ pub struct Relay {
     /// The join request of each pod on this node, keyed by the ID of the pod's connection to this
     /// relay.
     pods: BTreeMap<u64, JoinRequest>,
+    /// The pod UID of each connection that waits for a configuration.
+    watchers: BTreeMap<u64, String>,
     /// Sequence numbers of the updates that still await a local member's acknowledgement.
     ///
     /// The relay assigns these numbers to the operator's updates. Once all local members have
@@ -45,6 +48,7 @@ impl Relay {
 
     pub fn unsubscribe(&mut self, id: u64) {
         self.publisher.unsubscribe(id);
+        self.watchers.remove(&id);
         if let Some(JoinRequest { pod, .. }) = self.pods.remove(&id)
             && self.pods.values().all(|other| other.pod != pod)
         {
@@ -74,6 +78,11 @@ impl Relay {
                             ..report
                         })));
                 }
+            }
+            Request::Watch(watch) => {
+                self.watchers.insert(id, watch.pod.uid.clone());
+                self.outputs
+                    .push(RelayOutput::Operator(Request::Watch(watch)));
             }
             // Ignore explicit leave requests. A local member leaves by closing its connection to
             // the relay.
@@ -105,6 +114,13 @@ impl Relay {
                 }
                 None
             }
+            Response::Configured { ref pod, .. } => {
+                for (id, _) in self.watchers.extract_if(.., |_, uid| uid == pod) {
+                    self.outputs
+                        .push(RelayOutput::Member(id, encode(&response)));
+                }
+                None
+            }
         };
         if let Some(line) = line {
             self.broadcast(&line);
@@ -114,13 +130,38 @@ impl Relay {
         }
     }
 
+    /// Handles the loss of the connection to the operator.
+    pub fn handle_disconnect(&mut self) {
+        if self.state().is_some_and(|it| !it.is_stale) {
+            self.publish_local_update(Update::stale());
+        }
+    }
+
+    /// Starts from the state that a previous agent saved. Call this before the first connection.
+    pub fn restore(&mut self, state: FeedState) {
+        let line = self.publisher.publish_snapshot(FeedState {
+            is_stale: true,
+            ..state
+        });
+        self.broadcast(&line);
+    }
+
+    pub fn state(&self) -> Option<&FeedState> {
+        self.publisher.published_state()
+    }
+
+    /// Sends the members an update that does not come from the operator.
+    pub fn publish_local_update(&mut self, update: Update) {
+        if let Some(line) = self.publisher.publish_update(update) {
+            self.broadcast(&line);
+        }
+    }
+
     /// Sends an empty update to the members as a keepalive. Does nothing if an update was forwarded
     /// since the last call.
     pub fn send_heartbeat_if_idle(&mut self) {
-        if self.heartbeat == self.publisher.last_sequence()
-            && let Some(line) = self.publisher.publish_update(Update::default())
-        {
-            self.broadcast(&line);
+        if self.heartbeat == self.publisher.last_sequence() {
+            self.publish_local_update(Update::default());
         }
         self.heartbeat = self.publisher.last_sequence();
     }
@@ -145,5 +186,57 @@ impl Relay {
         while self.unacknowledged.pop_front_if(is_applied).is_some() {
             self.outputs.push(RelayOutput::Operator(Request::Ack));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crds::enrolment::RejectionBody;
+    use crds::feed::ConfigurationWatch;
+
+    use super::*;
+
+    #[test]
+    fn updates_without_the_operator_are_stale_and_not_acknowledged_to_it() {
+        let mut relay = Relay::default();
+        relay.subscribe(1);
+        relay.handle_response(Response::Snapshot(FeedState::default()));
+        relay.take_outputs();
+        relay.handle_disconnect();
+        relay.handle_disconnect();
+        relay.handle_request(1, Request::Ack);
+        let stale = encode(&Response::Update(Update::stale()));
+        assert_eq!(relay.take_outputs(), [RelayOutput::Member(1, stale)]);
+        assert!(relay.state().is_some_and(|it| it.is_stale));
+        relay.handle_response(Response::Snapshot(FeedState::default()));
+        assert!(relay.state().is_some_and(|it| !it.is_stale));
+    }
+
+    #[test]
+    fn a_configuration_goes_only_to_the_member_that_requested_it() {
+        let mut relay = Relay::default();
+        for (id, uid) in [(1, "a"), (2, "b")] {
+            let mut watch = Box::<ConfigurationWatch>::default();
+            watch.pod.uid = uid.to_owned();
+            relay.subscribe(id);
+            relay.handle_request(id, Request::Watch(watch.clone()));
+            assert_eq!(
+                relay.take_outputs(),
+                [RelayOutput::Operator(Request::Watch(watch))]
+            );
+        }
+        let response = Response::Configured {
+            pod: "b".to_owned(),
+            result: Err(RejectionBody {
+                reason: "NotSelected".to_owned(),
+                message: String::new(),
+            }),
+        };
+        relay.handle_response(response.clone());
+        relay.handle_response(response.clone());
+        assert_eq!(
+            relay.take_outputs(),
+            [RelayOutput::Member(2, encode(&response))]
+        );
     }
 }

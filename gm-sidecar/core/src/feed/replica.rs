@@ -10,7 +10,7 @@
 //! 3. The kernel treats the sender of any authenticated packet, such as a hello, as a member for
 //!    [`LEARNED_MEMBER_TIMEOUT`].
 //! 4. Losing the connection to the operator never removes a member. An address that leaves the list
-//!    becomes a [`Peer::Former`], not an outsider.
+//!    becomes a [`Peer::Former`], not an outsider, and stays one while the feed is stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -174,12 +174,18 @@ impl GroupReplica {
                 self.behind = Some(behind);
                 None
             }
+            Response::Configured { .. } => None,
         }
     }
 
     /// Returns the group's members and Services, or `None` until the operator has sent them.
     pub fn group_state(&self) -> Option<&FeedState> {
         self.items.as_ref()
+    }
+
+    /// Returns whether the stream from the operator is interrupted.
+    pub fn is_stale(&self) -> bool {
+        self.items.as_ref().is_some_and(|it| it.is_stale)
     }
 
     /// Treats `addresses` as former members unless the feed names their owner. A new process passes
@@ -311,14 +317,23 @@ impl GroupReplica {
         self.rounds >= INITIAL_HELLO_ROUNDS
     }
 
+    /// Records that the pod started under an earlier process, so it need not be admitted again.
+    pub fn set_started(&mut self) {
+        self.rounds = INITIAL_HELLO_ROUNDS;
+    }
+
     /// Returns whether all members have acknowledged that this pod joined.
     pub fn is_known_to_all_members(&self) -> bool {
         self.behind.as_ref().is_some_and(Vec::is_empty)
     }
 
-    /// Forgets the members that left long enough ago.
+    /// Forgets the members that left long enough ago. Does nothing while the feed is stale, because
+    /// a new member may have the address by now.
     pub fn remove_expired_members(&mut self, now: Instant) -> ReplicaChanges {
         let mut changes = ReplicaChanges::default();
+        if self.is_stale() {
+            return changes;
+        }
         for (address, (peer, _)) in self.departed.extract_if(.., |_, (_, until)| *until <= now) {
             changes.peers.insert(address);
             changes
@@ -331,7 +346,8 @@ impl GroupReplica {
 
     /// Returns the time at which [`Self::remove_expired_members`] must next be called.
     pub fn next_member_expiry(&self) -> Option<Instant> {
-        self.next_expiry.map(|it| it + EXPIRY_BATCH_DELAY)
+        let expiry = self.next_expiry.filter(|_| !self.is_stale());
+        expiry.map(|it| it + EXPIRY_BATCH_DELAY)
     }
 
     /// Returns the members that are due a hello: an empty encrypted datagram that announces this
@@ -464,6 +480,22 @@ mod tests {
                 (replica.peer(PEER), replica.next_member_expiry()),
                 (None, None)
             );
+        }
+    }
+
+    #[test]
+    fn the_block_lasts_while_the_feed_is_stale() {
+        let (now, empty) = (Instant::now(), FeedState::default());
+        let later = now + 2 * FORMER_MEMBER_TIMEOUT;
+        for (mut replica, _) in follow(&[&listing(|it| &mut it.members), &empty], now) {
+            replica.handle_response(Response::Update(crds::feed::Update::stale()), now);
+            replica.remove_expired_members(later);
+            assert_eq!(replica.peer(PEER), Some(Peer::Former));
+            assert_eq!(replica.next_member_expiry(), None);
+
+            replica.handle_response(Response::Snapshot(empty.clone()), later);
+            replica.remove_expired_members(later);
+            assert_eq!(replica.peer(PEER), None);
         }
     }
 

@@ -41,6 +41,9 @@ pub struct DnatTable {
     protected: Vec<AddressRange>,
     /// The external IPs of Services in other namespaces.
     foreign_addresses: BTreeSet<IpAddr>,
+    /// Endpoints that do not respond. They get new connections only if no other endpoint is left. A
+    /// change takes effect with the next full resync.
+    pub silent_endpoints: BTreeSet<SocketAddr>,
 }
 
 /// The endpoints of one frontend. Without an entry, the pod leaves DNAT to the node.
@@ -161,6 +164,9 @@ impl DnatTable {
             }
             let old_slots = old.map_or(&[][..], |old| &old.slots);
             let (mut eligible, serving) = select_endpoints(target, port, frontend, settings);
+            if !eligible.is_subset(&self.silent_endpoints) {
+                eligible.retain(|it| !self.silent_endpoints.contains(it));
+            }
             if frontend.affinity {
                 eligible = self
                     .select_affinity_endpoint(&eligible, old_slots)

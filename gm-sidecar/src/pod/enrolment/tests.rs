@@ -9,7 +9,6 @@ use serde_json::json;
 
 use super::*;
 use crate::config::FailureMode;
-use crate::control;
 use crate::pod::OperatorTrust;
 use crate::test_support::mock_operator;
 
@@ -156,6 +155,10 @@ async fn rate_limits_requests_after_immediate_empty_response() {
     mock_operator::start(directory.path(), router).await;
     let mut enrolment = enrolment(directory.path());
     enrolment.renew_at = Some(runtime::clock::now() + Duration::from_secs(3600));
+    enrolment.latest.set(Report {
+        ready: true,
+        ..Report::default()
+    });
     let (updates, _feed) = mpsc::channel(1);
     let started = runtime::clock::now();
     let follower = tokio::spawn(enrolment.watch_config(updates));

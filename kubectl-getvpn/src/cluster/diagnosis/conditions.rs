@@ -6,14 +6,14 @@ use operator_core::conditions::{
     CONDITION_MIGRATED, CONDITION_PAUSED, CONDITION_READY, CONDITION_RECONCILING,
     CONDITION_SECURITY_REDUCED,
 };
-use operator_core::group_member::pods::REASON_NODE_AGENT_UNAVAILABLE;
+use operator_core::group_member::pods::{REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY};
 use operator_core::group_member::policy_coverage::{
     CONDITION_TRAFFIC_UNENCRYPTED, REASON_NO_PERMIT_RULE,
 };
 use operator_core::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
 use operator_core::group_member::status::{
     CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
-    CONDITION_VERSION_CURRENT,
+    CONDITION_VERSION_CURRENT, REASON_POD_CUT_OFF,
 };
 use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
@@ -50,8 +50,12 @@ const ERROR_CONDITION_TYPES: &[&str] = &[
     CONDITION_TRAFFIC_UNENCRYPTED,
 ];
 /// Condition reasons that are reported as errors, regardless of the condition type.
-const ERROR_CONDITION_REASONS: &[&str] =
-    &[REASON_KEY_SERVER_MISMATCH, REASON_NODE_AGENT_UNAVAILABLE];
+const ERROR_CONDITION_REASONS: &[&str] = &[
+    REASON_KEY_SERVER_MISMATCH,
+    REASON_NODE_AGENT_UNAVAILABLE,
+    REASON_NODE_NOT_READY,
+    REASON_POD_CUT_OFF,
+];
 
 /// Pairs of condition reason and runbook name. These reasons always produce a warning, whether the
 /// condition is `True` or `False`.
@@ -60,6 +64,10 @@ const RUNBOOKS_BY_WARNING_REASON: &[(&str, &str)] = &[
     ("KeyServersCutOff", "quorum-at-risk"),
     ("SenderSpaceLow", "sender-space-low"),
 ];
+
+/// The suggested fix for a pod that is cut off from other members.
+pub(super) const CUT_OFF_REMEDY: &str =
+    "remove the route or firewall rule from the pod, or recreate the pod";
 
 /// Suggested fixes, keyed by condition reason. If a reason is not listed, the suggestion is to read
 /// the Kubernetes Events.
@@ -76,6 +84,11 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
         REASON_NODE_AGENT_UNAVAILABLE,
         "`kubectl get pods -A -o wide -l getvpn.dev/role=node-agent` shows the agents; start the agent on that node, or move the pods to another node",
     ),
+    (
+        REASON_NODE_NOT_READY,
+        "`kubectl describe node` shows why the node is not ready",
+    ),
+    (REASON_POD_CUT_OFF, CUT_OFF_REMEDY),
     (
         REASON_NO_PERMIT_RULE,
         "`kubectl edit securityassociation`: a Permit rule must have the network of these pods as `source` or `destination`; then `kubectl getvpn connectivity-test` shows that they are encrypted",

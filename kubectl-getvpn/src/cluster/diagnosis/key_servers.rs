@@ -36,8 +36,19 @@ pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
         Ok(KeyServerQueryResult::Failed {
             group, name, error, ..
         }) => {
-            let (kind, name) = name.map_or(("GetVpnGroup", group), |pod| ("Pod", pod));
-            let remedy = "check the key servers' logs with `kubectl getvpn logs GROUP`";
+            let (kind, name, remedy) = match name {
+                Some(pod) => (
+                    "Pod",
+                    pod,
+                    "check the key servers' logs with `kubectl getvpn logs GROUP`",
+                ),
+                // No key server was contacted, usually because none has started.
+                None => (
+                    "GetVpnGroup",
+                    group,
+                    "`kubectl describe pods -l getvpn.dev/role=key-server` shows why a key server does not start",
+                ),
+            };
             FindingRecorder::new(kind, &name, findings).add_error("NoAnswer", &error, remedy);
         }
         Ok(KeyServerQueryResult::Responded {

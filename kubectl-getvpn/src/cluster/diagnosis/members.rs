@@ -1,58 +1,18 @@
 //! Checks each member's status report for missing firewall rules, missing keys and dropped packets.
 
 use crds::member_report::Report;
+use operator_core::group_member::status::REASON_POD_CUT_OFF;
 use serde::Deserialize;
 
-use super::finding::{Finding, FindingRecorder, Severity};
+use super::conditions::CUT_OFF_REMEDY;
+use super::drops;
+use super::finding::{Finding, FindingRecorder};
 use super::snapshot::NamespaceSnapshot;
 use crate::cluster::table::array_items;
 
-/// Pairs of packet drop reason and suggested fix. Only reasons that indicate a problem are listed.
-const REMEDIES_BY_DROP_REASON: &[(&str, &str)] = &[
-    (
-        "outside_time_window",
-        "the pseudotimes of the sender and this member differ, or the network delays packets: see docs/how-to/runbooks/pseudotime-drift.md",
-    ),
-    (
-        "replayed",
-        "packets arrive twice: see docs/how-to/runbooks/replay-drops-high.md",
-    ),
-    (
-        "authentication_failed",
-        "a sender uses another key with a known SPI: compare `kubectl getvpn sa` with the sender's keys",
-    ),
-    (
-        "address_mismatch",
-        "addresses of encrypted packets are translated in transit, often where they leave the pod network: exempt the other members from NAT; see docs/how-to/gateway.md",
-    ),
-    (
-        "volume_exhausted",
-        "the member reached a key's volume limit before the next key arrived: raise `traffic.lifetimeKilobytes`",
-    ),
-    (
-        "counter_exhausted",
-        "the member sent more packets than one key allows: shorten `traffic.lifetimeSeconds` or set `traffic.lifetimeKilobytes`",
-    ),
-];
-
-/// Pairs of packet drop reason and suggested fix, for drops that may be intentional.
-const NOTES_BY_DROP_REASON: &[(&str, &str)] = &[
-    (
-        "network_policy_ingress",
-        "no NetworkPolicy allows this traffic into the pod; if it is needed, add an ingress rule: see docs/how-to/network-policies.md",
-    ),
-    (
-        "network_policy_egress",
-        "no NetworkPolicy allows this traffic out of the pod; if it is needed, add an egress rule: see docs/how-to/network-policies.md",
-    ),
-    (
-        "unknown_spi",
-        "the sender belongs to another group, was evicted, or missed a rekey; pods that call each other need the same group: check with `kubectl getvpn explain`",
-    ),
-];
-
-/// How long a source address is reported after it last sent an unencrypted packet.
-const RECENT_PLAINTEXT_WINDOW_SECONDS: u64 = 600;
+/// How long a member may be without the feed before that is reported. It loses the feed for a few
+/// seconds whenever the operator's leader changes.
+const MAX_FEED_STALE_SECONDS: u64 = 30;
 
 /// Checks all members and returns the reports that could be parsed, each with its pod's name.
 pub(super) fn check<'a>(
@@ -60,9 +20,9 @@ pub(super) fn check<'a>(
     findings: &mut Vec<Finding>,
 ) -> Vec<(&'a str, Report)> {
     for (pod, error) in &snapshot.unreachable_members {
-        let message = format!("the member is running, but querying its status failed: {error}");
+        let message = format!("querying the member's status failed: {error}");
         let remedy = format!(
-            "check `kubectl getvpn logs {pod}`; the query needs permission to `create` pods/exec"
+            "check that the pod's node is up (`kubectl describe pod {pod}`), and then `kubectl getvpn logs {pod}`"
         );
         FindingRecorder::new("Pod", pod, findings).add_warning("SidecarSilent", &message, &remedy);
     }
@@ -78,7 +38,9 @@ pub(super) fn check<'a>(
                 let lists_senders =
                     array_items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
                 check_report(&report, &mut recorder);
-                check_unencrypted_drops(&report, lists_senders, &mut recorder);
+                let later = snapshot.later_reports.get(pod);
+                let later = later.and_then(|json| Report::deserialize(json).ok());
+                drops::check(&report, later.as_ref(), lists_senders, &mut recorder);
                 reports.push((pod.as_str(), report));
             }
             Err(error) => recorder.add_parse_failure("the member's report", &error),
@@ -109,17 +71,19 @@ fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
         let remedy = "see docs/how-to/runbooks/members-unregistered.md";
         recorder.add_error("NotRegistered", &message, remedy);
     }
-    for (severity, remedies) in [
-        (Severity::Warning, REMEDIES_BY_DROP_REASON),
-        (Severity::Note, NOTES_BY_DROP_REASON),
-    ] {
-        for (reason, remedy) in remedies {
-            if let Some(count @ 1..) = report.drops.get(*reason) {
-                let message =
-                    format!("{count} packets were dropped as `{reason}` since the member started");
-                recorder.add(severity, reason, &message, remedy);
-            }
-        }
+    if let Some(cause) = &report.cut_off {
+        let message = format!("the pod is cut off from other members: {cause}");
+        recorder.add_error(REASON_POD_CUT_OFF, &message, CUT_OFF_REMEDY);
+    }
+    if let Some(seconds) = report
+        .feed_stale_seconds
+        .filter(|it| *it > MAX_FEED_STALE_SECONDS)
+    {
+        let message = format!(
+            "the member has received no updates from the operator for {seconds} s, so it may not know of new pods and Service endpoints"
+        );
+        let remedy = "check that the operator is running and that the pod's node can reach it: `kubectl get pods -A -o wide -l app.kubernetes.io/component=operator`";
+        recorder.add_warning("FeedStale", &message, remedy);
     }
     if let Some(count @ 1..) = firewall.unmatched.get("unmatched_outbound") {
         let examples = firewall
@@ -134,48 +98,4 @@ fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
         let remedy = "if NAT is applied before the member, permit the translated addresses; if these packets may stay unencrypted, add a Deny rule";
         recorder.add_warning("UnmatchedSource", &message, remedy);
     }
-}
-
-fn check_unencrypted_drops(
-    report: &Report,
-    lists_senders: bool,
-    recorder: &mut FindingRecorder<'_>,
-) {
-    for (rule, &count) in &report.guard.drops {
-        if !rule.starts_with("clear_") || count == 0 {
-            continue;
-        }
-        let mut message =
-            format!("the firewall dropped {count} unencrypted packets of protected flows");
-        // List the senders of dropped inbound packets. The member does not record senders for other
-        // drops.
-        if rule == "clear_inbound" && lists_senders {
-            let senders = describe_recent_plaintext_senders(report);
-            if senders.is_empty() {
-                continue;
-            }
-            message = format!("{message}, most recently from {}", senders.join(", "));
-        }
-        recorder.add_warning(rule, &message, "see docs/how-to/runbooks/clear-traffic.md");
-    }
-}
-
-/// Formats the sources that sent unencrypted packets in the last
-/// [`RECENT_PLAINTEXT_WINDOW_SECONDS`].
-fn describe_recent_plaintext_senders(report: &Report) -> Vec<String> {
-    report
-        .groups
-        .iter()
-        .flat_map(|group| &group.last_offenders)
-        .filter(|sender| {
-            sender.reason == "clear" && sender.last_seen_seconds <= RECENT_PLAINTEXT_WINDOW_SECONDS
-        })
-        .map(|sender| {
-            let (address, age) = (&sender.source, sender.last_seen_seconds);
-            match &sender.source_name {
-                Some(name) => format!("{name} ({address}) {age} s ago"),
-                None => format!("{address} {age} s ago"),
-            }
-        })
-        .collect()
 }

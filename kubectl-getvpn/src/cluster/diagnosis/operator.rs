@@ -7,6 +7,9 @@ use kube::ResourceExt;
 
 use super::finding::{Finding, Severity};
 
+/// Reason of the finding that the running operators watch only other namespaces.
+pub const REASON_NOT_WATCHED: &str = "NotWatched";
+
 /// Tolerated clock skew between this machine and the cluster.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
 /// The flag and the environment variable that restrict an operator to some namespaces.
@@ -54,7 +57,7 @@ impl OperatorObjects {
                 others.sort_unstable();
                 others.dedup();
                 return error(
-                    "NotWatched",
+                    REASON_NOT_WATCHED,
                     format!("the operator watches only {}", others.join(", ")),
                     "add the namespace to `watchNamespaces` of the chart",
                 );

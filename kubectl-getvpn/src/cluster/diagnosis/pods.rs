@@ -1,11 +1,12 @@
-//! Checks for pods that cannot be scheduled or whose containers cannot start.
+//! Checks for pods that cannot be scheduled, that wait for a volume, or whose containers cannot start.
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
 use super::finding::{Finding, FindingRecorder};
+use super::snapshot::PendingVolume;
 
-pub(super) fn check(pod: &Pod, findings: &mut Vec<Finding>) {
+pub(super) fn check(pod: &Pod, pending_volumes: &[PendingVolume], findings: &mut Vec<Finding>) {
     let Some(status) = &pod.status else {
         return;
     };
@@ -28,19 +29,46 @@ pub(super) fn check(pod: &Pod, findings: &mut Vec<Finding>) {
         if !matches!(reason, "" | "PodInitializing" | "ContainerCreating") {
             let cause = waiting.message.as_deref().unwrap_or_default();
             let message = format!("container {} is waiting: {cause}", container.name);
-            let remedy = format!("`kubectl logs {name} -c {} --previous`", container.name);
+            let remedy = if reason == "CrashLoopBackOff" || container.restart_count > 0 {
+                format!("`kubectl logs {name} -c {} --previous`", container.name)
+            } else {
+                format!("`kubectl describe pod {name}` shows its Events")
+            };
             recorder.add_error(reason, &message, &remedy);
         }
     }
     // Also check the `PodScheduled` condition, because an unscheduled pod has no container
     // statuses.
-    for condition in status.conditions.iter().flatten() {
-        if condition.type_ == "PodScheduled" && condition.status == "False" {
-            recorder.add_error(
-                condition.reason.as_deref().unwrap_or_default(),
-                condition.message.as_deref().unwrap_or_default(),
-                "check node capacity, volumes, taints and affinity",
-            );
-        }
+    let mut conditions = status.conditions.iter().flatten();
+    let unscheduled = conditions.find(|it| it.type_ == "PodScheduled" && it.status == "False");
+    let message = unscheduled.and_then(|it| it.message.as_deref());
+    // A volume may be provisioned only once its pod has a node. So it is not the cause if the
+    // scheduler reports something else.
+    let volume = pending_volumes.iter().find(|it| it.pod == name);
+    let volume = volume.filter(|_| message.is_none_or(|it| it.to_lowercase().contains("volume")));
+    if let Some(volume) = volume {
+        report_pending_volume(volume, findings);
+    } else if let Some(condition) = unscheduled {
+        recorder.add_error(
+            condition.reason.as_deref().unwrap_or_default(),
+            message.unwrap_or_default(),
+            "check node capacity, volumes, taints and affinity",
+        );
     }
+}
+
+fn report_pending_volume(volume: &PendingVolume, findings: &mut Vec<Finding>) {
+    let mut message = format!(
+        "key server `{}` cannot start until this claim has a volume",
+        volume.pod
+    );
+    if let Some(cause) = &volume.cause {
+        message = format!("{message}: {cause}");
+    }
+    let remedy = "check that the claim's StorageClass exists (`kubectl get storageclass`) and that its provisioner is running";
+    FindingRecorder::new("PersistentVolumeClaim", &volume.claim, findings).add_error(
+        "VolumePending",
+        &message,
+        remedy,
+    );
 }

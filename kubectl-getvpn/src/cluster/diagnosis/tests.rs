@@ -4,6 +4,8 @@ use serde_json::json;
 use super::test_support::{parse, report, resource};
 use super::*;
 
+mod faults;
+
 fn group(conditions: &Value) -> Resource {
     resource(
         json!({"kind": "GetVpnGroup", "metadata": {"name": "wan"}, "status": {"conditions": conditions}}),
@@ -170,6 +172,8 @@ fn unencrypted_packets_are_reported_while_their_senders_are_active() {
         findings[0].message.ends_with("from 10.1.0.9 4 s ago"),
         "{findings:?}"
     );
+    assert!(findings[0].is_problem());
+    assert!(!diagnose_with(json!([sender("clear", 300)]))[0].is_problem());
     let mut named = sender("clear", 4);
     named["sourceName"] = json!("pod edge/ingress");
     let message = &diagnose_with(json!([named]))[0].message;

@@ -4,19 +4,21 @@ use std::collections::BTreeMap;
 use std::io::BufWriter;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
+use crds::member_report::Report;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, ResourceExt};
 use operator_core::labels::{ROLE_KEY_SERVER, ROLE_LABEL, ROLE_MEMBER};
 use operator_core::list_utils::sorted_unique;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::ClusterSession;
 use super::logs::build_log_tail_params;
-use crate::cluster::diagnosis::{Finding, NamespaceSnapshot, Resource, diagnose};
+use crate::cluster::diagnosis::{Finding, NamespaceSnapshot, Resource, diagnose, has_drops};
 use crate::cluster::error::{ClusterError, describe_api_error};
 use crate::cluster::support_bundle::{
     OPERATOR_SELECTOR, SupportBundleWriter, getvpn_container_name,
@@ -35,6 +37,9 @@ const FINDING_COLUMNS: &[Column] = &[
 ];
 /// Number of log lines per pod in a support bundle.
 const SUPPORT_BUNDLE_LOG_LINES: i64 = 2000;
+/// Time between the two queries of a member that has dropped packets. A member reads its firewall's
+/// counters every five seconds.
+const DROP_SAMPLE_INTERVAL: Duration = Duration::from_secs(6);
 
 /// Diagnostic snapshots, keyed by namespace.
 type SnapshotsByNamespace = BTreeMap<String, NamespaceSnapshot>;
@@ -86,14 +91,20 @@ impl ClusterSession {
     }
 
     /// Collects a diagnostic snapshot of each selected namespace and of its related namespaces. Two
-    /// namespaces are related if one uses a group that is defined in the other.
+    /// namespaces are related if one uses a group that is defined in the other, or is about to.
     async fn collect_related_snapshots(&self) -> Result<SnapshotsByNamespace, ClusterError> {
         let mut snapshots = self.collect_snapshots().await?;
         let objects = snapshots.values().flat_map(|snapshot| &snapshot.resources);
-        let missing = objects
-            .flat_map(Resource::referenced_namespaces)
-            .filter(|it| !snapshots.contains_key(*it));
-        for namespace in sorted_unique(missing.map(str::to_owned)) {
+        let referenced = objects.clone().flat_map(Resource::referenced_namespaces);
+        let mut related: Vec<String> = referenced.map(str::to_owned).collect();
+        // `protect` creates a namespace's GroupMember only once the group is ready.
+        if !self.connection.all_namespaces && objects.clone().all(|it| it.as_member().is_none()) {
+            related.extend(
+                diagnosis_context::find_namespaces_of_allowing_groups(&self.connection).await,
+            );
+        }
+        related.retain(|it| !snapshots.contains_key(it));
+        for namespace in sorted_unique(related) {
             let session = Self {
                 connection: self.connection.with_namespace(&namespace),
                 output: self.output,
@@ -105,16 +116,31 @@ impl ClusterSession {
                 snapshot => snapshots.extend(snapshot?),
             }
         }
-        let members = snapshots
-            .values_mut()
-            .flat_map(|snapshot| &mut snapshot.members);
-        addresses::resolve_dropped_packet_sources(
-            &self.connection,
-            members.map(|(_, state)| state),
-        )
-        .await;
+        self.collect_later_reports(&mut snapshots).await;
+        let reports = snapshots.values_mut().flat_map(|snapshot| {
+            let first = snapshot.members.iter_mut().map(|(_, report)| report);
+            first.chain(snapshot.later_reports.values_mut())
+        });
+        addresses::resolve_dropped_packet_sources(&self.connection, reports).await;
         diagnosis_context::record_namespace_protect_labels(&self.connection, &mut snapshots).await;
         Ok(snapshots)
+    }
+
+    /// Queries the members that have dropped packets again, to see whether they still do.
+    async fn collect_later_reports(&self, snapshots: &mut SnapshotsByNamespace) {
+        let due = tokio::time::Instant::now() + DROP_SAMPLE_INTERVAL;
+        for (namespace, snapshot) in snapshots {
+            let connection = self.connection.with_namespace(namespace);
+            for (pod, report) in &snapshot.members {
+                if Report::deserialize(report).is_ok_and(|it| has_drops(&it)) {
+                    tokio::time::sleep_until(due).await;
+                    // Ignore an error. The drops in the first report then count as current.
+                    if let Ok(later) = member::fetch_status_report(&connection, pod).await {
+                        snapshot.later_reports.insert(pod.clone(), later);
+                    }
+                }
+            }
+        }
     }
 
     /// Collects a diagnostic snapshot of each selected namespace.
@@ -134,13 +160,17 @@ impl ClusterSession {
             let snapshot = snapshots.entry(namespace(&row["namespace"]));
             snapshot.or_default().key_servers.push(row);
         }
+        let unready_nodes = diagnosis_context::list_unready_nodes(connection).await?;
         let selector = format!("{ROLE_LABEL} in ({ROLE_KEY_SERVER}, {ROLE_MEMBER})");
         for pod in connection.list::<Pod>(Some(&selector), "list pods").await? {
             let (name, pod_namespace) = (pod.name_any(), pod.namespace().unwrap_or_default());
             let snapshot = snapshots.entry(pod_namespace.clone()).or_default();
-            // Query only running members. A stopped member is diagnosed from its container status
-            // instead.
-            if member::has_running_member(&pod) {
+            let node = pod.spec.as_ref().and_then(|it| it.node_name.as_ref());
+            // Query only running members on ready nodes. A stopped member is diagnosed from its
+            // container status instead, and a query to a dead node only times out.
+            if let Some(node) = node.filter(|it| unready_nodes.contains(*it)) {
+                snapshot.unready_nodes.insert(node.clone());
+            } else if member::has_running_member(&pod) {
                 match member::fetch_status_report(&connection.with_namespace(&pod_namespace), &name)
                     .await
                 {
@@ -218,7 +248,8 @@ impl ClusterSession {
         operator_namespace: Option<&str>,
     ) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
-        let facts = self.collect_snapshots().await?;
+        let mut facts = self.collect_snapshots().await?;
+        self.collect_later_reports(&mut facts).await;
         let findings = diagnose_all_namespaces(&facts);
         let events = connection.list::<Event>(None, "list Events").await?;
         let operator = self.list_operator_pods(operator_namespace).await;

@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use kube::api::ListParams;
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels::RETRY_REQUESTED_AT_ANNOTATION;
-use operator_core::migration::{networks, pods};
+use operator_core::migration::{is_released, networks, pods};
 use runtime::clock;
 use serde_json::{Value, json};
 
@@ -62,6 +62,9 @@ impl ClusterSession {
         for (member, status) in members.iter().filter_map(|it| Some((it, it.migration()?))) {
             let mut row = self.build_migration_row(member, status, retry).await?;
             row["goal"] = json!(pods::target_step(&group, member));
+            if is_released(member) {
+                row["state"] = json!("Released");
+            }
             row["wave"] = json!(spec.wave(&member.namespace().unwrap_or_default()));
             rows.push(row);
         }

@@ -1,7 +1,9 @@
 //! The `protect` and `unprotect` commands, which turn encryption on and off for whole namespaces.
 //! Both are safe to rerun after a failure or a timeout.
 
+mod nodes;
 mod progress;
+mod release;
 mod summary;
 mod undo;
 mod workloads;
@@ -28,8 +30,9 @@ use crate::cluster::error::ClusterError;
 use crate::cluster::protect_preflight;
 use crate::cluster::table::render_structured;
 use crate::command::{CommandError, exit_code_for_checks};
+use nodes::UnreadyNodes;
 use progress::{
-    check_all_pods_registered, check_condition, fetch_current_status, wait_for_migrations,
+    Goal, check_all_pods_registered, check_condition, fetch_current_status, wait_for_migrations,
     wait_until,
 };
 use workloads::{remove_temporary_opt_outs, restart_workloads};
@@ -44,6 +47,14 @@ impl ClusterSession {
             dry_run,
         } = arguments;
         let connection = &self.connection;
+        for name in &targets.namespaces {
+            let namespace = protect_preflight::get_namespace(connection, name).await?;
+            if labels::is_released(&namespace.metadata) {
+                return Err(CommandError::usage_error(format!(
+                    "namespace `{name}` was released by `unprotect --now`; run `kubectl getvpn unprotect namespace {name}` to finish that first.\nNothing was changed."
+                )));
+            }
+        }
         let mut plan = protect_preflight::resolve_protect_settings(
             connection,
             &targets.namespaces,
@@ -150,15 +161,17 @@ impl ClusterSession {
             }
             restart_workloads(&namespaced, |pod| !runs_member(pod)).await?;
         }
-        let mut done = true;
+        let (mut done, mut nodes) = (true, UnreadyNodes::default());
         for namespace in &namespaces {
             let namespaced = connection.with_namespace(namespace);
             done &= wait_until(&format!("pods of {namespace}"), deadline, async || {
-                check_all_pods_registered(&namespaced, plan.placement).await
+                nodes.refresh(connection).await?;
+                Ok(check_all_pods_registered(&namespaced, plan.placement, &nodes).await?)
             })
             .await?;
         }
-        done = done && wait_for_migrations(connection, &namespaces, deadline).await?;
+        done =
+            done && wait_for_migrations(connection, &namespaces, Goal::Encrypted, deadline).await?;
         done = done && summary::print_summary(connection, &plan.group, &namespaces).await?;
         Ok(exit_code_for_checks(done))
     }

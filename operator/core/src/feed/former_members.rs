@@ -33,10 +33,7 @@ pub struct AddressOwner {
 impl AddressOwner {
     /// Returns `None` if the pod has no address of its own, or may have released it.
     pub fn from_pod(pod: &Pod) -> Option<Self> {
-        let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
-        let has_stopped =
-            conditions.any(|it| it.type_ == SANDBOX_CONDITION && it.status == "False");
-        if has_stopped || !is_active_and_has_ip(pod) || uses_host_network(pod) {
+        if has_lost_sandbox(pod) || !is_active_and_has_ip(pod) || uses_host_network(pod) {
             return None;
         }
         Some(Self {
@@ -47,6 +44,13 @@ impl AddressOwner {
             has_opted_out: labels::has_opted_out(&pod.metadata),
         })
     }
+}
+
+/// Returns whether the kubelet reports that the pod's network does not exist. The pod's status may
+/// still show an earlier address.
+pub fn has_lost_sandbox(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+    conditions.any(|it| it.type_ == SANDBOX_CONDITION && it.status == "False")
 }
 
 pub(super) fn last_start_time(pod: &Pod) -> i64 {

@@ -3,6 +3,7 @@
 //! Members must learn a new pod's addresses to encrypt traffic to it. The new pod therefore waits
 //! until they have acknowledged the update. The operator then lets it start ("admits" it).
 
+mod contact;
 mod member_pods;
 mod reports;
 
@@ -20,6 +21,7 @@ use crds::v1alpha1::MigrationStep;
 
 use super::ClusterState;
 use super::former_members::FormerMembers;
+use contact::Contact;
 pub use reports::PodState;
 
 /// Maximum time to wait for existing members to acknowledge a new pod's addresses. After the
@@ -54,6 +56,8 @@ pub struct MembershipTopic {
     group: String,
     publisher: Publisher,
     streams: BTreeMap<u64, Subscriber>,
+    /// The times of each stream's acknowledgements, by stream ID.
+    contacts: HashMap<u64, Contact>,
     /// The group's member pods, by UID.
     pods: HashMap<String, MemberPodEntry>,
     /// The group's member pods, by namespace.
@@ -82,8 +86,10 @@ pub struct MembershipTopic {
 struct MemberPodEntry {
     namespace: String,
     name: String,
+    node: String,
     is_terminating: bool,
     is_withdrawn: bool,
+    is_released: bool,
     /// Time at which the pod's opt-out was published.
     leaving_since: Option<Instant>,
     started_at: i64,
@@ -101,6 +107,9 @@ struct MemberPodEntry {
     /// Sequence number of the last membership update that the pod acknowledged on an earlier
     /// connection.
     applied: u64,
+    /// The contact on the pod's last stream. It is the time of the join while the pod has a stream,
+    /// and the time at which the pod was first listed if it never had one.
+    contact: Option<Contact>,
 }
 
 #[derive(Debug)]
@@ -121,6 +130,7 @@ impl MembershipTopic {
             group,
             publisher: Publisher::default(),
             streams: BTreeMap::new(),
+            contacts: HashMap::new(),
             pods: HashMap::new(),
             namespaces: BTreeMap::new(),
             former_members: FormerMembers::new(elected + POD_START_DELAY_AFTER_ELECTION),
@@ -159,8 +169,9 @@ impl MembershipTopic {
     fn remove_streams(&mut self, matches: impl Fn(u64, &Subscriber) -> bool) {
         for (id, _) in self.streams.extract_if(.., |id, it| matches(*id, it)) {
             for entry in self.pods.values_mut().filter(|it| it.stream == Some(id)) {
-                entry.detach_stream(&self.publisher);
+                entry.detach_stream(&self.publisher, &self.contacts);
             }
+            self.contacts.remove(&id);
             self.joins.retain(|(stream, _), _| *stream != id);
             self.reports.remove(&id);
             self.publisher.unsubscribe(id);
@@ -170,7 +181,11 @@ impl MembershipTopic {
     /// Handles a subscriber's request. Returns whether the caller must call [`Self::publish`].
     pub fn handle_request(&mut self, id: u64, request: Request, now: Instant) -> bool {
         match (request, self.streams.get(&id)) {
-            (Request::Ack, _) => self.publisher.ack(id),
+            (Request::Ack, Some(_)) => {
+                self.publisher.ack(id);
+                let contact = self.contacts.entry(id).or_insert(Contact::new(now));
+                contact.record_ack(now);
+            }
             (Request::Join(join), Some(Subscriber::Sidecar { uid, .. })) => {
                 let join = JoinRequest {
                     addresses: Vec::new(),
@@ -187,7 +202,7 @@ impl MembershipTopic {
             }
             (Request::Leave(uid), _) => {
                 if let Some(entry) = self.pods.get_mut(&uid).filter(|it| it.stream == Some(id)) {
-                    entry.detach_stream(&self.publisher);
+                    entry.detach_stream(&self.publisher, &self.contacts);
                 }
                 self.reports.get_mut(&id).and_then(|it| it.remove(&uid));
                 self.joins.remove(&(id, uid));
@@ -196,7 +211,7 @@ impl MembershipTopic {
                 self.handle_report(id, uid.clone(), report, now)
             }
             (Request::Report(report), _) => self.handle_report(id, report.pod.clone(), report, now),
-            (Request::Join(_), _) => {}
+            (Request::Ack | Request::Join(_) | Request::Watch(_), _) => {}
         }
         false
     }
@@ -237,9 +252,10 @@ impl MembershipTopic {
             items.steps = self.migration_steps_by_address();
         }
         let line = match self.publisher.published_state() {
-            None => Some(self.publisher.publish_snapshot(
-                Update::diff_with_ports(&FeedState::default(), &items, ports).add,
-            )),
+            None => Some(self.publisher.publish_snapshot(FeedState {
+                serves_configuration: true,
+                ..Update::diff_with_ports(&FeedState::default(), &items, ports).add
+            })),
             Some(old) => {
                 let update = Some(Update::diff_with_ports(old, &items, ports));
                 update
@@ -365,7 +381,13 @@ impl MemberPodEntry {
         self.applied.max(current.unwrap_or(0))
     }
 
-    fn detach_stream(&mut self, publisher: &Publisher) {
+    fn last_contact(&self, contacts: &HashMap<u64, Contact>) -> Option<Contact> {
+        let (own, stream) = (self.contact?, self.stream.and_then(|id| contacts.get(&id)));
+        Some(stream.map_or(own, |it| it.since(own.last)))
+    }
+
+    fn detach_stream(&mut self, publisher: &Publisher, contacts: &HashMap<u64, Contact>) {
+        self.contact = self.last_contact(contacts);
         (self.applied, self.stream) = (self.last_applied_sequence(publisher), None);
     }
 }

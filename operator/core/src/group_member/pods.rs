@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use crds::node_member::{ANNOTATION, WAIT_CONTAINER};
+use crds::node_member::{ANNOTATION, PodName, WAIT_CONTAINER};
 use crds::pod::{CONTAINER, NO_TUN_DEVICE};
 use crds::v1alpha1::GroupMember;
-use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::labels;
@@ -16,6 +16,8 @@ const STARTUP_GRACE_SECONDS: i64 = 60;
 
 /// Status reason: the agent on a pod's node is down. Reported for both the pod and its GroupMember.
 pub const REASON_NODE_AGENT_UNAVAILABLE: &str = "NodeAgentUnavailable";
+/// Status reason: a pod's node is not ready.
+pub const REASON_NODE_NOT_READY: &str = "NodeNotReady";
 
 /// The state of a member pod. Either a sidecar or the node agent encrypts the pod's traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,6 +164,12 @@ pub fn owning_workload(pod: &Pod) -> Option<(&str, &str)> {
 pub fn is_ready(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
     conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+}
+
+/// Returns whether the node's `Ready` condition is false or unknown.
+pub fn is_node_unready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
+    conditions.any(|it| it.type_ == "Ready" && it.status != "True")
 }
 
 /// Returns the pod's IP addresses, with the primary address first.
@@ -314,12 +322,17 @@ impl MemberPod {
         })
     }
 
+    pub fn pod_name(&self, namespace: &str) -> PodName {
+        PodName {
+            namespace: namespace.to_owned(),
+            name: self.name.clone(),
+            uid: self.uid.clone(),
+        }
+    }
+
     /// Returns whether the pod is ready (has keys) and is registered with a key server.
     ///
     /// `listed` is whether the key servers list the pod as a member, or `None` if that is unknown.
-    ///
-    /// The pod's own status reports are ignored. Each report may go to any operator replica, so
-    /// this replica may not have the latest one.
     pub fn is_registered(&self, listed: Option<bool>) -> bool {
         self.ready && listed.unwrap_or(true)
     }
@@ -328,6 +341,12 @@ impl MemberPod {
     pub fn mark_agent_unavailable(&mut self) {
         self.ready = false;
         self.waiting_reason = Some(REASON_NODE_AGENT_UNAVAILABLE.to_owned());
+    }
+
+    /// Marks the pod as not ready because its node is not, so that its status may be stale.
+    pub fn mark_node_unready(&mut self) {
+        self.ready = false;
+        self.waiting_reason = Some(REASON_NODE_NOT_READY.to_owned());
     }
 
     /// Returns whether the pod is within its startup grace period. Such a pod is not yet expected

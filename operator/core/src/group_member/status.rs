@@ -10,7 +10,7 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::pods::{MemberPod, REASON_NODE_AGENT_UNAVAILABLE};
+use super::pods::{MemberPod, REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY};
 use super::policy_coverage::{REASON_ADDRESS_WITHOUT_PERMIT_RULE, REASON_NO_PERMIT_RULE};
 use super::selector::CONDITION_NO_MATCHING_PODS;
 use super::warnings::collect_member_warnings;
@@ -43,6 +43,8 @@ pub(super) const REASON_NO_SIDECAR: &str = "NoSidecar";
 const REASON_NO_PODS: &str = "NoPods";
 /// Reason used in [`CONDITION_REGISTERED`] when all unregistered pods are still starting.
 pub const REASON_PODS_STARTING: &str = "PodsStarting";
+/// Status reason: a pod's own routes or firewall cut it off from other members.
+pub const REASON_POD_CUT_OFF: &str = "PodCutOff";
 /// Reason in a member's status report: the key server authenticated the member but denied access to
 /// the group.
 const REASON_NOT_AUTHORIZED: &str = "NotAuthorized";
@@ -94,6 +96,8 @@ struct PodHealth<'a> {
     fail_closed_active: bool,
     /// Whether the pod sends plaintext where the group policy requires encryption.
     exposed: bool,
+    /// The cause, if the pod's own routes or firewall cut it off from other members.
+    cut_off: Option<&'a str>,
     /// The reason why the pod is unhealthy, or `None` if it is healthy.
     reason: Option<String>,
 }
@@ -157,7 +161,7 @@ fn pod_addresses_for_status(pods: &[MemberPod]) -> Vec<String> {
     first.map(|(_, address)| address.to_string()).collect()
 }
 
-fn evaluate_pod_health<'a>(inputs: &MemberStatusInputs<'_>, pod: &'a MemberPod) -> PodHealth<'a> {
+fn evaluate_pod_health<'a>(inputs: &MemberStatusInputs<'a>, pod: &'a MemberPod) -> PodHealth<'a> {
     let namespace = inputs.member.metadata.namespace.as_deref();
     let identity =
         crds::pod::identity(&pod.name, namespace.unwrap_or_default()).to_ascii_lowercase();
@@ -167,14 +171,22 @@ fn evaluate_pod_health<'a>(inputs: &MemberStatusInputs<'_>, pod: &'a MemberPod) 
         groups.find(|group| Some(group.group_id) == inputs.group_id())
     });
     let row = inputs.registered.and_then(|rows| rows.get(&identity));
-    let registered =
-        inputs.group.is_some() && pod.is_registered(inputs.registered.map(|_| row.is_some()));
+    let cut_off = report.and_then(|report| report.cut_off.as_deref());
+    let registered = inputs.group.is_some()
+        && pod.is_registered(inputs.registered.map(|_| row.is_some()))
+        && cut_off.is_none();
     let fail_closed = inputs.member.spec.failure_mode == FailureMode::FailClosed;
     let reason = (!registered).then(|| {
         let reported = group_report
             .map(|group| group.reason.clone())
             .filter(|reason| !reason.is_empty());
-        reported
+        // The last report of a pod is out of date once its node or its agent is down.
+        let is_node_problem = |reason: &String| {
+            [REASON_NODE_NOT_READY, REASON_NODE_AGENT_UNAVAILABLE].contains(&reason.as_str())
+        };
+        (pod.waiting_reason.clone().filter(is_node_problem))
+            .or_else(|| cut_off.map(|_| REASON_POD_CUT_OFF.to_owned()))
+            .or(reported)
             .or_else(|| pod.waiting_reason.clone())
             .unwrap_or_else(|| {
                 if pod.sidecar_image.is_none() && !pod.on_node {
@@ -196,6 +208,7 @@ fn evaluate_pod_health<'a>(inputs: &MemberStatusInputs<'_>, pod: &'a MemberPod) 
         fail_closed_active: !registered
             && report.map_or(fail_closed, |report| report.fail_closed_active),
         exposed: !registered && group_report.is_some_and(|group| group.exposed),
+        cut_off,
         reason: reason.or_else(|| stale.then(|| "StalePolicy".to_owned())),
     }
 }
@@ -333,18 +346,8 @@ fn build_injected_pods_registered_condition(
             "every pod is registered",
         );
     }
-    let without_agent = unregistered.iter().map(|health| health.pod);
-    let without_agent = without_agent
-        .filter(|pod| pod.waiting_reason.as_deref() == Some(REASON_NODE_AGENT_UNAVAILABLE));
-    if let Some(names) = join_truncated(without_agent.map(describe_pod)) {
-        let message =
-            format!("the node agent is not running, so these pods drop protected traffic: {names}");
-        return ConditionUpdate::new(
-            CONDITION_REGISTERED,
-            false,
-            REASON_NODE_AGENT_UNAVAILABLE,
-            message,
-        );
+    if let Some(condition) = build_unreachable_pods_condition(&unregistered) {
+        return condition;
     }
     let unauthorized = unregistered
         .iter()
@@ -375,6 +378,45 @@ fn build_injected_pods_registered_condition(
         message += &format!("; protected traffic is sent unencrypted by {exposed} of them");
     }
     ConditionUpdate::new(CONDITION_REGISTERED, false, reason, message)
+}
+
+/// Builds the `Registered` condition if pods cannot exchange protected traffic although the key
+/// servers are not at fault. The message lists all causes, and the reason is that of the first.
+fn build_unreachable_pods_condition(pods: &[&PodHealth<'_>]) -> Option<ConditionUpdate> {
+    let describe = |health: &&PodHealth<'_>| match health.cut_off {
+        Some(cause) => format!("{} ({cause})", describe_pod(health.pod)),
+        None => describe_pod(health.pod),
+    };
+    let causes = [
+        (
+            REASON_NODE_NOT_READY,
+            "the node is not ready, so these pods may be down",
+        ),
+        (
+            REASON_NODE_AGENT_UNAVAILABLE,
+            "the node agent is not running, so these pods drop protected traffic",
+        ),
+        (
+            REASON_POD_CUT_OFF,
+            "their own routes or firewall cut these pods off from other members",
+        ),
+    ];
+    let found = causes.into_iter().filter_map(|(reason, text)| {
+        let affected = pods
+            .iter()
+            .filter(|it| it.reason.as_deref() == Some(reason));
+        Some((
+            reason,
+            format!("{text}: {}", join_truncated(affected.map(describe))?),
+        ))
+    });
+    let (reasons, messages): (Vec<_>, Vec<_>) = found.unzip();
+    Some(ConditionUpdate::new(
+        CONDITION_REGISTERED,
+        false,
+        reasons.first()?,
+        messages.join("; "),
+    ))
 }
 
 /// Returns whether the previous status reported all pods as registered.

@@ -29,11 +29,13 @@ spec:
       ('getvpn.dev/inject' in object.metadata.labels && object.metadata.labels['getvpn.dev/inject'] == 'disabled')
       || ('getvpn.dev/role' in object.metadata.labels && object.metadata.labels['getvpn.dev/role'] == 'key-server'))))
   validations:
-  # A member pod needs a sidecar, unless a node agent runs its member and the pod is restricted to nodes with an agent.
+  # A member pod needs a sidecar, unless a node agent runs its member. The pod must then wait for that member, or be
+  # restricted to nodes with an agent.
   - expression: >-
       (has(object.spec.initContainers) && object.spec.initContainers.exists(container, container.name == 'getvpn'))
       || (has(object.metadata.annotations) && 'getvpn.dev/node-member' in object.metadata.annotations
-      && has(object.spec.nodeSelector) && 'getvpn.dev/node-agent' in object.spec.nodeSelector)
+      && ((has(object.spec.initContainers) && object.spec.initContainers.exists(container, container.name == 'getvpn-wait'))
+      || (has(object.spec.nodeSelector) && 'getvpn.dev/node-agent' in object.spec.nodeSelector)))
     message: "the pod says it is a getvpn member and has no sidecar `getvpn` in `initContainers`: if the webhook `getvpn-injection` was not asked, create the pod again; if another webhook removed the sidecar, let getvpn's run last"
     reason: Forbidden
   - expression: >-
@@ -106,7 +108,8 @@ spec:
   - name: has-no-member-on-its-node
     expression: >-
       !(has(object.metadata.annotations) && 'getvpn.dev/node-member' in object.metadata.annotations
-      && has(object.spec.nodeSelector) && 'getvpn.dev/node-agent' in object.spec.nodeSelector)
+      && ((has(object.spec.initContainers) && object.spec.initContainers.exists(container, container.name == 'getvpn-wait'))
+      || (has(object.spec.nodeSelector) && 'getvpn.dev/node-agent' in object.spec.nodeSelector)))
   variables:
   - name: labels
     expression: "has(object.metadata.labels) ? object.metadata.labels : {}"

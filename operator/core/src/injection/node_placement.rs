@@ -1,11 +1,9 @@
 //! Patches pods that use the node agent instead of a sidecar (`placement: Node`).
 //!
 //! The node agent reads the pod's labels and one annotation. This metadata can change while the pod
-//! runs. A new pod also gets a node selector, a readiness gate and an init container.
+//! runs. A new pod also gets the agents' node selector, a readiness gate and an init container.
 
-use crds::node_member::{
-    ANNOTATION, NODE_LABEL, READINESS_GATE, READY, WAIT_CONTAINER, WAIT_VARIABLE,
-};
+use crds::node_member::{ANNOTATION, READINESS_GATE, WAIT_CONTAINER, WAIT_VARIABLE};
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
@@ -129,12 +127,15 @@ pub(super) fn build_patch(
     template: &InjectionTemplate,
 ) -> Vec<PatchOperation> {
     let [labels, annotations] = build_labels_and_annotations(members, &template.version);
-    let node_selector = [(NODE_LABEL.to_owned(), READY.to_owned())];
+    // Require only labels that a node has from its creation, so that autoscalers can add nodes for
+    // the pod. If the pod's own selector conflicts, keep it: the init container then holds the pod.
+    let mut node_selector = template.node_selector.clone();
+    node_selector.retain(|key, _| pod["spec"]["nodeSelector"].get(key).is_none());
     let mut patch = patch::move_init_container_to_front(pod, WAIT_CONTAINER);
     for (pointer, entries) in [
         ("/metadata/labels", labels),
         ("/metadata/annotations", annotations),
-        ("/spec/nodeSelector", node_selector.to_vec()),
+        ("/spec/nodeSelector", node_selector.into_iter().collect()),
     ] {
         let existing = pod.pointer(pointer);
         let missing = entries

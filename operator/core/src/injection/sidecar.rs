@@ -47,6 +47,8 @@ pub struct InjectionTemplate {
     /// Whether node agents are installed. Pods with `placement: Node` use a node agent instead of a
     /// sidecar.
     pub node_agents: bool,
+    /// The node selector of the agents, which pods with `placement: Node` inherit.
+    pub node_selector: crate::labels::Labels,
     /// The operator's pinned TLS server name and CAs. If `None`, each member reads them from a
     /// ConfigMap in the member's namespace.
     pub operator: Option<OperatorIdentity>,

@@ -30,6 +30,9 @@ pub struct KeyServerDefaults {
     /// The operator's namespace. Pods in this namespace are allowed to reach the key servers' admin
     /// API.
     pub operator_namespace: String,
+    /// Default priority class of the key servers in the operator's namespace. Other namespaces do
+    /// not get it, so that tenants cannot preempt each other's pods.
+    pub priority_class: Option<String>,
     /// The trace collector, if tracing is enabled.
     pub traces: Option<TraceCollector>,
 }
@@ -74,6 +77,8 @@ pub struct KeyServerInputs {
     pub certificate_lifetime_seconds: u64,
     /// Number of seconds before expiry at which a certificate is renewed.
     pub renew_before_seconds: u64,
+    /// Priority class of the pods: the group's own, or else the operator's default.
+    pub priority_class: Option<String>,
     /// The operator's own namespace.
     pub operator_namespace: String,
     /// The trace collector, if tracing is enabled.
@@ -131,8 +136,11 @@ impl KeyServerInputs {
         let by_certificate = all.iter().filter(|group| uses_certificates(group));
         let trusted_groups =
             sorted_unique(by_certificate.map(|group| name_or_empty(&group.metadata)));
+        let namespace = owner.metadata.namespace.clone().unwrap_or_default();
+        let default_class =
+            (defaults.priority_class.clone()).filter(|_| namespace == defaults.operator_namespace);
         Ok(Self {
-            namespace: owner.metadata.namespace.clone().unwrap_or_default(),
+            namespace,
             group: name_or_empty(&owner.metadata),
             uid: owner.metadata.uid.clone().unwrap_or_default(),
             replicas: in_range(
@@ -162,6 +170,7 @@ impl KeyServerInputs {
             trusted_groups,
             certificate_lifetime_seconds: seconds(source.duration_seconds),
             renew_before_seconds: seconds(source.renew_before_seconds),
+            priority_class: key_servers.priority_class_name.clone().or(default_class),
             key_servers,
             operator_namespace: defaults.operator_namespace.clone(),
             traces: defaults.traces.clone(),

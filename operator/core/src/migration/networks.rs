@@ -9,6 +9,7 @@ use crds::v1alpha1::{Direction, GetVpnGroup, GroupMember, MigrationStatus, Migra
 
 use super::{
     MigrationBlockers, MigrationPlanner, REASON_MIGRATING, format_problem_and_affected_objects,
+    is_released,
 };
 use crate::conditions::{
     CONDITION_MIGRATED, CONDITION_READY, ConditionStatus, ConditionUpdate, find_condition,
@@ -124,7 +125,7 @@ impl GroupMigrationInputs<'_> {
         };
         let not_ready =
             describe_matching_members("GroupMembers are not registered", self.members, |it| {
-                !is_registered(it)
+                !is_registered(it) && !is_released(it)
             })
             .or_else(|| {
                 (registered.len() < 2).then(|| "fewer than two members are registered".to_owned())

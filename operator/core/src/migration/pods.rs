@@ -1,6 +1,9 @@
 //! Migrates a GroupMember's pods between plaintext and encryption. Applies to groups that encrypt
 //! with a `between: Members` rule.
 
+mod release;
+mod silence;
+
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,7 +16,9 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{MigrationBlockers, MigrationPlanner, format_problem_and_affected_objects, networks};
+use super::{
+    MigrationBlockers, MigrationPlanner, format_problem_and_affected_objects, is_released, networks,
+};
 use crate::feed::PodState;
 use crate::group_member::pods::{is_active_and_has_ip, is_finished_or_terminating};
 use crate::list_utils::sorted_unique;
@@ -80,6 +85,8 @@ pub struct MemberMigrationInputs<'a> {
     pub not_joined: &'a [String],
     /// All pods of the group.
     pub roster: &'a [PodState<'a>],
+    /// Names of the nodes that are not ready.
+    pub unready_nodes: &'a BTreeSet<String>,
 }
 
 impl MemberMigrationInputs<'_> {
@@ -94,7 +101,13 @@ impl MemberMigrationInputs<'_> {
                 self.controller.now.0.as_second() - it.0.as_second() < NEW_POD_MAX_AGE_SECONDS
             })
         };
-        let running = self.pods.iter().filter(|it| is_active_and_has_ip(it));
+        let states: HashMap<_, _> = self.roster.iter().map(|it| (it.uid, it)).collect();
+        let find_state = |pod: &Pod| states.get(pod.metadata.uid.as_deref()?).copied();
+        let running = self.pods.iter().filter(|pod| {
+            let is_skipped = find_state(pod)
+                .map_or_else(|| self.is_on_unready_node(pod), |it| self.is_skipped(it));
+            is_active_and_has_ip(pod) && !is_skipped
+        });
         let skips_new = is_overdue && !running.clone().all(|it| is_new(it));
         let running = running.filter(|it| !(skips_new && is_new(it)));
         let uids: BTreeSet<&str> = running
@@ -119,6 +132,13 @@ impl MemberMigrationInputs<'_> {
         let probe_blocker = || {
             describe_pairs(probes_lost, |it| {
                 matches!(it, MigrationProblem::Unanswered(2..))
+            })
+            .or_else(|| {
+                let silent = own_pods.iter().filter(|it| it.is_silent());
+                format_problem_and_affected_objects(
+                    "members do not respond",
+                    silent.map(|it| self.display_name(it)),
+                )
             })
             .or_else(|| {
                 self.describe_pods_without_matching_report(
@@ -169,7 +189,13 @@ impl MemberMigrationInputs<'_> {
             failure: describe_pairs(probes_lost, |it| {
                 matches!(it, MigrationProblem::Unanswered(PROBE_TIMEOUT_SECONDS..))
             })
-            .or_else(|| self.describe_newly_unready_pods()),
+            .or_else(|| {
+                // The pods of a dead node become unready whether or not they encrypt.
+                self.describe_newly_unready_pods(self.pods.iter().copied().filter(|pod| {
+                    !self.is_on_unready_node(pod)
+                        && !find_state(pod).is_some_and(PodState::is_silent)
+                }))
+            }),
         }
     }
 
@@ -182,11 +208,15 @@ impl MemberMigrationInputs<'_> {
     }
 
     /// Formats a pod for a status message. Pods of other namespaces are shown by address, so that
-    /// their names do not leak.
+    /// their names do not leak. A silent member is shown with its node.
     fn display_name(&self, pod: &PodState<'_>) -> String {
-        match pod.addresses.first() {
+        let name = match pod.addresses.first() {
             Some(address) if pod.namespace != self.namespace() => format!("`{address}`"),
             _ => format!("`{}`", pod.name),
+        };
+        match pod.is_silent() {
+            true => format!("{name} (no contact with node `{}`)", pod.node),
+            false => name,
         }
     }
 
@@ -227,7 +257,10 @@ impl MemberMigrationInputs<'_> {
         // step. Skip pods that joined later, because their initial state already included the step.
         let sequence = own_pods.iter().map(|it| it.step_since).max()?;
         let lagging = self.roster.iter().filter(|it| {
-            it.addresses_since <= sequence && it.applied < sequence && !it.is_terminating
+            it.addresses_since <= sequence
+                && it.applied < sequence
+                && !it.is_terminating
+                && !self.is_skipped(it)
         });
         format_problem_and_affected_objects(description, lagging.map(|it| self.display_name(it)))
     }
@@ -237,7 +270,8 @@ impl MemberMigrationInputs<'_> {
     fn members_migrating_to_encryption(
         &self,
     ) -> impl Iterator<Item = (&str, usize, &MigrationStatus)> {
-        self.members.iter().filter_map(|member| {
+        let members = self.members.iter().filter(|it| !is_released(it));
+        members.filter_map(|member| {
             let status = member
                 .migration()
                 .filter(|it| it.step < target_step(self.group, member).min(Bidirectional))?;
@@ -276,14 +310,14 @@ impl MemberMigrationInputs<'_> {
             let encrypts = own_pods.contains(it.uid)
                 || it.step > InboundOnly
                 || concurrent.contains(it.namespace);
-            encrypts && !it.is_terminating && it.report.is_some()
+            encrypts && !it.is_terminating && it.report.is_some() && !self.is_skipped(it)
         });
         let by_address: HashMap<&IpAddr, _> = relevant
             .clone()
             .flat_map(|pod| pod.addresses.iter().map(move |it| (it, pod)))
             .collect();
         let mut found = Vec::new();
-        for pod in relevant {
+        for pod in relevant.filter(|it| !it.is_silent()) {
             for (address, problem) in pod.report.iter().flat_map(|(it, _)| &it.problems) {
                 let Some(peer) = by_address.get(address) else {
                     continue;
@@ -306,15 +340,18 @@ impl MemberMigrationInputs<'_> {
                     }
                     _ => continue,
                 };
-                found.push((pair, *problem));
+                found.push((pair, silence::discount_silence(*problem, peer)));
             }
         }
         sorted_unique(found)
     }
 
-    fn describe_newly_unready_pods(&self) -> Option<String> {
+    fn describe_newly_unready_pods<'p>(
+        &self,
+        pods: impl Iterator<Item = &'p Pod>,
+    ) -> Option<String> {
         let since = Some(&self.status.since_time);
-        let lost = self.pods.iter().filter(|pod| {
+        let lost = pods.filter(|pod| {
             let Some(status) = pod
                 .status
                 .as_ref()

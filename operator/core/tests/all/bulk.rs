@@ -104,6 +104,7 @@ fn default_priorities_descend_from_100_in_steps_of_5() {
         image_pull_secrets: Vec::new(),
         platform_assigns_ids: false,
         operator_namespace: "getvpn-system".to_owned(),
+        priority_class: None,
         traces: None,
     };
     let priorities = |key_servers: &str| {

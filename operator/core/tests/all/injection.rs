@@ -28,6 +28,7 @@ pub(crate) fn template() -> InjectionTemplate {
         resources: Resources::default(),
         traces: None,
         node_agents: true,
+        node_selector: Default::default(),
         operator: None,
     }
 }

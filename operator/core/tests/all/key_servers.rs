@@ -25,19 +25,24 @@ fn inputs(
     image_pull_secrets: &[&str],
 ) -> KeyServerInputs {
     let objects = load(&group("voice", 7, extra_spec));
+    let defaults = defaults(collector, image_pull_secrets);
+    KeyServerInputs::new(&objects.groups[0], &[], &defaults).expect("valid inputs")
+}
+
+fn defaults(collector: Option<&str>, image_pull_secrets: &[&str]) -> KeyServerDefaults {
     let names = image_pull_secrets.iter();
-    let defaults = KeyServerDefaults {
+    KeyServerDefaults {
         image: "keyserver".to_owned(),
         image_pull_policy: "IfNotPresent".to_owned(),
         platform_assigns_ids: false,
         image_pull_secrets: names.map(|name| (*name).to_owned()).collect(),
         operator_namespace: "getvpn-system".to_owned(),
+        priority_class: None,
         traces: collector.map(|endpoint| TraceCollector {
             endpoint: endpoint.to_owned(),
             ca_config_map: Some("trusted".to_owned()).filter(|_| endpoint.starts_with("https")),
         }),
-    };
-    KeyServerInputs::new(&objects.groups[0], &[], &defaults).expect("valid inputs")
+    }
 }
 
 fn pod(inputs: &KeyServerInputs) -> PodSpec {
@@ -416,4 +421,28 @@ fn restricts_images_secrets_and_external_ca_members() {
     assert_eq!(image(&["registry.example"]), 1);
     assert_eq!(image(&["registry.example/anything"]), 0);
     assert_eq!(image(&["*"]), 0);
+}
+
+#[test]
+fn default_priority_applies_only_in_the_operators_namespace_and_replaces_no_pod() {
+    let build = |namespace: &str, own: Option<&str>, default: Option<&str>| {
+        let mut group = load(&group("voice", 7, "")).groups.remove(0);
+        group.metadata.namespace = Some(namespace.to_owned());
+        let key_servers = group.spec.key_servers.as_mut().expect("key servers");
+        key_servers.priority_class_name = own.map(str::to_owned);
+        let mut defaults = defaults(None, &[]);
+        defaults.priority_class = default.map(str::to_owned);
+        KeyServerInputs::new(&group, &[], &defaults).expect("valid inputs")
+    };
+    for (namespace, own, expected) in [
+        ("getvpn-system", None, Some("critical")),
+        ("getvpn-system", Some("own"), Some("own")),
+        ("getvpn-system", Some(""), Some("")),
+        ("tenant", None, None),
+    ] {
+        let inputs = build(namespace, own, Some("critical"));
+        assert_eq!(pod(&inputs).priority_class_name.as_deref(), expected);
+        let before = build(namespace, own, None);
+        assert_eq!(template_hash(&inputs), template_hash(&before));
+    }
 }

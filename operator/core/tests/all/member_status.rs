@@ -183,6 +183,66 @@ fn stale_report_does_not_override_key_servers_and_probe() {
     assert_eq!(fail_closed_count(&pods), 1);
 }
 
+/// Returns the count of registered pods, and the reason and message of the `Ready` condition. The
+/// key servers list `pod`, which has sent `report`.
+fn summarize(pod: MemberPod, report: Option<MemberReport>) -> (i32, String, String) {
+    let mut objects = load(&group_with_member("phones", ""));
+    objects.members[0].metadata.namespace = Some("wan".to_owned());
+    let status = compute_status(&MemberStatusInputs {
+        member: &objects.members[0],
+        now: time_from_millis(0).expect("a time"),
+        rejection: None,
+        group: Some(&objects.groups[0]),
+        reports: &BTreeMap::from_iter(report.map(|it| (pod.uid.clone(), it))),
+        pods: &[pod],
+        without_sidecar: &[],
+        registered: Some(&BTreeMap::from([row(1, 0)])),
+        sidecar_image: "sidecar:1",
+        injection: injection_allowed(),
+    });
+    let ready = find_condition(&status.conditions, CONDITION_READY).expect("a condition");
+    let registered = status.pods.as_ref().expect("counts").registered;
+    (registered, ready.reason.clone(), ready.message.clone())
+}
+
+fn report_with_keys(registered: bool) -> MemberReport {
+    MemberReport {
+        groups: vec![GroupReport {
+            group_id: 7,
+            registered,
+            reason: if registered { "" } else { "NoAnswer" }.to_owned(),
+            exposed: false,
+        }],
+        ..MemberReport::default()
+    }
+}
+
+#[test]
+fn unready_node_is_named_whatever_its_pod_reported_last() {
+    for had_keys in [true, false] {
+        let mut pod = pod(1);
+        pod.mark_node_unready();
+        let (registered, reason, message) = summarize(pod, Some(report_with_keys(had_keys)));
+        assert_eq!((registered, reason.as_str()), (0, "NodeNotReady"));
+        assert!(message.ends_with("`web-1` on node `node-1`"), "{message}");
+    }
+}
+
+#[test]
+fn pod_that_is_cut_off_is_named_with_the_cause_in_both_placements() {
+    for on_node in [true, false] {
+        let report = MemberReport {
+            cut_off: Some("table `strict` drops UDP 4500".to_owned()),
+            ..report_with_keys(true)
+        };
+        let (registered, reason, message) =
+            summarize(MemberPod { on_node, ..pod(1) }, Some(report));
+        assert_eq!((registered, reason.as_str()), (0, "PodCutOff"));
+        let expected = "`web-1` on node `node-1` (table `strict` drops UDP 4500)";
+        assert!(message.ends_with(expected), "{message}");
+    }
+}
+
 /// Returns the reason and message of the `Registered` condition when the only pod is unregistered
 /// and reports `reason`.
 fn unregistered(reason: &str, exposed: bool) -> (String, String) {

@@ -1,5 +1,8 @@
 //! Tests migration steps against a real feed with simulated members.
 
+mod dead_members;
+
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -16,7 +19,7 @@ use operator_core::feed::{
     ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
 };
 use operator_core::labels::RETRY_REQUESTED_AT_ANNOTATION;
-use operator_core::migration::{MigrationPlanner, build_migration_conditions, pods};
+use operator_core::migration::{MigrationPlanner, build_migration_conditions, is_released, pods};
 use serde_json::json;
 
 use crate::support::{group, load, member};
@@ -36,6 +39,7 @@ struct Simulation {
     pods: [Pod; 2],
     /// Each member's report. `None` simulates a member that has stopped following the feed.
     reports: [Option<TrafficReport>; 2],
+    unready_nodes: BTreeSet<String>,
     topic: Option<MembershipTopic>,
     started: Instant,
     seconds: u64,
@@ -55,7 +59,7 @@ impl Simulation {
             member
         });
         let pods = [WEB, DB].map(|index| {
-            let pod = json!({ "metadata": { "name": NAMES[index], "uid": NAMES[index] }, "status": { "podIP": address(index) } });
+            let pod = json!({ "metadata": { "name": NAMES[index], "uid": NAMES[index] }, "spec": { "nodeName": NAMES[index], "containers": [] }, "status": { "podIP": address(index) } });
             serde_json::from_value(pod).expect("a pod")
         });
         let reports = NAMES.map(|name| {
@@ -71,6 +75,7 @@ impl Simulation {
             members,
             pods,
             reports,
+            unready_nodes: BTreeSet::new(),
             topic: None,
             started: Instant::now(),
             seconds: 0,
@@ -133,7 +138,11 @@ impl Simulation {
                 .as_ref()
                 .map(|it| it.pod_states(now))
                 .unwrap_or_default(),
+            unready_nodes: &self.unready_nodes,
         };
+        if is_released(member) {
+            return inputs.follow_release();
+        }
         planner.advance_migration(status, || inputs.find_blockers())
     }
 
@@ -151,13 +160,14 @@ impl Simulation {
                 node,
                 addresses,
                 groups,
+                is_released: is_released(&self.members[index]),
                 ..PublishedMemberPod::default()
             };
             (
                 key,
                 NamespaceState {
                     pods: vec![pod],
-                    revision: Some(self.status(index).step as u64),
+                    revision: None,
                     services: Vec::new(),
                 },
             )
@@ -288,12 +298,12 @@ fn unadopted_connection_blocks_both_peers_unless_reset_is_allowed() {
 }
 
 #[test]
-fn returns_to_plaintext_only_after_all_members_acknowledge() {
+fn returns_to_plaintext_only_after_a_slow_member_acknowledges() {
     let mut sim = Simulation::new("");
     sim.run(30);
     let report = sim.reports[DB].take();
     sim.members[WEB].spec.direction = MemberDirection::InboundOnly;
-    assert_eq!(sim.run(30)[WEB], InboundOptional);
+    assert_eq!(sim.run(25)[WEB], InboundOptional);
     assert_eq!(
         pods::direction_for_pod_config(&sim.group, &sim.members[WEB]),
         MemberDirection::Inherit

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
+use operator_core::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
 use operator_core::namespace_protection::{
     NamespaceProtection, build_disallow_namespace_patch, check_default_storage_class,
 };
@@ -93,4 +94,66 @@ fn a_patch_keeps_other_namespaces_and_applies_only_to_the_version_that_was_read(
         build_disallow_namespace_patch(&group, "shop"),
         patch(Value::Null)
     );
+}
+
+/// Returns the cycles through namespace `policy`, for a webhook with `fields` changed.
+fn find_cycles(fields: &Value) -> Vec<String> {
+    let mut webhook = json!({
+        "name": "pods.example.com",
+        "clientConfig": { "service": { "namespace": "policy", "name": "hook" } },
+        "rules": [{ "apiGroups": [""], "operations": ["CREATE"], "resources": ["pods"] }],
+    });
+    for (field, value) in fields.as_object().expect("a map") {
+        webhook[field] = value.clone();
+    }
+    let configurations = json!([{ "metadata": { "name": "rules" }, "webhooks": [webhook] }]);
+    let webhooks = RequiredWebhooks::new(
+        from_value(configurations.clone()).expect("mutating webhooks"),
+        from_value(configurations).expect("validating webhooks"),
+    );
+    let [operator_namespace, group_namespace] = &["vpn", "keys"].map(|name| {
+        from_value(json!({ "name": name, "labels": { "name": name } })).expect("metadata")
+    });
+    let control_plane = ControlPlane {
+        operator_namespace,
+        group_namespace,
+        group: "cluster",
+    };
+    webhooks.find_cycles("policy", control_plane)
+}
+
+#[test]
+fn a_webhook_is_a_cycle_only_if_it_must_admit_getvpns_pods() {
+    let except = |key: &str, values: &[&str]| json!({ "matchExpressions": [{ "key": key, "operator": "NotIn", "values": values }] });
+    let rule = |group: &str, operation: &str, resource: &str| json!({ "rules": [{ "apiGroups": [group], "operations": [operation], "resources": [resource] }] });
+    for (fields, excluded) in [
+        (json!({}), "vpn"),
+        (rule("*", "*", "*"), "vpn"),
+        (rule("", "CREATE", "*/*"), "vpn"),
+        (
+            json!({ "namespaceSelector": except("name", &["vpn"]) }),
+            "keys",
+        ),
+    ] {
+        let cycles = find_cycles(&fields);
+        assert_eq!(cycles.len(), 2, "{fields}");
+        for (cycle, kind) in cycles.iter().zip(["Mutating", "Validating"]) {
+            let cause = format!("`pods.example.com` of {kind}WebhookConfiguration `rules`");
+            let remedy = format!("exclude `{excluded}`");
+            assert!(cycle.contains(&cause) && cycle.contains(&remedy), "{cycle}");
+        }
+    }
+    for fields in [
+        json!({ "failurePolicy": "Ignore" }),
+        json!({ "clientConfig": { "url": "https://policy.example.com" } }),
+        json!({ "clientConfig": { "service": { "namespace": "other", "name": "hook" } } }),
+        json!({ "namespaceSelector": except("name", &["vpn", "keys"]) }),
+        json!({ "objectSelector": except("app.kubernetes.io/name", &["getvpn"]) }),
+        json!({ "objectSelector": { "matchLabels": { "mesh": "on" } } }),
+        rule("", "UPDATE", "pods"),
+        rule("", "CREATE", "pods/eviction"),
+        rule("cert-manager.io", "CREATE", "*"),
+    ] {
+        assert_eq!(find_cycles(&fields), Vec::<String>::new(), "{fields}");
+    }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crds::feed::{FeedState, JoinRequest, Request, Response};
-use crds::v1alpha1::{GetVpnGroup, GroupMember};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStep};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::admissions::NamespaceAdmissions;
@@ -50,6 +50,7 @@ fn group_member(name: &str, group: &str) -> Value {
 struct Fixture {
     groups: [GetVpnGroup; 2],
     is_allowed: bool,
+    is_released: bool,
     members: Vec<Value>,
     pods: Vec<Value>,
     start: Instant,
@@ -69,6 +70,7 @@ impl Fixture {
         let mut fixture = Self {
             groups: [("wan", 1), ("lan", 2)].map(group),
             is_allowed: true,
+            is_released: false,
             members: vec![group_member("web", "wan"), group_member("db", "lan")],
             pods: Vec::new(),
             start,
@@ -142,6 +144,10 @@ impl Fixture {
             pods: pods
                 .iter()
                 .filter_map(|it| PublishedMemberPod::new(it, &admissions))
+                .map(|it| PublishedMemberPod {
+                    is_released: self.is_released,
+                    ..it
+                })
                 .collect(),
             ..NamespaceState::default()
         };
@@ -163,7 +169,7 @@ impl Fixture {
             match serde_json::from_slice(&line).expect("a message") {
                 Response::Snapshot(state) => self.state = state,
                 Response::Update(update) => self.state.apply(&update),
-                Response::Admitted { .. } => {}
+                Response::Admitted { .. } | Response::Configured { .. } => {}
             }
         }
         &self.state
@@ -252,6 +258,24 @@ fn withdrawn_pods_stay_but_cannot_stall_a_migration_or_bring_others() {
         fixture.pods.drain(..2);
         fixture.assert_roster(&[]);
         assert_eq!(json!(fixture.groups[0].status)["admissions"], json!([]));
+    }
+}
+
+#[test]
+fn released_pods_get_plaintext_and_take_no_part_in_migrations() {
+    for has_group_member in [true, false] {
+        let mut fixture = Fixture::new();
+        fixture.add_member(1, "web");
+        fixture.add_member(2, "web");
+        assert!(fixture.reconcile().steps.is_empty());
+        fixture.members.retain(|_| has_group_member);
+        fixture.is_released = true;
+        for _leader in 0..2 {
+            let steps = Vec::from_iter(fixture.reconcile().steps.values().copied());
+            assert_eq!(steps, [MigrationStep::InboundOnly; 2]);
+            assert!(fixture.topic.pod_states(fixture.now()).is_empty());
+            fixture.change_leader();
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tests which Services a member translates, and to which endpoints.
 
+mod stale_feed;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 

@@ -55,7 +55,7 @@ pub(super) fn count_members(
             let Some(mut view) = MemberPod::new(&pod) else {
                 continue;
             };
-            let report = context.reports.latest_report_for_pod(&namespace, &view);
+            let report = context.reports.get(&view.pod_name(&namespace));
             view.name = name;
             identities.insert(identity);
             registered_pods += usize::from(listed == Some(true));

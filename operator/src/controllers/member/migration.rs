@@ -1,14 +1,18 @@
 //! Computes two parts of a GroupMember's status from its pods' reports: the migration progress and
 //! the unencrypted flows.
 
+use std::collections::BTreeSet;
+
 use crds::policy::{Action, GroupPolicy, Rule};
 use crds::v1alpha1::{
     ExposureStatus, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep, Outsiders,
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::conditions::{CONDITION_STALLED, ConditionUpdate};
+use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
+use operator_core::feed::is_node_ready;
 use operator_core::group_member::pods::is_active_and_has_ip;
+use operator_core::group_member::status::CONDITION_INJECTION_ALLOWED;
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::migration::{self, MigrationPlanner, pods};
@@ -28,6 +32,28 @@ pub(super) struct AcceptedMember<'a> {
     pub(super) policy: &'a GroupPolicy,
     /// The pods that joined the group through this GroupMember.
     pub(super) pods: &'a [&'a Pod],
+}
+
+/// Returns the `InjectionAllowed` condition of a GroupMember for pods in a released namespace. The
+/// condition keeps the operator from adding pods.
+pub(super) fn check_release(
+    context: &Context,
+    member: &GroupMember,
+    has_pods: bool,
+) -> Option<ConditionUpdate> {
+    ((has_pods || member.spec.pod_selector.is_some()) && is_released(context, member))
+        .then(|| migration::build_released_condition(CONDITION_INJECTION_ALLOWED))
+}
+
+fn is_released(context: &Context, member: &GroupMember) -> bool {
+    let namespace = member.namespace().unwrap_or_default();
+    context.cache.is_namespace_released(&namespace)
+}
+
+fn list_unready_nodes(context: &Context) -> BTreeSet<String> {
+    let nodes = context.cache.nodes.all().into_iter();
+    let unready = nodes.filter(|it| !is_node_ready(it));
+    unready.map(|it| it.name_any()).collect()
 }
 
 impl AcceptedMember<'_> {
@@ -60,7 +86,9 @@ impl AcceptedMember<'_> {
             return Ok(None);
         };
         let mut not_joined = Vec::new();
+        let is_released = is_released(context, member);
         if !unjoined_pods.is_empty()
+            && !is_released
             && member
                 .migration()
                 .is_none_or(|it| it.step == MigrationStep::InboundOnly)
@@ -70,9 +98,17 @@ impl AcceptedMember<'_> {
                 &member.namespace().unwrap_or_default(),
             )
             .await?;
+            // A pod on a dead node cannot join until the node returns.
+            let unready_nodes = list_unready_nodes(context);
+            let outsiders = context.cache.outsiders.address_owners();
+            let stranded = outsiders
+                .iter()
+                .filter(|it| unready_nodes.contains(&it.node));
+            let stranded: BTreeSet<_> = stranded.map(|it| Some(&*it.uid)).collect();
             not_joined.extend(
                 running
                     .into_iter()
+                    .filter(|it| !stranded.contains(&it.uid.as_deref()))
                     .filter_map(|it| it.name)
                     .filter(|it| unjoined_pods.contains(it)),
             );
@@ -87,38 +123,61 @@ impl AcceptedMember<'_> {
             // A gradual migration starts with all pods sending plaintext. Skip the migration if any
             // pod already encrypts. That happens when a GroupMember is recreated.
             let has_members = self.pods.iter().any(|it| is_active_and_has_ip(it));
-            return Ok(Some(
-                planner.initial_status(!not_joined.is_empty() && !has_members),
-            ));
+            return Ok(Some(planner.initial_status(
+                is_released || (!not_joined.is_empty() && !has_members),
+            )));
         };
-        if labels::annotation(&group.metadata, labels::RECONCILE_ANNOTATION)
-            == Some(labels::RECONCILE_PAUSED)
+        if !is_released
+            && labels::annotation(&group.metadata, labels::RECONCILE_ANNOTATION)
+                == Some(labels::RECONCILE_PAUSED)
         {
             return Ok(Some(status.clone()));
         }
-        Ok(Some(planner.advance_migration(status, || {
-            let members = sharing::members_in_allowed_namespaces(&context.cache, group);
-            let topics = lock(&context.topics);
-            let topic = topics.get(&GroupKey::from_group(group).to_string());
-            let observed = pods::MemberMigrationInputs {
-                controller: planner,
-                status,
-                group,
-                members: &members.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
-                pods: self.pods,
-                not_joined: &not_joined,
-                roster: &topic
-                    .map(|it| it.pod_states(clock::now()))
-                    .unwrap_or_default(),
-            };
-            observed.find_blockers()
-        })))
+        Ok(Some(if is_released {
+            self.observe(planner, status, &not_joined, |it| it.follow_release())
+        } else {
+            planner.advance_migration(status, || {
+                self.observe(planner, status, &not_joined, |it| it.find_blockers())
+            })
+        }))
+    }
+
+    /// Collects the state of the group's members and passes it to `evaluate`.
+    fn observe<T>(
+        &self,
+        planner: MigrationPlanner<'_>,
+        status: &MigrationStatus,
+        not_joined: &[String],
+        evaluate: impl FnOnce(&pods::MemberMigrationInputs<'_>) -> T,
+    ) -> T {
+        let (context, group) = (self.context, self.group);
+        let members = sharing::members_in_allowed_namespaces(&context.cache, group);
+        let unready_nodes = list_unready_nodes(context);
+        let topics = lock(&context.topics);
+        let topic = topics.get(&GroupKey::from_group(group).to_string());
+        evaluate(&pods::MemberMigrationInputs {
+            controller: planner,
+            status,
+            group,
+            members: &members.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
+            pods: self.pods,
+            not_joined,
+            roster: &topic
+                .map(|it| it.pod_states(clock::now()))
+                .unwrap_or_default(),
+            unready_nodes: &unready_nodes,
+        })
     }
 
     pub(super) fn build_migration_conditions(
         &self,
         status: Option<&MigrationStatus>,
     ) -> Vec<ConditionUpdate> {
+        let should_encrypt =
+            pods::target_step(self.group, self.member) > MigrationStep::InboundOnly;
+        if status.is_some() && should_encrypt && is_released(self.context, self.member) {
+            return vec![migration::build_released_condition(CONDITION_MIGRATED)];
+        }
         if self.member.spec.outsiders == Outsiders::Deny && !self.has_member_to_member_rule() {
             let message =
                 "`outsiders: Deny` has no effect; add a rule with `between: Members` to the group";

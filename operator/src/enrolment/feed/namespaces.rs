@@ -48,12 +48,12 @@ impl NamespaceStateBuilder {
             .collect();
         let (catalog, groups) = (&validated.borrow_dependent().catalog, cache.groups.all());
         let admissions = NamespaceAdmissions::new(&name, catalog, groups.iter().map(AsRef::as_ref));
+        let is_released = cache.is_namespace_released(&name);
         let convert = |pod: Arc<Pod>| {
             let cached = unchanged.remove(&Arc::as_ptr(&pod));
-            Some((
-                cached.or_else(|| PublishedMemberPod::new(&pod, &admissions))?,
-                pod,
-            ))
+            let mut published = cached.or_else(|| PublishedMemberPod::new(&pod, &admissions))?;
+            published.is_released = is_released;
+            Some((published, pod))
         };
         let (pods, sources): (Vec<_>, Vec<_>) = cache
             .pods

@@ -163,6 +163,11 @@ fn credentials_for(caller: &str) -> (Option<String>, &'static str) {
 
 /// Starts the enrolment endpoint, which runs until the returned tasks are dropped.
 pub(super) async fn start_endpoint(server: &FakeApiServer) -> (Client, JoinSet<()>) {
+    let (state, tasks) = start_state(server).await;
+    (Client::new(router(state), "wan"), tasks)
+}
+
+pub(super) async fn start_state(server: &FakeApiServer) -> (EnrolmentState, JoinSet<()>) {
     let arguments = "operator --webhook disabled --watch-namespace wan";
     let arguments = Arguments::parse_from(arguments.split(' '));
     let (metrics, _) = Metrics::new(|_| {});
@@ -184,7 +189,7 @@ pub(super) async fn start_endpoint(server: &FakeApiServer) -> (Client, JoinSet<(
         name: "getvpn-enrolment.getvpn-system.svc".to_owned(),
         ca_fingerprints: Vec::new(),
     };
-    let endpoint = router(EnrolmentState {
+    let state = EnrolmentState {
         changes: start_change_notifier(&context.cache, &mut tasks),
         context,
         identity: watch::channel(Arc::new(identity)).1,
@@ -194,8 +199,8 @@ pub(super) async fn start_endpoint(server: &FakeApiServer) -> (Client, JoinSet<(
         review_limiter: TokenReviewLimiter::default(),
         agent_reviews: TokenReviewCache::default(),
         rejection_log_limiter: Arc::default(),
-    });
-    (Client::new(endpoint, "wan"), tasks)
+    };
+    (state, tasks)
 }
 
 fn request_body(name: &str) -> Body {

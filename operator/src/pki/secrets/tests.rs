@@ -16,6 +16,7 @@ fn defaults() -> KeyServerDefaults {
         image_pull_secrets: Vec::new(),
         platform_assigns_ids: false,
         operator_namespace: "getvpn-system".to_owned(),
+        priority_class: None,
         traces: None,
     }
 }

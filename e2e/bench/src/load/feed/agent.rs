@@ -1,21 +1,20 @@
 //! Simulated node agents. They send the same requests as real agents and their members, using the
 //! production client, but do not apply the responses.
 
+use std::collections::HashMap;
 use std::io;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use crds::enrolment::{
-    GroupReport, MAX_WAIT_SECONDS, MemberReport, WATCH, WatchRequest, WatchResponse,
-};
+use crds::enrolment::{GroupReport, MemberReport};
 use crds::feed::{
-    Flow, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request, Response, TrafficReport, encode,
+    ConfigurationWatch, Flow, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request, Response,
+    TrafficReport, encode,
 };
 use crds::node_member::{CHANGES, Changes, RunningPods};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
 use e2e::cluster::{Cluster, NODES, OPERATOR_NAMESPACE};
-use gm_sidecar::pod::NodeModePod;
-use gm_sidecar::pod::operator::{OperatorClient, OperatorError};
+use gm_sidecar::pod::operator::OperatorClient;
 use runtime::json_lines::{self, SendQueueReceiver, Sender};
 use tempfile::TempDir;
 use testbed::namespace::run_in;
@@ -25,8 +24,6 @@ use super::objects::{SimulatedCluster, SimulatedPod};
 
 /// The interval between a member's flow reports. Member startup is also spread over this period.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// The timeout of a member's long poll for a new configuration.
-const POLL_TIMEOUT: Duration = Duration::from_secs(MAX_WAIT_SECONDS as u64);
 
 /// The running simulated agents, indexed by node. All agents stop if a feed closes.
 pub(super) struct Agents(Vec<(Sender, TempDir)>);
@@ -34,15 +31,16 @@ pub(super) struct Agents(Vec<(Sender, TempDir)>);
 impl Agents {
     /// Notifies the operator that a pod's member has started or stopped.
     pub(super) fn announce(&self, pod: &SimulatedPod, running: bool) -> Result<()> {
-        let request = if running {
-            join_request(pod, false)
-        } else {
-            Request::Leave(pod.name.uid.clone())
+        let send = |request| {
+            let sent = self.0[pod.node].0.try_send(encode(&request));
+            sent.context("the agents have stopped")
         };
-        self.0[pod.node]
-            .0
-            .try_send(encode(&request))
-            .context("the agents have stopped")
+        if running {
+            send(join_request(pod, false))?;
+            send(Request::Watch(Box::new(first_watch(pod))))
+        } else {
+            send(Request::Leave(pod.name.uid.clone()))
+        }
     }
 }
 
@@ -83,7 +81,7 @@ pub(super) fn start(cluster: &Cluster, population: &SimulatedCluster) -> Result<
             OperatorClient::for_agent(directory.path()),
             json_lines::channel(),
         );
-        let mut running = RunningPods::default();
+        let (mut running, mut watches) = (RunningPods::default(), HashMap::new());
         let _entered = executor.enter();
         for (index, pod) in population
             .pods
@@ -94,11 +92,11 @@ pub(super) fn start(cluster: &Cluster, population: &SimulatedCluster) -> Result<
             sender.try_send(encode(&join_request(pod, true)))?;
             running.pods.push(pod.name.clone());
             let delay = REPORT_INTERVAL.mul_f64(index as f64 / population.pods.len() as f64);
-            tasks.spawn(poll_configuration(operator.clone(), pod.clone(), delay));
-            tasks.spawn(report_flows(sender.clone(), pod.name.uid.clone(), delay));
+            watches.insert(pod.name.uid.clone(), first_watch(pod));
+            tasks.spawn(run_member(sender.clone(), first_watch(pod), delay));
         }
         tasks.spawn(poll_node(operator.clone(), running));
-        tasks.spawn(follow_feed(operator, sender.clone(), outgoing));
+        tasks.spawn(follow_feed(operator, sender.clone(), outgoing, watches));
         agents.push((sender, directory));
     }
     let network = e2e_cluster::netns::name_for(&cluster.paths, NODES[0]);
@@ -115,32 +113,39 @@ pub(super) fn start(cluster: &Cluster, population: &SimulatedCluster) -> Result<
     Ok(Agents(agents))
 }
 
+/// Acknowledges each update, and renews a member's entry in `watches` when it gets a configuration.
 async fn follow_feed(
     operator: OperatorClient,
     sender: Sender,
     outgoing: SendQueueReceiver,
+    watches: HashMap<String, ConfigurationWatch>,
 ) -> Result<()> {
     let stream = operator
         .subscribe(&format!("{OPERATOR_NAMESPACE}/cluster"))
         .await?;
-    let acknowledge = |response| match response {
-        Response::Admitted { .. } => Ok(()),
-        _ => sender
-            .try_send(encode(&Request::Ack))
-            .map_err(io::Error::other),
+    let respond = |response| {
+        let request = match response {
+            Response::Admitted { .. } => return Ok(()),
+            Response::Snapshot(_) | Response::Update(_) => Request::Ack,
+            Response::Configured { pod, result } => match result {
+                Ok(configuration) => Request::Watch(Box::new(ConfigurationWatch {
+                    revision: configuration.revision,
+                    ..watches[&pod].clone()
+                })),
+                Err(rejection) => {
+                    eprintln!("pod {pod} gets no configuration: {}", rejection.message);
+                    return Ok(());
+                }
+            },
+        };
+        sender.try_send(encode(&request)).map_err(io::Error::other)
     };
-    Ok(json_lines::run_stream(
-        stream,
-        outgoing,
-        MAX_RESPONSE_BYTES,
-        IDLE_TIMEOUT,
-        acknowledge,
-    )
-    .await?)
+    Ok(json_lines::run_stream(stream, outgoing, MAX_RESPONSE_BYTES, IDLE_TIMEOUT, respond).await?)
 }
 
-/// Reports three unencrypted flows as often as a member does.
-async fn report_flows(sender: Sender, pod: String, delay: Duration) -> Result<()> {
+/// Requests a member's first configuration after `delay`. Then reports three unencrypted flows as
+/// often as a member does.
+async fn run_member(sender: Sender, watch: ConfigurationWatch, delay: Duration) -> Result<()> {
     let flow = |port| Flow {
         reason: ExposureReason::Exception,
         direction: FlowDirection::Inbound,
@@ -150,11 +155,12 @@ async fn report_flows(sender: Sender, pod: String, delay: Duration) -> Result<()
     };
     let flows = [53, 8080, 9446].map(|port| (flow(port), 0)).into();
     let line = encode(&Request::Report(TrafficReport {
-        pod,
+        pod: watch.pod.uid.clone(),
         flows,
         ..TrafficReport::default()
     }));
     tokio::time::sleep(delay).await;
+    sender.try_send(encode(&Request::Watch(Box::new(watch))))?;
     loop {
         sender.try_send(line.clone())?;
         tokio::time::sleep(REPORT_INTERVAL).await;
@@ -167,47 +173,25 @@ async fn poll_node(operator: OperatorClient, running: RunningPods) -> Result<()>
             .post::<Changes>(CHANGES, &running, REPORT_INTERVAL)
             .await
         {
-            back_off(&error).await;
+            eprintln!("{error}; retrying");
+            tokio::time::sleep(Duration::from_secs(2)).await;
         }
     }
 }
 
-async fn poll_configuration(
-    operator: OperatorClient,
-    pod: SimulatedPod,
-    delay: Duration,
-) -> Result<()> {
-    let operator = operator.on_behalf_of_pod(Some(NodeModePod {
-        pod: pod.name,
-        addresses: pod.address.to_string(),
-    }));
-    let report = MemberReport {
-        version: runtime::version::number().to_owned(),
-        enforces_network_policies: true,
-        groups: vec![GroupReport {
-            registered: true,
-            ..GroupReport::default()
-        }],
-        ..MemberReport::default()
-    };
-    let mut request = WatchRequest {
-        revision: String::new(),
-        // Stagger the first long polls, so that requests are spread out as in a long-running
-        // cluster.
-        wait_seconds: 1 + delay.subsec_millis() * MAX_WAIT_SECONDS / 1000,
-        report,
-    };
-    tokio::time::sleep(delay).await;
-    loop {
-        match operator.post(WATCH, &request, POLL_TIMEOUT).await {
-            Ok(Some(WatchResponse { revision, .. })) => request.revision = revision,
-            Ok(None) => request.wait_seconds = MAX_WAIT_SECONDS,
-            Err(error) => back_off(&error).await,
-        }
+fn first_watch(pod: &SimulatedPod) -> ConfigurationWatch {
+    ConfigurationWatch {
+        pod: pod.name.clone(),
+        addresses: vec![pod.address.into()],
+        report: MemberReport {
+            version: runtime::version::number().to_owned(),
+            enforces_network_policies: true,
+            groups: vec![GroupReport {
+                registered: true,
+                ..GroupReport::default()
+            }],
+            ..MemberReport::default()
+        },
+        ..ConfigurationWatch::default()
     }
-}
-
-async fn back_off(error: &OperatorError) {
-    eprintln!("{error}; retrying");
-    tokio::time::sleep(Duration::from_secs(2)).await;
 }

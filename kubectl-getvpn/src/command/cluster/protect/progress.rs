@@ -5,16 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
-use operator_core::conditions::CONDITION_MIGRATED;
+use kube::ResourceExt;
+use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_STALLED};
 use operator_core::group_member::pods::{is_finished_or_terminating, is_leaving, runs_member};
 use operator_core::group_member::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use runtime::clock;
 use serde_json::{Value, json};
 
+use super::nodes::UnreadyNodes;
 use super::workloads::{format_pod_recreation_hint, list_eligible_pods};
 use crate::cluster::addresses::replace_ips_with_pod_names;
 use crate::cluster::connection::{Connection, NamespacedResource};
+use crate::cluster::diagnosis_context::fetch_operator_objects;
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::{array_items, format_json_value};
 use crate::command::CommandError;
@@ -30,14 +33,23 @@ type ReadinessResult = Result<(), String>;
 pub(super) async fn wait_until(
     subject: &str,
     deadline: Instant,
-    mut check: impl AsyncFnMut() -> Result<ReadinessResult, ClusterError>,
+    check: impl AsyncFnMut() -> Result<ReadinessResult, CommandError>,
+) -> Result<bool, CommandError> {
+    let advice = "Run `kubectl getvpn diagnose` for details; this command is safe to rerun";
+    wait_until_or_advise(subject, deadline, advice, check).await
+}
+
+/// Works like [`wait_until`], and prints `advice` on timeout.
+pub(super) async fn wait_until_or_advise(
+    subject: &str,
+    deadline: Instant,
+    advice: &str,
+    mut check: impl AsyncFnMut() -> Result<ReadinessResult, CommandError>,
 ) -> Result<bool, CommandError> {
     let mut printed = String::new();
     while let Err(state) = check().await? {
         if clock::now() >= deadline {
-            runtime::print_error!(
-                "{subject}: timed out: {state}. Run `kubectl getvpn diagnose` for details; this command is safe to rerun"
-            );
+            runtime::print_error!("{subject}: timed out: {state}. {advice}");
             return Ok(false);
         }
         if state != printed {
@@ -50,11 +62,37 @@ pub(super) async fn wait_until(
     Ok(true)
 }
 
-/// Waits until the namespaces have switched from plaintext to encrypted traffic, printing each
+/// The direction of a migration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    Encrypted,
+    Plaintext,
+}
+
+/// Returns whether no operator manages the connection's namespace. Returns `false` if the user may
+/// not check that.
+pub(super) async fn is_operator_missing(namespaced: &Connection) -> Result<bool, ClusterError> {
+    let now = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
+    let operators = fetch_operator_objects(namespaced).await?;
+    // A Lease outlasts its holder, so it cannot show that an operator runs.
+    let has_no_pod = operators.pods.as_ref().is_some_and(Vec::is_empty);
+    Ok(has_no_pod || operators.check(&namespaced.namespace, now).is_some())
+}
+
+/// Returns the reason if the GroupMember's group is missing or refuses it. The operator runs no
+/// migration for such a GroupMember.
+pub(super) fn find_rejection(status: &Value) -> Option<&str> {
+    let find = |kind: &str| array_items(&status["conditions"]).find(|it| it["type"] == kind);
+    let stalled = find(CONDITION_STALLED).filter(|_| find(CONDITION_MIGRATED).is_none())?;
+    stalled["message"].as_str()
+}
+
+/// Waits until the namespaces have switched between plaintext and encrypted traffic, printing each
 /// step. Returns `false` on rollback or timeout.
 pub(super) async fn wait_for_migrations(
     connection: &Connection,
     namespaces: &BTreeSet<String>,
+    goal: Goal,
     deadline: Instant,
 ) -> Result<bool, CommandError> {
     let mut pending: BTreeMap<&String, Value> =
@@ -72,6 +110,10 @@ pub(super) async fn wait_for_migrations(
             if status.is_object() && migration.is_null() {
                 continue;
             }
+            if let Some(reason) = find_rejection(&status).filter(|_| goal == Goal::Plaintext) {
+                try_println!("{subject}: skipped, so open connections may break: {reason}");
+                continue;
+            }
             let Err(state) = check_condition(&status, CONDITION_MIGRATED) else {
                 try_println!("{subject}: done");
                 continue;
@@ -83,8 +125,13 @@ pub(super) async fn wait_for_migrations(
                 );
                 return Ok(false);
             } else if now >= deadline {
+                let outlook =
+                    match is_operator_missing(&connection.with_namespace(namespace)).await? {
+                        true => "The migration continues when an operator runs",
+                        false => "The operator continues the migration",
+                    };
                 runtime::print_error!(
-                    "{subject}: timed out: {}. The operator continues the migration",
+                    "{subject}: timed out: {}. {outlook}",
                     replace_ips_with_pod_names(connection, &state).await
                 );
                 return Ok(false);
@@ -141,11 +188,18 @@ pub(super) fn check_condition(status: &Value, kind: &str) -> ReadinessResult {
 pub(super) async fn check_all_pods_registered(
     connection: &Connection,
     placement: MemberPlacement,
+    unready_nodes: &UnreadyNodes,
 ) -> Result<ReadinessResult, ClusterError> {
-    let (pods, status) = (
+    let (mut pods, status) = (
         list_eligible_pods(connection).await?,
         fetch_current_status::<GroupMember>(connection, DEFAULT_GROUP_MEMBER_NAME).await?,
     );
+    let stranded = pods.extract_if(.., |it| unready_nodes.has_pod(it));
+    let stranded: Vec<String> = stranded.map(|it| it.name_any()).collect();
+    // The count of registered pods may include stranded ones, and so hide a pod without keys.
+    let has_keyless_pod = !stranded.is_empty()
+        && array_items(&status["unhealthy"])
+            .any(|it| !stranded.iter().any(|name| it["podName"] == *name));
     let (total, registered) = (
         pods.iter()
             .filter(|it| !is_finished_or_terminating(it))
@@ -163,7 +217,7 @@ pub(super) async fn check_all_pods_registered(
             .to_owned()));
     }
     let outsider = pods.iter().find(|pod| !runs_member(pod) || is_leaving(pod));
-    if outsider.is_none() && registered >= total {
+    if outsider.is_none() && registered >= total && !has_keyless_pod {
         return Ok(Ok(()));
     }
     let hint = outsider

@@ -10,6 +10,7 @@ use operator_core::group_sharing::GroupKey;
 use operator_core::migration::pods::target_step;
 use operator_core::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, GroupName};
 
+use super::nodes::{UnreadyNodes, node_name};
 use super::workloads::reason_for_leaving_out;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
@@ -36,17 +37,27 @@ pub(super) async fn print_summary(
         members.push(member.map_err(ClusterError::wrap_api_error("read the GroupMember"))?);
         pods.append(&mut namespaced.list(None, "list pods").await?);
     }
-    let (lines, is_encrypted) = summarize(&group, &members, &pods);
+    let mut nodes = UnreadyNodes::default();
+    nodes.refresh(connection).await?;
+    let (lines, is_encrypted) = summarize(&group, &members, &pods, &nodes);
     try_println!("{}", lines.join("\n"));
     Ok(is_encrypted)
 }
 
-fn summarize(group: &GetVpnGroup, members: &[GroupMember], pods: &[Pod]) -> (Vec<String>, bool) {
+fn summarize(
+    group: &GetVpnGroup,
+    members: &[GroupMember],
+    pods: &[Pod],
+    unready_nodes: &UnreadyNodes,
+) -> (Vec<String>, bool) {
     let key = GroupKey::from_group(group);
     let (mut lines, mut is_encrypted, mut has_members) = (Vec::new(), true, false);
     for pod in pods.iter().filter(|it| !is_finished(it)) {
         let reason = match reason_for_leaving_out(pod) {
             Some(reason) => reason,
+            None if unready_nodes.has_pod(pod) => {
+                &format!("its node `{}` is not ready", node_name(pod))
+            }
             None if is_leaving(pod) => "it is leaving the group",
             None if runs_member(pod) => {
                 has_members = true;
@@ -102,7 +113,9 @@ mod tests {
         let group = from_value(object(json!({ "groupID": 1, "direction": direction })));
         let member = from_value(object(json!({ "groupRef": { "name": "g" } })));
         let pod = |name: &&str| {
-            let mut pod = object(json!({ "containers": [], "hostNetwork": *name == "host" }));
+            let mut pod = object(
+                json!({ "containers": [], "hostNetwork": *name == "host", "nodeName": name }),
+            );
             let metadata = &mut pod["metadata"];
             metadata["name"] = json!(name);
             match *name {
@@ -117,6 +130,7 @@ mod tests {
             &group.expect("a group"),
             &[member.expect("a member")],
             &pods,
+            &"dead".into(),
         );
         (lines.join("\n"), is_encrypted)
     }
@@ -128,10 +142,11 @@ mod tests {
             summary("Bidirectional", &["member"]),
             (whole.to_owned(), true)
         );
-        let (text, succeeds) = summary("Bidirectional", &["member", "host", "opted-out"]);
+        let (text, succeeds) = summary("Bidirectional", &["member", "host", "opted-out", "dead"]);
         for part in [
             "shop/host is left out",
             "shop/opted-out is left out",
+            "shop/dead is left out: its node `dead` is not ready",
             "the other pods",
         ] {
             assert!(succeeds && text.contains(part), "{text}");

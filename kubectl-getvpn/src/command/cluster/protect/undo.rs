@@ -5,27 +5,35 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Instant;
 
+use crds::pod::RELEASED_LABEL;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection};
+use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams};
+use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::{is_leaving, runs_member, uses_node_agent};
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
+use operator_core::migration::is_released;
 use operator_core::namespace_protection::{
     CREATED_BY_LABEL, DEFAULT_GROUP_MEMBER_NAME, build_disallow_namespace_patch,
     is_created_by_namespace_protection, managed_namespace_names,
 };
 use runtime::clock;
+use serde_json::{Value, json};
 
-use super::progress::{wait_for_migrations, wait_until};
+use super::nodes::{UnreadyNodes, format_pods_by_node};
+use super::progress::{
+    Goal, find_rejection, is_operator_missing, wait_for_migrations, wait_until,
+    wait_until_or_advise,
+};
 use super::workloads::{
     format_pod_recreation_hint, list_eligible_pods, list_temporary_opt_outs, opt_out_temporarily,
     remove_temporary_opt_outs, restart_workloads,
 };
 use super::{ClusterSession, label_namespace, patch_group, set_encryption_direction};
 use crate::cli::NamespaceArgs;
-use crate::cluster::connection::Connection;
+use crate::cluster::connection::{Connection, merge_patch};
 use crate::cluster::error::ClusterError;
 use crate::cluster::protect_preflight;
 use crate::command::{CommandError, exit_code_for_checks};
@@ -36,6 +44,10 @@ struct RemainingWork {
     member: Option<GroupMember>,
     /// Namespace and name of the groups that must stop allowing the namespace.
     groups: Vec<(String, String)>,
+    /// Whether `unprotect --now` has released the namespace.
+    is_released: bool,
+    /// Whether the namespace has only the user's GroupMembers, which stay.
+    keeps_group_members: bool,
 }
 
 impl ClusterSession {
@@ -46,8 +58,9 @@ impl ClusterSession {
         let (connection, deadline) = (&self.connection, clock::now() + targets.timeout);
         let (mut remaining, mut unprotected) = (Vec::new(), Vec::new());
         for namespace in BTreeSet::from_iter(&targets.namespaces) {
-            protect_preflight::get_namespace(connection, namespace).await?;
-            match RemainingWork::find(connection.with_namespace(namespace)).await? {
+            let object = protect_preflight::get_namespace(connection, namespace).await?;
+            let is_released = labels::is_released(&object.metadata);
+            match RemainingWork::find(connection.with_namespace(namespace), is_released).await? {
                 Some(work) => remaining.push(work),
                 None => unprotected.push(namespace),
             }
@@ -60,43 +73,83 @@ impl ClusterSession {
             }
             try_println!("namespace {namespace}: nothing to undo");
         }
-        let members = remaining.iter().flat_map(|it| &it.member);
-        let migrating = members.filter(|it| it.migration().is_some());
-        let migrating: BTreeSet<String> = migrating.filter_map(ResourceExt::namespace).collect();
-        for namespace in &migrating {
-            set_encryption_direction(
-                &connection.with_namespace(namespace),
-                MemberDirection::InboundOnly,
-            )
-            .await?;
-        }
-        if !wait_for_migrations(connection, &migrating, deadline).await? {
-            return Ok(exit_code_for_checks(false));
-        }
-        // Disable sidecar injection so that new pods do not join the group. The GroupMember is
-        // deleted later, after the existing pods have left the group.
-        for work in remaining.iter().filter(|it| it.member.is_some()) {
-            let namespaced = &work.namespaced;
-            label_namespace(
-                connection,
-                &namespaced.namespace,
-                Some(labels::INJECTION_DISABLED),
-            )
-            .await?;
-            restart_workloads(namespaced, |pod| runs_member(pod) && !uses_node_agent(pod)).await?;
-        }
-        for work in &remaining {
-            if work.member.is_some() && !work.remove_members(deadline).await? {
-                return Ok(exit_code_for_checks(false));
+        let first = remaining.iter().find(|it| it.has_pods_to_remove());
+        let warn_if_operator_is_missing = async || {
+            if let Some(work) = first
+                && is_operator_missing(&work.namespaced).await?
+            {
+                let remedy = match work.is_released {
+                    true => "the namespace stays released until then".to_owned(),
+                    false => format!(
+                        "to turn encryption off without it, run `kubectl getvpn unprotect namespace {} --now`",
+                        targets.namespaces.join(" ")
+                    ),
+                };
+                runtime::print_error!(
+                    "no operator is running, and `unprotect` needs one; {remedy}"
+                );
             }
-            work.clean_up().await?;
+            Ok::<_, ClusterError>(())
+        };
+        warn_if_operator_is_missing().await?;
+        let is_done = undo(connection, &remaining, deadline).await?;
+        if !is_done {
+            warn_if_operator_is_missing().await?;
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(exit_code_for_checks(is_done))
     }
 }
 
+/// Does the `remaining` work. Returns `false` on timeout.
+async fn undo(
+    connection: &Connection,
+    remaining: &[RemainingWork],
+    deadline: Instant,
+) -> Result<bool, CommandError> {
+    let members = remaining.iter().flat_map(|it| &it.member);
+    let migrating = members.filter(|it| it.migration().is_some());
+    let migrating: BTreeSet<String> = migrating.filter_map(ResourceExt::namespace).collect();
+    for namespace in &migrating {
+        set_encryption_direction(
+            &connection.with_namespace(namespace),
+            MemberDirection::InboundOnly,
+        )
+        .await?;
+    }
+    // In a released namespace, the operator goes straight to the last step.
+    if !wait_for_migrations(connection, &migrating, Goal::Plaintext, deadline).await? {
+        return Ok(false);
+    }
+    for work in remaining {
+        let needs_confirmation =
+            work.is_released && !migrating.contains(&work.namespaced.namespace);
+        if needs_confirmation && !work.wait_for_operator_to_see_release(deadline).await? {
+            return Ok(false);
+        }
+    }
+    // Disable sidecar injection so that new pods do not join the group. The GroupMember is deleted
+    // later, after the existing pods have left the group.
+    for work in remaining.iter().filter(|it| it.has_pods_to_remove()) {
+        let namespaced = &work.namespaced;
+        label_namespace(
+            connection,
+            &namespaced.namespace,
+            Some(labels::INJECTION_DISABLED),
+        )
+        .await?;
+        restart_workloads(namespaced, |pod| runs_member(pod) && !uses_node_agent(pod)).await?;
+    }
+    for work in remaining {
+        if work.has_pods_to_remove() && !work.remove_members(deadline).await? {
+            return Ok(false);
+        }
+        work.clean_up().await?;
+    }
+    Ok(true)
+}
+
 impl RemainingWork {
-    async fn find(namespaced: Connection) -> Result<Option<Self>, ClusterError> {
+    async fn find(namespaced: Connection, is_released: bool) -> Result<Option<Self>, ClusterError> {
         let to_owned = |key: GroupKey<'_>| (key.namespace.to_owned(), key.name.to_owned());
         let members: Vec<GroupMember> = namespaced.list(None, "list GroupMembers").await?;
         if let Some(member) = members.iter().find(|it| {
@@ -108,6 +161,17 @@ impl RemainingWork {
                 namespaced,
                 member: Some(member.clone()),
                 groups,
+                is_released,
+                keeps_group_members: false,
+            }));
+        }
+        if is_released && !members.is_empty() {
+            return Ok(Some(Self {
+                namespaced,
+                member: None,
+                groups: Vec::new(),
+                is_released,
+                keeps_group_members: true,
             }));
         }
         let selector = created_by_selector();
@@ -130,7 +194,8 @@ impl RemainingWork {
         let policies: Vec<NetworkPolicy> = namespaced
             .list(Some(&selector), "list NetworkPolicies")
             .await?;
-        let is_done = groups.is_empty()
+        let is_done = !is_released
+            && groups.is_empty()
             && policies.is_empty()
             && list_temporary_opt_outs(&namespaced).await?.is_empty();
         let groups = groups.into_iter().map(to_owned).collect();
@@ -138,21 +203,57 @@ impl RemainingWork {
             namespaced,
             member: None,
             groups,
+            is_released,
+            keeps_group_members: false,
         }))
     }
 
-    /// Takes all pods out of the group and deletes the GroupMember. Returns `false` on timeout.
+    fn has_pods_to_remove(&self) -> bool {
+        self.member.is_some() || self.is_released
+    }
+
+    /// Waits until the operator has announced the release for all GroupMembers that select pods.
+    async fn wait_for_operator_to_see_release(
+        &self,
+        deadline: Instant,
+    ) -> Result<bool, CommandError> {
+        let subject = format!("release of {}", self.namespaced.namespace);
+        wait_until(&subject, deadline, async || {
+            let members: Vec<GroupMember> = self.namespaced.list(None, "list GroupMembers").await?;
+            let is_announced = |member: &GroupMember| {
+                let is_complete = member.migration().is_none_or(|it| it.from.is_none());
+                is_released(member)
+                    && (is_complete || find_rejection(&json!(member.status)).is_some())
+            };
+            let mut for_pods = members.iter().filter(|it| it.spec.pod_selector.is_some());
+            Ok(for_pods.find(|it| !is_announced(it)).map_or(Ok(()), |it| {
+                Err(format!(
+                    "waiting for the operator to update GroupMember `{}`",
+                    it.name_any()
+                ))
+            }))
+        })
+        .await
+    }
+
+    /// Takes all pods out of the group and deletes the GroupMember that `protect` created. Returns
+    /// `false` on timeout.
     async fn remove_members(&self, deadline: Instant) -> Result<bool, CommandError> {
         let (namespaced, namespace) = (&self.namespaced, &self.namespaced.namespace);
+        let (mut nodes, mut stranded) = (UnreadyNodes::default(), Vec::new());
         let have_left = async || {
+            nodes.refresh(namespaced).await?;
             let mut pods = list_eligible_pods(namespaced).await?;
             pods.retain(runs_member);
-            for pod in pods
+            let staying = pods
                 .iter()
-                .filter(|it| uses_node_agent(it) && !is_leaving(it))
-            {
-                opt_out_temporarily(namespaced, pod).await?;
-            }
+                .filter(|it| uses_node_agent(it) && !is_leaving(it));
+            opt_out_temporarily(namespaced, staying).await?;
+            // The operator removes a member on a node without that node, but only the kubelet can
+            // stop a sidecar.
+            stranded = pods
+                .extract_if(.., |it| !uses_node_agent(it) && nodes.has_pod(it))
+                .collect();
             Ok(pods.first().map_or(Ok(()), |first| {
                 Err(format!(
                     "{} pods are still members{}",
@@ -161,10 +262,23 @@ impl RemainingWork {
                 ))
             }))
         };
-        if !wait_until(&format!("pods of {namespace}"), deadline, have_left).await? {
+        let subject = format!("pods of {namespace}");
+        let advice = "Delete the pods that their workloads do not replace, or release them with `--now`; this command is safe to rerun";
+        if !wait_until_or_advise(&subject, deadline, advice, have_left).await? {
             return Ok(false);
         }
-        label_namespace(namespaced, namespace, None).await?;
+        if !stranded.is_empty() {
+            try_println!(
+                "{subject}: skipped, because the node is not ready: {}. These pods keep their sidecars; if the node returns, recreate those that no workload replaces",
+                format_pods_by_node(&stranded)
+            );
+        }
+        if self.member.is_none() {
+            return Ok(true);
+        }
+        if !self.is_released {
+            label_namespace(namespaced, namespace, None).await?;
+        }
         let members = namespaced.namespaced_api::<GroupMember>();
         let deleted = members
             .delete(DEFAULT_GROUP_MEMBER_NAME, &DeleteParams::default())
@@ -175,14 +289,16 @@ impl RemainingWork {
 
     async fn clean_up(&self) -> Result<(), CommandError> {
         let namespaced = &self.namespaced;
-        let created_by_plugin = ListParams::default().labels(&created_by_selector());
-        let policies = namespaced.namespaced_api::<NetworkPolicy>();
-        let deleted = policies
-            .delete_collection(&DeleteParams::default(), &created_by_plugin)
-            .await;
-        deleted.map_err(ClusterError::wrap_api_error(
-            "delete the NetworkPolicies that this plugin generated",
-        ))?;
+        if !self.keeps_group_members {
+            let created_by_plugin = ListParams::default().labels(&created_by_selector());
+            let policies = namespaced.namespaced_api::<NetworkPolicy>();
+            let deleted = policies
+                .delete_collection(&DeleteParams::default(), &created_by_plugin)
+                .await;
+            deleted.map_err(ClusterError::wrap_api_error(
+                "delete the NetworkPolicies that this plugin generated",
+            ))?;
+        }
         remove_temporary_opt_outs(namespaced).await?;
         for (namespace, name) in &self.groups {
             let group = patch_group(&namespaced.with_namespace(namespace), name, |it| {
@@ -195,6 +311,29 @@ impl RemainingWork {
                     "No namespace uses group {namespace}/{name} now. To remove it: kubectl delete getvpngroup,securityassociation {name} -n {namespace}"
                 );
             }
+        }
+        if self.is_released {
+            self.end_release().await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the release label. Injection stays off if the user's GroupMembers would otherwise
+    /// take the pods back.
+    async fn end_release(&self) -> Result<(), CommandError> {
+        let name = &self.namespaced.namespace;
+        let (label, keeps_label) = (labels::NAMESPACE_INJECTION_LABEL, self.keeps_group_members);
+        let patch = json!({ "metadata": { "labels": {
+            RELEASED_LABEL: Value::Null,
+            label: keeps_label.then_some(labels::INJECTION_DISABLED),
+        } } });
+        let namespaces = Api::<Namespace>::all(self.namespaced.client.clone());
+        merge_patch(&namespaces, name, patch, "label the namespace").await?;
+        try_println!("namespace {name}: the release is finished");
+        if keeps_label {
+            try_println!(
+                "Your GroupMembers remain. To encrypt again: kubectl label namespace {name} {label}=enabled --overwrite"
+            );
         }
         Ok(())
     }

@@ -3,17 +3,19 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
-use kube::ResourceExt;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::{
     is_finished, is_finished_or_terminating, owning_workload, runs_member, uses_host_network,
     uses_node_agent,
 };
+use operator_core::injection::build_group_leave_patch;
 use operator_core::labels;
 use operator_core::pod_selection::{PodLabels, is_injectable};
 use runtime::clock;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cluster::connection::{Connection, merge_patch};
 use crate::cluster::error::ClusterError;
@@ -25,11 +27,22 @@ const RESTARTED_AT_ANNOTATION: &str = "kubectl.kubernetes.io/restartedAt";
 /// The annotation of a pod whose opt-out label was set by `unprotect`.
 const OPTED_OUT_BY_ANNOTATION: &str = "getvpn.dev/opted-out-by";
 
-/// Lists the pods of a namespace that can be members. Includes terminating pods, because they still
-/// send traffic.
-pub(super) async fn list_eligible_pods(connection: &Connection) -> Result<Vec<Pod>, ClusterError> {
+/// Maximum number of pods of a namespace that are changed at the same time.
+pub(super) const MAX_CONCURRENT_PODS: usize = 32;
+
+/// Lists the pods of a namespace that may send traffic, which includes terminating pods.
+pub(super) async fn list_unfinished_pods(
+    connection: &Connection,
+) -> Result<Vec<Pod>, ClusterError> {
     let mut pods: Vec<Pod> = connection.list(None, "list pods").await?;
-    pods.retain(|pod| !is_finished(pod) && reason_for_leaving_out(pod).is_none());
+    pods.retain(|pod| !is_finished(pod));
+    Ok(pods)
+}
+
+/// Lists the unfinished pods of a namespace that can be members.
+pub(super) async fn list_eligible_pods(connection: &Connection) -> Result<Vec<Pod>, ClusterError> {
+    let mut pods = list_unfinished_pods(connection).await?;
+    pods.retain(|pod| reason_for_leaving_out(pod).is_none());
     Ok(pods)
 }
 
@@ -46,12 +59,35 @@ pub(super) fn reason_for_leaving_out(pod: &Pod) -> Option<&'static str> {
     }
 }
 
-/// Gives a pod the opt-out label, and records in the same request that the user did not set it.
+/// Gives pods the opt-out label, and records in the same request that the user did not set it.
 pub(super) async fn opt_out_temporarily(
+    connection: &Connection,
+    pods: impl IntoIterator<Item = &Pod>,
+) -> Result<(), ClusterError> {
+    patch_opt_outs(connection, pods, true).await
+}
+
+/// Opts a pod out and removes the labels and annotations of its member on the node, without waiting
+/// for the operator. An opt-out by the user stays the user's.
+pub(super) async fn remove_membership(
     connection: &Connection,
     pod: &Pod,
 ) -> Result<(), ClusterError> {
-    patch_opt_out(connection, pod, true).await
+    let mut leaving = pod.clone();
+    let (label, value) = (labels::POD_INJECT_LABEL, labels::INJECT_DISABLED);
+    (leaving.labels_mut()).insert(label.to_owned(), value.to_owned());
+    let leave = build_group_leave_patch(&leaving).unwrap_or_default();
+    let mut patch = match labels::has_opted_out(&pod.metadata) {
+        true => json!({}),
+        false => build_opt_out_patch(true),
+    };
+    for map in ["labels", "annotations"] {
+        for (key, value) in leave["metadata"][map].as_object().into_iter().flatten() {
+            patch["metadata"][map][key] = value.clone();
+        }
+    }
+    let pods = connection.namespaced_api::<Pod>();
+    merge_patch(&pods, &pod.name_any(), patch, "label a pod").await
 }
 
 pub(super) async fn list_temporary_opt_outs(
@@ -64,23 +100,39 @@ pub(super) async fn list_temporary_opt_outs(
 
 /// Removes the opt-out labels that any run of `unprotect` has set.
 pub(super) async fn remove_temporary_opt_outs(connection: &Connection) -> Result<(), ClusterError> {
-    for pod in list_temporary_opt_outs(connection).await? {
-        patch_opt_out(connection, &pod, false).await?;
-    }
-    Ok(())
+    let pods = list_temporary_opt_outs(connection).await?;
+    patch_opt_outs(connection, &pods, false).await
 }
 
-async fn patch_opt_out(
+async fn patch_opt_outs(
     connection: &Connection,
-    pod: &Pod,
+    pods: impl IntoIterator<Item = &Pod>,
     is_set: bool,
 ) -> Result<(), ClusterError> {
-    let patch = json!({ "metadata": {
+    let api = connection.namespaced_api::<Pod>();
+    let patches = stream::iter(pods).map(async |pod| {
+        merge_patch(
+            &api,
+            &pod.name_any(),
+            build_opt_out_patch(is_set),
+            "label a pod",
+        )
+        .await
+    });
+    (patches.buffer_unordered(MAX_CONCURRENT_PODS).try_collect()).await
+}
+
+fn build_opt_out_patch(is_set: bool) -> Value {
+    json!({ "metadata": {
         "labels": { labels::POD_INJECT_LABEL: is_set.then_some(labels::INJECT_DISABLED) },
         "annotations": { OPTED_OUT_BY_ANNOTATION: is_set.then_some("unprotect") },
-    } });
-    let pods = connection.namespaced_api::<Pod>();
-    merge_patch(&pods, &pod.name_any(), patch, "label a pod").await
+    } })
+}
+
+/// Returns the kind and name of the pod's workload, if [`restart_workload`] can restart it.
+pub(super) fn restartable_workload(pod: &Pod) -> Option<(&str, &str)> {
+    owning_workload(pod)
+        .filter(|(kind, _)| ["Deployment", "StatefulSet", "DaemonSet"].contains(kind))
 }
 
 pub(super) fn format_pod_recreation_hint(pod: &Pod) -> String {
@@ -112,42 +164,25 @@ pub(super) async fn restart_workloads(
     let outdated = pods
         .iter()
         .filter(|it| !is_finished_or_terminating(it) && needs_restart(it));
-    let workloads: BTreeSet<_> = outdated.filter_map(owning_workload).collect();
-    let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
+    let workloads: BTreeSet<_> = outdated.filter_map(restartable_workload).collect();
     for (kind, name) in workloads {
-        let patch = json!({ "spec": { "template": { "metadata": { "annotations": { RESTARTED_AT_ANNOTATION: now.to_string() } } } } });
-        let operation = "restart a workload";
-        match kind {
-            "Deployment" => {
-                merge_patch(
-                    &connection.namespaced_api::<Deployment>(),
-                    name,
-                    patch,
-                    operation,
-                )
-                .await?
-            }
-            "StatefulSet" => {
-                merge_patch(
-                    &connection.namespaced_api::<StatefulSet>(),
-                    name,
-                    patch,
-                    operation,
-                )
-                .await?
-            }
-            "DaemonSet" => {
-                merge_patch(
-                    &connection.namespaced_api::<DaemonSet>(),
-                    name,
-                    patch,
-                    operation,
-                )
-                .await?
-            }
-            _ => continue,
-        }
-        try_println!("{kind} {}/{name}: restarted", connection.namespace);
+        restart_workload(connection, kind, name).await?;
     }
+    Ok(())
+}
+
+/// Restarts a workload as `kubectl rollout restart` does.
+pub(super) async fn restart_workload(
+    connection: &Connection,
+    kind: &str,
+    name: &str,
+) -> Result<(), CommandError> {
+    let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
+    let patch = json!({ "spec": { "template": { "metadata": { "annotations": { RESTARTED_AT_ANNOTATION: now.to_string() } } } } });
+    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", kind));
+    let api: Api<DynamicObject> =
+        Api::namespaced_with(connection.client.clone(), &connection.namespace, &resource);
+    merge_patch(&api, name, patch, "restart a workload").await?;
+    try_println!("{kind} {}/{name}: restarted", connection.namespace);
     Ok(())
 }

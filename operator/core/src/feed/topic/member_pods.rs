@@ -8,6 +8,7 @@ use std::time::Instant;
 use crds::feed::{JoinRequest, PortMapping};
 use crds::v1alpha1::MigrationStep;
 
+use super::contact::Contact;
 use super::{ADDRESS_ACK_TIMEOUT, MemberPodEntry, MembershipTopic, PendingAddressAck, Subscriber};
 use crate::feed::former_members::FormerMember;
 use crate::feed::{ClusterState, PublishedMemberPod};
@@ -117,6 +118,7 @@ impl MembershipTopic {
             .or_insert_with(|| MemberPodEntry {
                 namespace: pod.namespace.clone(),
                 name: pod.name.clone(),
+                contact: Some(Contact::new(now)),
                 ..MemberPodEntry::default()
             });
         for (id, join) in joins.remove(&pod.uid).unwrap_or_default() {
@@ -124,7 +126,8 @@ impl MembershipTopic {
             {
                 continue;
             }
-            entry.detach_stream(&self.publisher);
+            entry.detach_stream(&self.publisher, &self.contacts);
+            entry.contact = Some(Contact::new(now));
             (entry.stream, entry.agent_addresses) = (Some(id), join.addresses);
             if !join.confirmed {
                 let due = now + ADDRESS_ACK_TIMEOUT;
@@ -142,9 +145,10 @@ impl MembershipTopic {
             self.former_members
                 .insert(*address, entry.to_former_member(&pod.uid, now));
         }
-        entry.is_withdrawn = step.is_none();
+        entry.node.clone_from(&pod.node);
+        (entry.is_withdrawn, entry.is_released) = (step.is_none(), pod.is_released);
         let step = match step {
-            _ if pod.is_leaving => MigrationStep::InboundOnly,
+            _ if pod.is_leaving || pod.is_released => MigrationStep::InboundOnly,
             Some(step) => step,
             None if entry.leaving_since.is_some() => MigrationStep::Bidirectional,
             None => entry.step,

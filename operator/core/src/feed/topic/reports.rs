@@ -9,6 +9,7 @@ use crds::feed::TrafficReport;
 use crds::v1alpha1::MigrationStep;
 
 use super::MembershipTopic;
+use super::contact::SILENCE_THRESHOLD;
 
 /// A snapshot of a member pod, including its addresses, migration step and latest status report.
 #[derive(Clone, Copy, Debug, Default)]
@@ -16,6 +17,7 @@ pub struct PodState<'a> {
     pub uid: &'a str,
     pub namespace: &'a str,
     pub name: &'a str,
+    pub node: &'a str,
     pub addresses: &'a [IpAddr],
     pub is_terminating: bool,
     /// The pod's step in the migration from plaintext to encryption, as published to other members.
@@ -30,6 +32,17 @@ pub struct PodState<'a> {
     /// The pod's latest status report and the report's age. Reports from earlier connections to the
     /// operator are ignored.
     pub report: Option<(&'a TrafficReport, Duration)>,
+    /// Time since the last acknowledgement from the pod's sidecar or node agent.
+    pub silent_for: Duration,
+    /// Time for which acknowledgements had arrived regularly before the last one.
+    pub in_contact_for: Duration,
+}
+
+impl PodState<'_> {
+    /// Returns whether the member has missed a heartbeat.
+    pub fn is_silent(&self) -> bool {
+        self.silent_for > SILENCE_THRESHOLD
+    }
 }
 
 impl MembershipTopic {
@@ -72,10 +85,12 @@ impl MembershipTopic {
             .get_key_value(uid)
             .filter(|(_, it)| !it.addresses.is_empty())?;
         let report = entry.stream.and_then(|id| self.reports.get(&id)?.get(uid));
+        let contact = entry.last_contact(&self.contacts)?;
         Some(PodState {
             uid,
             namespace: &entry.namespace,
             name: &entry.name,
+            node: &entry.node,
             addresses: &entry.addresses,
             is_terminating: entry.is_terminating,
             step: entry.step,
@@ -84,16 +99,18 @@ impl MembershipTopic {
             applied: entry.last_applied_sequence(&self.publisher),
             report: report
                 .map(|(report, arrived)| (report, now.saturating_duration_since(*arrived))),
+            silent_for: now.saturating_duration_since(contact.last),
+            in_contact_for: contact.last.saturating_duration_since(contact.first),
         })
     }
 
-    /// Returns the states of the pods that take part in migrations, sorted by name. Pods whose
-    /// GroupMember is deleted or refused do not, because they may never confirm a step.
+    /// Returns the states of the pods that take part in migrations, sorted by name. Released pods,
+    /// and pods whose GroupMember is deleted or refused, do not. They may never confirm a step.
     pub fn pod_states(&self, now: Instant) -> Vec<PodState<'_>> {
         let mut pods: Vec<_> = self
             .pods
             .iter()
-            .filter(|(_, it)| !it.is_withdrawn)
+            .filter(|(_, it)| !it.is_withdrawn && !it.is_released)
             .filter_map(|(uid, _)| self.pod_state(uid, now))
             .collect();
         pods.sort_unstable_by_key(|it| (it.namespace, it.name));

@@ -161,7 +161,7 @@ fn build_pod_template(inputs: &KeyServerInputs) -> PodTemplateSpec {
             enable_service_links: Some(false),
             image_pull_secrets: image_pull_secrets(inputs),
             termination_grace_period_seconds: Some(TERMINATION_GRACE_SECONDS),
-            priority_class_name: key_servers.priority_class_name.clone(),
+            priority_class_name: inputs.priority_class.clone(),
             node_selector: Some(node_selector),
             affinity: key_servers
                 .placement

@@ -230,7 +230,7 @@ fn accepts_pods_that_the_webhook_exempts() {
 }
 
 #[test]
-fn node_member_pod_needs_node_selector_and_must_keep_its_annotation() {
+fn node_member_pod_must_wait_for_its_member_and_must_keep_its_annotation() {
     let objects = node_placement_objects();
     let member = objects.members.first();
     let pod = apply_patch(
@@ -242,7 +242,7 @@ fn node_member_pod_needs_node_selector_and_must_keep_its_annotation() {
     assert_eq!(violations(&intact, &pod, None), Some(vec![]));
     assert_eq!(violations(&selected, &pod, member), None);
     let mut anywhere = pod.clone();
-    anywhere["spec"]["nodeSelector"] = json!({});
+    anywhere["spec"]["initContainers"] = json!([]);
     assert_eq!(
         violations(&intact, &anywhere, None)
             .expect("the policy matches")
@@ -255,6 +255,9 @@ fn node_member_pod_needs_node_selector_and_must_keep_its_annotation() {
             .len(),
         1
     );
+    anywhere["spec"]["nodeSelector"] = json!({ "getvpn.dev/node-agent": "ready" });
+    assert_eq!(violations(&intact, &anywhere, None), Some(vec![]));
+    assert_eq!(violations(&selected, &anywhere, member), None);
 
     let stays = policy("getvpn-node-members-stay");
     assert_eq!(

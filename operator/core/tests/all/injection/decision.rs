@@ -469,8 +469,7 @@ fn node_placement_keeps_containers_and_requires_node_agent() {
     assert_eq!(wait["securityContext"]["runAsNonRoot"], true);
     let gate = json!([{ "conditionType": "getvpn.dev/node-agent-running" }]);
     assert_eq!(after["spec"]["readinessGates"], gate);
-    let nodes = json!({ "disk": "fast", "getvpn.dev/node-agent": "ready" });
-    assert_eq!(after["spec"]["nodeSelector"], nodes);
+    assert_eq!(after["spec"]["nodeSelector"], pod["spec"]["nodeSelector"]);
     assert_eq!(after["metadata"]["labels"]["getvpn.dev/role"], "member");
     assert_eq!(
         after["metadata"]["annotations"]["getvpn.dev/node-member"],
@@ -493,6 +492,21 @@ fn node_placement_keeps_containers_and_requires_node_agent() {
         panic!("the pod must be rejected without node agents");
     };
     assert_eq!(failure.reason, InjectionFailureReason::NoNodeAgent);
+}
+
+#[test]
+fn node_member_inherits_the_agents_node_selector_but_keeps_its_own() {
+    let (objects, mut template, mut pod) = (node_placement_objects(), template(), phone());
+    template.node_selector = [("pool", "vpn"), ("disk", "slow")]
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into();
+    pod["spec"]["nodeSelector"] = json!({ "disk": "fast" });
+    let patch = expect_patch(decide_pod_with(&pod, &template, &objects));
+    let after = apply_patch(&pod, &patch);
+    let expected = json!({ "disk": "fast", "pool": "vpn" });
+    assert_eq!(after["spec"]["nodeSelector"], expected);
+    let again = decide_pod_with(&after, &template, &objects);
+    assert_eq!(again, InjectionDecision::AlreadyInjected);
 }
 
 #[test]

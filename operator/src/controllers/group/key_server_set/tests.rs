@@ -37,6 +37,7 @@ async fn expands_adopted_claims_then_stops_checking_them() {
         image_pull_secrets: Vec::new(),
         platform_assigns_ids: false,
         operator_namespace: "getvpn-system".to_owned(),
+        priority_class: None,
         traces: None,
     };
     let inputs = KeyServerInputs::new(&group, &[], &defaults).expect("key servers");

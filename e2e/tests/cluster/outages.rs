@@ -1,0 +1,223 @@
+//! Tests that running pods keep talking, encrypted, while parts of getvpn or Kubernetes are down.
+//! The application runs twice: with sidecars and with node agents.
+
+mod fixture;
+
+use std::time::Instant;
+
+use anyhow::ensure;
+use e2e::cluster::{Cluster, OPERATOR_NAMESPACE};
+use serde_json::json;
+
+use crate::NODES;
+use crate::command_line::Plugin;
+use crate::disruption::{resume_process, send_signal};
+use fixture::{AGENTS, Fixture, OnDrop, TIMEOUT};
+
+impl Fixture<'_> {
+    fn hang_member(&self) {
+        let server = &self.on_node.servers[0];
+        send_signal(server.member_pid(), "-STOP");
+        self.on_node.wait_until_reachable("a hung member");
+    }
+
+    /// Gives a server a routing rule, as a VPN container does.
+    fn cut_off_by_own_route(&self) {
+        for copy in self.copies() {
+            let server = &copy.servers[0];
+            let gateway = server.ip("route show default");
+            server.ip(&format!("route add {} table 199", gateway.trim()));
+            server.ip("rule add lookup 199 pref 99");
+        }
+        for copy in self.copies() {
+            let server = &copy.servers[0];
+            self.wait_for_condition(&format!("pod/{}", server.name), "Ready=False");
+            Cluster::wait_for("the cause", TIMEOUT, || {
+                let status =
+                    self.namespace.json(&["groupmember", copy.group])?["status"].to_string();
+                ensure!(
+                    status.contains("PodCutOff") && status.contains("routing rule 99"),
+                    "{status}"
+                );
+                Ok(Some(()))
+            })
+            .expect("in a condition");
+        }
+        let (code, findings, _) = Plugin::new(&self.namespace).run(&["diagnose"], None);
+        assert!(
+            code == 3 && findings.contains("routing rule 99"),
+            "{findings}"
+        );
+        for copy in self.copies() {
+            let server = &copy.servers[0];
+            server.ip("rule del pref 99");
+            self.wait_for_condition(&format!("pod/{}", server.name), "Ready");
+            copy.wait_until_reachable("the rule is gone");
+        }
+    }
+
+    fn delete_endpoints(&self) {
+        for copy in self.copies() {
+            let gone = &copy.servers[1].name;
+            self.namespace
+                .kubectl(&["delete", "pod", gone])
+                .expect("deleted");
+        }
+        let gone = self.on_node.servers[1].address.ip();
+        Cluster::wait_for("the agent to remove the endpoint", TIMEOUT, || {
+            let table = self.on_node.client.list_table("getvpn_pod_services")?;
+            let mut addresses = table
+                .split([' ', ',', '\n'])
+                .filter_map(|it| it.parse().ok());
+            Ok((!addresses.any(|it: std::net::IpAddr| it == gone)).then_some(()))
+        })
+        .expect("removed");
+        for copy in self.copies() {
+            for number in 0..40 {
+                let response = copy.client.request(copy.service);
+                response.unwrap_or_else(|error| panic!("{} request {number}: {error}", copy.group));
+            }
+        }
+    }
+
+    fn create_service(&self) {
+        let service = fixture::apply_service(&self.namespace, "late", self.on_node.group);
+        self.on_node.client.wait_until_it_reaches(service);
+    }
+
+    /// Kills members, and checks that the kubelet can probe a pod whose member has no keys.
+    fn restart_members_without_keys(&self) {
+        let blocked = self.block_key_server();
+        send_signal(self.on_node.client.member_pid(), "-KILL");
+        for copy in self.copies() {
+            let server = &copy.servers[0];
+            send_signal(server.member_pid(), "-KILL");
+        }
+        for copy in self.copies() {
+            let server = &copy.servers[0];
+            Cluster::wait_for("the new member", TIMEOUT, || {
+                let metrics = server.member_metrics()?;
+                ensure!(metrics.contains("getvpn_member_fail_closed 1"));
+                Ok(Some(()))
+            })
+            .expect(copy.group);
+            server.probe().expect("the kubelet's probes pass");
+        }
+        drop(blocked);
+        for copy in self.copies() {
+            copy.wait_until_reachable("members restarted");
+        }
+    }
+
+    fn kill_agent(&self) {
+        let agent = self.agent_pid(NODES[1]);
+        let member = self.on_node.servers[0].member_pid();
+        send_signal(agent, "-KILL");
+        let killed_at = Instant::now();
+        let has_exited = || {
+            Ok(processes::ProcessRecord::from_pid(member)
+                .is_none()
+                .then_some(()))
+        };
+        Cluster::wait_for("the member to exit", TIMEOUT, has_exited).expect("exited");
+        self.on_node.wait_until_reachable("the agent killed");
+        println!("the killed agent cost {:?}", killed_at.elapsed());
+    }
+
+    /// Waits until a new agent has logged `reason` for not taking over, and checks that it is unready.
+    fn wait_for_blocked_rollout(&self, reason: &str) {
+        Cluster::wait_for(reason, TIMEOUT, || {
+            for agent in self.agents(None)? {
+                let name = agent["metadata"]["name"].as_str().unwrap_or_default();
+                let log = self.system(&["logs", name]).unwrap_or_default();
+                let is_blocked =
+                    |it: &str| it.contains("node_takeover_blocked") && it.contains(reason);
+                if log.lines().any(is_blocked) {
+                    assert_eq!(agent["status"]["containerStatuses"][0]["ready"], false);
+                    return Ok(Some(()));
+                }
+            }
+            Ok(None)
+        })
+        .expect("the rollout waits");
+    }
+
+    fn wait_for_agents(&self) {
+        let cluster = self.namespace.cluster;
+        let rollout = cluster.wait_for_rollout(OPERATOR_NAMESPACE, AGENTS, TIMEOUT);
+        rollout.expect("rolled out");
+        let are_replaced = || Ok((self.agents(None)?.len() == NODES.len()).then_some(()));
+        Cluster::wait_for("the old agents to exit", TIMEOUT, are_replaced).expect("exited");
+    }
+
+    fn roll_agents_without_key_server(&self) {
+        self.without_loss("a rollout without key server", || {
+            let blocked = self.block_key_server();
+            self.system(&["rollout", "restart", AGENTS])
+                .expect("restarted");
+            self.wait_for_blocked_rollout("cannot register again");
+            drop(blocked);
+            self.wait_for_agents();
+        });
+    }
+
+    /// Rolls out agents whose members cannot start.
+    fn roll_out_broken_agents(&self) {
+        self.without_loss("a broken release", || {
+            let path = "/spec/template/spec/containers/0/securityContext/capabilities/add";
+            let patch =
+                json!([{ "op": "replace", "path": path, "value": ["DAC_OVERRIDE", "SYS_ADMIN"] }]);
+            let patched = self.system(&["patch", AGENTS, "--type=json", "-p", &patch.to_string()]);
+            patched.expect("patched");
+            let undo = OnDrop::new(|| drop(self.system(&["rollout", "undo", AGENTS])));
+            self.wait_for_blocked_rollout("has no keys");
+            drop(undo);
+            self.wait_for_agents();
+        });
+    }
+}
+
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn running_pods_outlast_the_operator_and_the_api_server() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let fixture = Fixture::new(&cluster, "e2e-outages");
+        let capture = fixture.capture();
+        let _client = fixture.terminate_client();
+        let _operator = fixture.stop_operator();
+        fixture.delete_endpoints();
+        fixture.create_service();
+        fixture.without_loss("a rollout without operator", || {
+            fixture
+                .system(&["rollout", "restart", AGENTS])
+                .expect("restarted");
+            fixture.wait_for_agents();
+        });
+        fixture.kill_agent();
+
+        let api_server = cluster.find_process("kube-apiserver", "control");
+        let api_server = api_server.expect("a process").pid;
+        send_signal(api_server, "-STOP");
+        let resume = OnDrop::new(|| resume_process(api_server));
+        fixture.restart_members_without_keys();
+        drop(resume);
+        fixture.check(capture);
+    }
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn members_that_cannot_work_are_restarted_reported_or_not_rolled_out() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let fixture = Fixture::new(&cluster, "e2e-broken-members");
+        let capture = fixture.capture();
+        fixture.hang_member();
+        fixture.cut_off_by_own_route();
+        fixture.roll_out_broken_agents();
+        fixture.roll_agents_without_key_server();
+        fixture.kill_agent();
+        fixture.check(capture);
+    }
+}

@@ -1,0 +1,126 @@
+//! Skips Service endpoints that no longer respond, while a sidecar's feed is stale.
+//!
+//! A sidecar has no access to the API server, so it cannot learn that an endpoint is gone. It sees
+//! that a TCP connection attempt gets no response, and sends the retransmission to another endpoint.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use gm_core::feed::ReplicaChanges;
+use netlink_packet_netfilter::conntrack::Protocol;
+use runtime::log_event;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::Feed;
+use crate::messages;
+use crate::netfilter::conntrack::{self, ConntrackEntry};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval for testing whether a skipped endpoint accepts connections again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Feed {
+    /// Never returns.
+    pub(crate) async fn skip_silent_endpoints(self) {
+        loop {
+            self.wait_until(|state| state.stale_since.is_some()).await;
+            tokio::select! {
+                () = self.wait_until(|state| state.stale_since.is_none()) => {}
+                () = self.find_silent_endpoints() => {}
+                () = self.recheck_silent_endpoints() => {}
+            }
+            self.change_silent_endpoints(BTreeSet::clear);
+        }
+    }
+
+    async fn find_silent_endpoints(&self) {
+        let mut retransmissions = count_syn_retransmissions();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            // Reading conntrack is costly, because the kernel walks the entries of all pods.
+            let count = count_syn_retransmissions();
+            if std::mem::replace(&mut retransmissions, count) == count {
+                continue;
+            }
+            let before = list_unanswered_attempts();
+            sleep(POLL_INTERVAL).await;
+            let unanswered = &before & &list_unanswered_attempts();
+            let silent = BTreeSet::from_iter(unanswered.iter().map(|(_, endpoint)| *endpoint));
+            if silent.is_empty() {
+                continue;
+            }
+            if self.change_silent_endpoints(|it| it.extend(&silent)) {
+                log_event!(&messages::ENDPOINTS_SKIPPED, endpoints = ?silent);
+            }
+            // Without its entry, the next retransmission is translated again.
+            if self.flush().await.is_ok() {
+                let _ = conntrack::delete_matching(|entry| {
+                    unanswered_attempt(entry).is_some_and(|(_, it)| silent.contains(&it))
+                });
+            }
+        }
+    }
+
+    async fn recheck_silent_endpoints(&self) {
+        loop {
+            sleep(RECHECK_INTERVAL).await;
+            let silent = self.lock_state().translations.silent_endpoints.clone();
+            join_all(silent.into_iter().map(async |endpoint| {
+                if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint)).await {
+                    self.change_silent_endpoints(|it| _ = it.remove(&endpoint));
+                }
+            }))
+            .await;
+        }
+    }
+
+    /// Returns whether the set has changed.
+    fn change_silent_endpoints(&self, change: impl FnOnce(&mut BTreeSet<SocketAddr>)) -> bool {
+        let mut has_changed = false;
+        self.update(|state| {
+            let silent = &mut state.translations.silent_endpoints;
+            let before = silent.clone();
+            change(silent);
+            has_changed = before != *silent;
+            ReplicaChanges {
+                everything: has_changed,
+                ..ReplicaChanges::default()
+            }
+        });
+        has_changed
+    }
+}
+
+/// Returns the client's port and the endpoint of an unanswered connection attempt to a Service.
+fn unanswered_attempt(entry: &ConntrackEntry) -> Option<(u16, SocketAddr)> {
+    let (original, reply) = (&entry.original, &entry.reply);
+    let is_unanswered = original.protocol == Some(Protocol::Tcp)
+        && !entry.has_seen_reply
+        && reply.source != original.destination;
+    let endpoint = SocketAddr::new(reply.source?, reply.source_port?);
+    is_unanswered.then_some((original.source_port?, endpoint))
+}
+
+fn list_unanswered_attempts() -> BTreeSet<(u16, SocketAddr)> {
+    let mut attempts = BTreeSet::new();
+    if let Err(error) = conntrack::for_each(|it| attempts.extend(unanswered_attempt(&it))) {
+        tracing::debug!(%error, "cannot read the pod's connection attempts");
+    }
+    attempts
+}
+
+/// Reads the pod's `TCPSynRetrans` counter.
+fn count_syn_retransmissions() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/thread-self/net/netstat").ok()?;
+    let mut lines = text.lines().filter(|it| it.starts_with("TcpExt:"));
+    let mut fields = lines.next()?.split(' ').zip(lines.next()?.split(' '));
+    fields
+        .find(|(name, _)| *name == "TCPSynRetrans")?
+        .1
+        .parse()
+        .ok()
+}

@@ -1,0 +1,157 @@
+//! Takes the members over from the previous node agent.
+//!
+//! A handover cannot be undone, so a member that works is replaced only after it has shown that the
+//! key servers admit it. The previous agent stays in charge until one new member has keys. This
+//! agent is not ready until all replacements work, which stops a rollout at its first node.
+
+use std::collections::VecDeque;
+use std::os::unix::net::UnixStream;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use crds::member_report::Report;
+use runtime::log_event;
+
+use super::error::NodeError;
+use super::members::Members;
+use super::state;
+use crate::agent_api::{self, Sandbox};
+use crate::control::client;
+use crate::messages;
+
+/// Number of members that start at once. More would compete for the CPU, which could stall one
+/// halfway through a firewall update.
+const BATCH_SIZE: usize = 4;
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for a new member to get keys. It is shorter than the time for which the old member keeps
+/// forwarding packets.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delays between trials of the first new member. A failed trial can cost its pod a restart.
+const MIN_BACKOFF: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Takeover<'a> {
+    pub(super) members: &'a Members,
+    /// Receives the reason whenever the takeover cannot continue.
+    pub(super) report: &'a dyn Fn(NodeError),
+}
+
+impl Takeover<'_> {
+    /// Blocks until a member of this agent has replaced a working one, or none works. If the new
+    /// member fails, the previous agent restarts its own.
+    pub(super) fn replace_first_member(&self) {
+        let mut backoff = MIN_BACKOFF;
+        while has_previous_agent()
+            && !self.members.is_spawning_disabled()
+            && let Some(sandbox) = state::sandboxes().find(has_working_member)
+        {
+            if let Err(error) = check_registration(&sandbox) {
+                self.report_blocked(&sandbox, error);
+                sleep(RETRY_INTERVAL);
+                continue;
+            }
+            let member = self.members.add(sandbox.clone());
+            match member.and_then(|it| it.wait_for_registration(Instant::now() + START_TIMEOUT)) {
+                Ok(()) => return,
+                Err(error) => self.report_blocked(&sandbox, error),
+            }
+            self.members.stop(&sandbox.id);
+            let retry_at = Instant::now() + backoff;
+            while Instant::now() < retry_at && has_previous_agent() {
+                sleep(RETRY_INTERVAL);
+            }
+            backoff = (backoff * 4).min(MAX_BACKOFF);
+        }
+    }
+
+    /// Starts a member for every pod. Blocks until each that replaced a working one has keys.
+    pub(super) fn replace_all_members(&self) {
+        self.members.remove_orphaned_members();
+        let mut waiting: VecDeque<Sandbox> = state::sandboxes().collect();
+        let mut starting = Vec::new();
+        while waiting.len() + starting.len() > 0 && !self.members.is_spawning_disabled() {
+            waiting.retain(|sandbox| {
+                let is_served = UnixStream::connect(state::control_socket(&sandbox.id)).is_ok();
+                // The previous agent no longer restarts its members.
+                if !is_served {
+                    self.start(sandbox);
+                }
+                is_served
+            });
+            while starting.len() < BATCH_SIZE
+                && let Some(sandbox) = waiting.pop_front()
+            {
+                if self.members.get(&sandbox.id).is_some() {
+                    starting.push(sandbox);
+                } else if !has_working_member(&sandbox) {
+                    self.start(&sandbox);
+                } else if let Err(error) = check_registration(&sandbox) {
+                    self.report_blocked(&sandbox, error);
+                    waiting.push_back(sandbox);
+                    sleep(RETRY_INTERVAL);
+                    break;
+                } else {
+                    self.start(&sandbox);
+                    starting.push(sandbox);
+                }
+            }
+            let deadline = Instant::now() + START_TIMEOUT;
+            starting.retain(|sandbox| {
+                let member = self.members.get(&sandbox.id);
+                let error = member.and_then(|it| it.wait_for_keys(deadline).err());
+                error.map(|it| self.report_blocked(sandbox, it)).is_some()
+            });
+            if !starting.is_empty() {
+                sleep(RETRY_INTERVAL);
+            }
+        }
+    }
+
+    fn start(&self, sandbox: &Sandbox) {
+        // The pod may have been deleted or released in the meantime.
+        if state::member_directory(&sandbox.id).exists()
+            && let Err(error) = self.members.add(sandbox.clone())
+        {
+            log_event!(&messages::NODE_MEMBER_START_FAILED, pod = %sandbox.pod, fault = %error);
+        }
+    }
+
+    fn report_blocked(&self, sandbox: &Sandbox, error: NodeError) {
+        (self.report)(NodeError::TakeoverBlocked {
+            pod: sandbox.pod.clone(),
+            source: Box::new(error),
+        });
+    }
+}
+
+fn has_previous_agent() -> bool {
+    UnixStream::connect(agent_api::socket_path()).is_ok()
+}
+
+fn has_working_member(sandbox: &Sandbox) -> bool {
+    client::fetch_status(&state::control_socket(&sandbox.id)).is_ok_and(|it| it.ready)
+}
+
+/// Makes the pod's current member register again. It keeps its keys if that fails.
+fn check_registration(sandbox: &Sandbox) -> Result<(), NodeError> {
+    let socket = state::control_socket(&sandbox.id);
+    let failed = |reason: String| NodeError::CannotRegister { reason };
+    let status = || client::fetch_status(&socket).map_err(|it| failed(it.to_string()));
+    let before = status()?;
+    client::reregister(&socket, false).map_err(|it| failed(it.to_string()))?;
+    let deadline = Instant::now() + REGISTRATION_TIMEOUT;
+    loop {
+        let Report { groups, .. } = status()?;
+        let mut pairs = groups.into_iter().zip(&before.groups);
+        match pairs.find(|(now, before)| now.registrations == before.registrations) {
+            None => return Ok(()),
+            Some((group, _)) if Instant::now() > deadline => {
+                let no_response = || "no key server responds".to_owned();
+                return Err(failed(group.last_error.unwrap_or_else(no_response)));
+            }
+            Some(_) => sleep(POLL_INTERVAL),
+        }
+    }
+}

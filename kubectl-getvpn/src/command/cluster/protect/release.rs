@@ -1,0 +1,179 @@
+//! The `unprotect --now` command, which needs neither the operator nor a key server (ADR 19).
+//!
+//! It records the release in a label of the namespace. Node agents watch that label, and sidecars
+//! are released by exec.
+
+mod node_pods;
+mod permissions;
+mod sidecars;
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use crds::pod::RELEASED_LABEL;
+use crds::v1alpha1::GroupMember;
+use futures::future::{try_join, try_join_all};
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Api, ResourceExt};
+use operator_core::group_member::pods::runs_member;
+use operator_core::group_sharing::GroupKey;
+use operator_core::labels;
+use runtime::clock;
+use serde_json::json;
+
+use super::ClusterSession;
+use super::workloads::list_eligible_pods;
+use crate::cli::NamespaceArgs;
+use crate::cluster::connection::Connection;
+use crate::cluster::error::ClusterError;
+use crate::cluster::protect_preflight::get_namespace;
+use crate::command::{CommandError, exit_code_for_checks};
+
+/// A namespace to release, as it was when the command started.
+struct Target {
+    namespaced: Connection,
+    members: Vec<GroupMember>,
+    member_pods: Vec<Pod>,
+}
+
+impl ClusterSession {
+    pub(in crate::command::cluster) async fn release(
+        &self,
+        arguments: NamespaceArgs,
+    ) -> Result<ExitCode, CommandError> {
+        let (connection, deadline) = (&self.connection, clock::now() + arguments.timeout);
+        let names = BTreeSet::from_iter(arguments.namespaces);
+        let targets = names.iter().map(|it| Target::read(connection, it));
+        let targets = try_join_all(targets).await?;
+        permissions::check(&targets).await?;
+        let others = find_other_namespaces(connection, &targets).await?;
+        let names = Vec::from_iter(names);
+        try_println!("{}", describe_cost(&names, others.as_deref()));
+
+        let releases = targets.iter().map(async |Target { namespaced, .. }| {
+            let release = record_release(namespaced).await?;
+            try_join(
+                node_pods::release(namespaced, &release, deadline),
+                sidecars::release(namespaced, deadline),
+            )
+            .await
+        });
+        let outcomes = try_join_all(releases).await?;
+        let is_confirmed = outcomes.iter().all(|it| *it == (true, true));
+        if is_confirmed {
+            try_println!("All pods on ready nodes are released, and their traffic is plaintext.");
+        }
+        try_println!(
+            "To finish, once the operator runs: kubectl getvpn unprotect namespace {}",
+            names.join(" ")
+        );
+        Ok(exit_code_for_checks(is_confirmed))
+    }
+}
+
+impl Target {
+    async fn read(connection: &Connection, name: &str) -> Result<Self, ClusterError> {
+        let namespace = get_namespace(connection, name).await?;
+        let namespaced = connection.with_namespace(name);
+        let mut member_pods = list_eligible_pods(&namespaced).await?;
+        member_pods.retain(runs_member);
+        let members = list_group_members(&namespaced).await?;
+        if member_pods.is_empty()
+            && !labels::is_released(&namespace.metadata)
+            && !labels::is_injection_enabled(namespace.labels())
+            && members.iter().all(|it| it.spec.pod_selector.is_none())
+        {
+            return Err(ClusterError::Usage(format!(
+                "nothing to release: namespace `{name}` has no member pods.\nNothing was changed."
+            )));
+        }
+        Ok(Self {
+            namespaced,
+            members,
+            member_pods,
+        })
+    }
+}
+
+/// Lists GroupMembers. There are none if their CRD has been deleted.
+async fn list_group_members(connection: &Connection) -> Result<Vec<GroupMember>, ClusterError> {
+    match (connection.api_for_listing().list(&ListParams::default())).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
+        listed => Ok(listed
+            .map_err(ClusterError::wrap_api_error("list GroupMembers"))?
+            .items),
+    }
+}
+
+/// Returns the namespaces that share a group with `targets` and are not released. Returns `None` if
+/// the user may not list their GroupMembers.
+async fn find_other_namespaces(
+    connection: &Connection,
+    targets: &[Target],
+) -> Result<Option<Vec<String>>, ClusterError> {
+    let all = match list_group_members(&connection.with_all_namespaces()).await {
+        Err(error) if error.is_forbidden() => return Ok(None),
+        listed => listed?,
+    };
+    let own = targets.iter().flat_map(|it| &it.members);
+    let groups: BTreeSet<_> = own.map(GroupKey::from_member).collect();
+    let mut others: BTreeSet<String> = (all.iter())
+        .filter(|it| groups.contains(&GroupKey::from_member(it)))
+        .filter_map(ResourceExt::namespace)
+        .filter(|name| targets.iter().all(|it| it.namespaced.namespace != *name))
+        .collect();
+    let released = ListParams::default().labels(RELEASED_LABEL);
+    let namespaces = Api::<Namespace>::all(connection.client.clone());
+    // Without this list, the warning merely names too many namespaces.
+    for namespace in namespaces.list(&released).await.into_iter().flatten() {
+        others.remove(&namespace.name_any());
+    }
+    Ok(Some(Vec::from_iter(others)))
+}
+
+fn describe_cost(names: &[String], others: Option<&[String]>) -> String {
+    let mut text = format!(
+        "Releasing {}:
+  Traffic is plaintext at once.
+  Open connections may break.
+  NetworkPolicies are enforced only by the network plugin again.",
+        names.join(", ")
+    );
+    let others = match others {
+        Some([]) => return text,
+        Some(others) => format!(" ({})", others.join(", ")),
+        None => String::new(),
+    };
+    text += &format!(
+        "\n  Traffic with the group's other namespaces{others} is dropped until an operator runs, or they are released too."
+    );
+    text
+}
+
+/// Labels the namespace as released and turns injection off. Returns the label's value, which
+/// stays the same if the namespace is already released.
+async fn record_release(namespaced: &Connection) -> Result<String, CommandError> {
+    let name = &namespaced.namespace;
+    let api = Api::<Namespace>::all(namespaced.client.clone());
+    loop {
+        let namespace = get_namespace(namespaced, name).await?;
+        let release = (namespace.labels().get(RELEASED_LABEL).cloned())
+            .unwrap_or_else(|| clock::since_epoch().as_secs().to_string());
+        let patch = json!({ "metadata": {
+            "resourceVersion": namespace.metadata.resource_version,
+            "labels": {
+                RELEASED_LABEL: release,
+                labels::NAMESPACE_INJECTION_LABEL: labels::INJECTION_DISABLED,
+            },
+        } });
+        match (api.patch(name, &PatchParams::default(), &Patch::Merge(patch))).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            patched => {
+                patched.map_err(ClusterError::wrap_api_error("label the namespace"))?;
+                try_println!("namespace {name}: labelled {RELEASED_LABEL}={release}");
+                return Ok(release);
+            }
+        }
+    }
+}

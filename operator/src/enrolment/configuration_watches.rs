@@ -1,0 +1,100 @@
+//! Serves the requests for a new configuration that members send on the feed.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use crds::feed::{ConfigurationWatch, EncodedMessage, Response, encode};
+use crds::node_member::PodName;
+use runtime::{clock, json_lines};
+use tokio::sync::mpsc::WeakSender;
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::caller::{AuthenticatedPod, StreamOwner};
+use super::{EnrolmentState, next_configuration};
+
+/// Time that a node agent has to restart a member before the pod counts as having no keys.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limit on the pods of one node agent. The kubelet's default is 110.
+const MAX_PODS_PER_STREAM: usize = 1024;
+
+/// The open requests of one stream. Dropping this cancels them.
+pub(super) struct ConfigurationWatches {
+    enrolment: EnrolmentState,
+    owner: StreamOwner,
+    /// Weak, because the feed closes a stream by dropping its own sender.
+    queue: WeakSender<EncodedMessage>,
+    /// The latest request of each pod, by UID.
+    pods: HashMap<String, (PodName, AbortHandle)>,
+    tasks: JoinSet<()>,
+}
+
+impl ConfigurationWatches {
+    pub(super) fn new(
+        enrolment: EnrolmentState,
+        owner: StreamOwner,
+        queue: &json_lines::Sender,
+    ) -> Self {
+        Self {
+            enrolment,
+            owner,
+            queue: queue.downgrade(),
+            pods: HashMap::new(),
+            tasks: JoinSet::new(),
+        }
+    }
+
+    /// Replaces the pod's previous request.
+    pub(super) fn start(&mut self, watch: Box<ConfigurationWatch>) {
+        let pod = match &self.owner {
+            StreamOwner::Agent { .. } => watch.pod.clone(),
+            StreamOwner::Sidecar(pod) => pod.clone(),
+        };
+        self.cancel(&pod.uid);
+        if self.pods.len() >= MAX_PODS_PER_STREAM {
+            self.pods.retain(|_, (_, task)| !task.is_finished());
+        }
+        if self.pods.len() >= MAX_PODS_PER_STREAM {
+            return;
+        }
+        let (enrolment, owner) = (self.enrolment.clone(), self.owner.clone());
+        let (queue, uid) = (self.queue.clone(), pod.uid.clone());
+        let task = self.tasks.spawn(async move {
+            let result = async {
+                let caller =
+                    AuthenticatedPod::from_watch(&enrolment.context, &owner, &watch).await?;
+                let report = watch.report.within_limits();
+                (enrolment.context.reports).record_from_feed(caller.key.clone(), report.clone());
+                next_configuration(&enrolment, caller, &watch.revision, &report).await
+            };
+            let result = result.await.map(Box::new).map_err(Into::into);
+            if let Some(queue) = queue.upgrade() {
+                let _ = queue
+                    .send(encode(&Response::Configured { pod: uid, result }))
+                    .await;
+            }
+        });
+        self.pods.insert(pod.uid.clone(), (pod, task));
+    }
+
+    /// Handles the exit of a pod's member. Unless another member reports in time, on this stream or
+    /// that of a new node agent, the pod's last report no longer holds.
+    pub(super) fn handle_leave(&mut self, uid: &str) {
+        let Some(pod) = self.cancel(uid) else { return };
+        let (context, owner) = (self.enrolment.context.clone(), self.owner.clone());
+        let left_at = clock::now();
+        self.tasks.spawn(async move {
+            tokio::time::sleep(RESTART_TIMEOUT).await;
+            let cached = context.cache.pods.get(&pod.namespace, &pod.name);
+            if cached.is_some_and(|it| owner.runs_member_of(&it)) {
+                context.reports.record_exit(pod, left_at);
+            }
+        });
+    }
+
+    fn cancel(&mut self, uid: &str) -> Option<PodName> {
+        while self.tasks.try_join_next().is_some() {}
+        let (pod, task) = self.pods.remove(uid)?;
+        task.abort();
+        Some(pod)
+    }
+}
