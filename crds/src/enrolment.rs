@@ -4,6 +4,8 @@
 //! for [`crate::pod::TOKEN_AUDIENCE`]. A rejected request gets a 4xx response with a
 //! [`RejectionBody`].
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 /// `POST` [`EnrolRequest`]; returns [`EnrolResponse`].
@@ -113,7 +115,7 @@ pub struct WatchResponse {
     /// are present, `configuration` omits the Services. Absent if the member does not support the
     /// stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub feed: Option<crate::feed::SubscriptionSettings>,
+    pub feed: Option<SubscriptionSettings>,
 }
 
 #[doc(hidden)]
@@ -136,6 +138,43 @@ impl WatchResponse {
     pub fn is_of(&self, revision: &str) -> bool {
         self.matches_revision(revision)
     }
+}
+
+/// A member's subscription settings: which groups to subscribe to, and where the pod runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SubscriptionSettings {
+    /// The pod's groups.
+    pub groups: Vec<SubscribedGroup>,
+    /// The pod's namespace.
+    pub namespace: String,
+    /// The pod's addresses.
+    pub addresses: Vec<IpAddr>,
+    /// The name of the pod's node.
+    pub node: String,
+    /// The topology zone of the pod's node.
+    pub zone: Option<String>,
+    /// Service addresses for which the node performs DNAT instead of the member.
+    ///
+    /// A member normally applies DNAT to Service traffic inside the pod, before encrypting it. If a
+    /// Service has an endpoint in the group, the member does so even if the address is listed here
+    /// (see [`Frontend::optional`](crate::feed::Frontend::optional)).
+    pub left_to_node: Vec<IpAddr>,
+    /// Whether encryption is being turned on or off for the running pod. Meanwhile, the member
+    /// probes its peers and reports to the operator every second.
+    pub is_migrating: bool,
+    /// Whether the pod rejects connections from non-members.
+    pub denies_outsiders: bool,
+}
+
+/// A group that a pod belongs to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SubscribedGroup {
+    /// The group ID.
+    #[serde(rename = "groupID")]
+    pub group_id: u32,
+    /// `NAMESPACE/NAME` of the GetVpnGroup.
+    pub name: String,
 }
 
 /// An identifier that distinguishes a recreated group from its predecessor. A recreated group has

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::enrolment::{MemberReport, RejectionBody, WatchResponse};
 use crate::node_member::PodName;
 
+pub use crate::enrolment::{SubscribedGroup, SubscriptionSettings};
 pub use publisher::Publisher;
 pub use report::{ExposureReason, Flow, FlowDirection, MigrationProblem, TrafficReport};
 pub use state::{
@@ -65,43 +66,6 @@ pub fn encode(message: &impl Serialize) -> EncodedMessage {
     let mut line = serde_json::to_vec(message).expect("all keys are strings");
     line.push(b'\n');
     line.into()
-}
-
-/// A member's subscription settings: which groups to subscribe to, and where the pod runs.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct SubscriptionSettings {
-    /// The pod's groups.
-    pub groups: Vec<SubscribedGroup>,
-    /// The pod's namespace.
-    pub namespace: String,
-    /// The pod's addresses.
-    pub addresses: Vec<IpAddr>,
-    /// The name of the pod's node.
-    pub node: String,
-    /// The topology zone of the pod's node.
-    pub zone: Option<String>,
-    /// Service addresses for which the node performs DNAT instead of the member.
-    ///
-    /// A member normally applies DNAT to Service traffic inside the pod, before encrypting it. If a
-    /// Service has an endpoint in the group, the member does so even if the address is listed here
-    /// (see [`Frontend::optional`]).
-    pub left_to_node: Vec<IpAddr>,
-    /// Whether encryption is being turned on or off for the running pod. Meanwhile, the member
-    /// probes its peers and reports to the operator every second.
-    pub is_migrating: bool,
-    /// Whether the pod rejects connections from non-members.
-    pub denies_outsiders: bool,
-}
-
-/// A group that a pod belongs to.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubscribedGroup {
-    /// The group ID.
-    #[serde(rename = "groupID")]
-    pub group_id: u32,
-    /// `NAMESPACE/NAME` of the GetVpnGroup.
-    pub name: String,
 }
 
 /// A message to a subscriber.

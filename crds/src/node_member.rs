@@ -21,8 +21,8 @@ use crate::member_config::FailureMode;
 /// pods.
 pub const ANNOTATION: &str = "getvpn.dev/node-member";
 
-/// Label on the nodes that run a node agent. Its value is [`READY`]. Pods with `placement: Node`
-/// are scheduled only on these nodes.
+/// Label on the nodes that run a node agent. Its value is [`READY`]. Member pods that earlier
+/// releases created are scheduled only on these nodes.
 pub const NODE_LABEL: &str = "getvpn.dev/node-agent";
 
 /// Label value that marks a node as running a node agent (see [`NODE_LABEL`]).
@@ -37,7 +37,7 @@ pub const WAIT_CONTAINER: &str = "getvpn-wait";
 pub const WAIT_VARIABLE: &str = "GETVPN_NODE_MEMBER";
 
 /// Readiness gate of pods with `placement: Node`. The operator sets this condition to true while
-/// the pod's node agent is running.
+/// the pod's node agent is running, unless its member reports that it is not ready.
 pub const READINESS_GATE: &str = "getvpn.dev/node-agent-running";
 
 /// Value of the `getvpn.dev/role` label on node agent pods.

@@ -1,5 +1,5 @@
-//! Labels the nodes that run a node agent. Pods with `placement: Node` are scheduled only on
-//! labelled nodes.
+//! Labels the nodes that run a node agent. Member pods that earlier releases created are
+//! scheduled only on labelled nodes.
 //!
 //! Unused labels are removed immediately, so that uninstalling getvpn leaves no labels behind.
 

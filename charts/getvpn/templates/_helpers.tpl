@@ -175,6 +175,9 @@ matchExpressions:
     values:
       - enabled
       - protect
+  {{- /* A release holds even if a GitOps tool restores the label above. */}}
+  - key: getvpn.dev/released
+    operator: DoesNotExist
   - key: kubernetes.io/metadata.name
     operator: NotIn
     values:

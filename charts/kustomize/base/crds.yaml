@@ -700,7 +700,9 @@ spec:
                     - ordinal
                     x-kubernetes-list-type: map
                   priorityClassName:
-                    description: Priority class of the key servers' pods; empty for the cluster's default.
+                    description: |-
+                      Priority class of the key servers' pods. If it is empty, key servers in the operator's
+                      namespace get the operator's class, and others the cluster's default.
                     maxLength: 253
                     type: string
                   registration:

@@ -713,6 +713,8 @@ webhooks:
           values:
             - enabled
             - protect
+        - key: getvpn.dev/released
+          operator: DoesNotExist
         - key: kubernetes.io/metadata.name
           operator: NotIn
           values:
@@ -784,6 +786,8 @@ webhooks:
           values:
             - enabled
             - protect
+        - key: getvpn.dev/released
+          operator: DoesNotExist
         - key: kubernetes.io/metadata.name
           operator: NotIn
           values:
@@ -935,6 +939,8 @@ spec:
           values:
             - enabled
             - protect
+        - key: getvpn.dev/released
+          operator: DoesNotExist
         - key: kubernetes.io/metadata.name
           operator: NotIn
           values:
@@ -1022,6 +1028,8 @@ spec:
           values:
             - enabled
             - protect
+        - key: getvpn.dev/released
+          operator: DoesNotExist
         - key: kubernetes.io/metadata.name
           operator: NotIn
           values:

@@ -55,7 +55,8 @@ pub struct KeyServers {
     /// Resource requests and limits of each key server's container.
     #[serde(default, skip_serializing_if = "Resources::is_empty")]
     pub resources: Resources,
-    /// Priority class of the key servers' pods; empty for the cluster's default.
+    /// Priority class of the key servers' pods. If it is empty, key servers in the operator's
+    /// namespace get the operator's class, and others the cluster's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub priority_class_name: Option<String>,
