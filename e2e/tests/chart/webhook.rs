@@ -19,14 +19,12 @@ fn selector_matches(selector: &Value, labels: &[(&str, &str)]) -> bool {
     labels_match
         && expressions.iter().all(|expression| {
             let key = expression["key"].as_str().expect("a key");
-            let is_listed = expression["values"]
-                .as_array()
-                .expect("values")
-                .iter()
-                .any(|candidate| candidate.as_str() == value(key));
+            let mut values = expression["values"].as_array().into_iter().flatten();
+            let is_listed = values.any(|candidate| candidate.as_str() == value(key));
             match expression["operator"].as_str() {
                 Some("In") => is_listed,
                 Some("NotIn") => !is_listed,
+                Some("DoesNotExist") => value(key).is_none(),
                 other => panic!("unsupported selector operator {other:?}"),
             }
         })
@@ -65,6 +63,12 @@ fn webhook_selects_opted_in_namespaces_but_no_system_namespaces() {
         selector,
         &[("kubernetes.io/metadata.name", "wan")]
     ));
+    let released = [
+        &namespace_labels("wan")[..],
+        &[(crds::pod::RELEASED_LABEL, "1")],
+    ]
+    .concat();
+    assert!(!selector_matches(selector, &released));
     for excluded in [
         "getvpn-system",
         "kube-system",

@@ -16,12 +16,15 @@ use operator_core::services::ServiceCatalog;
 use runtime::api_timeout::TimeoutLayer;
 use runtime::log_event;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::api_server;
 use crate::messages;
 
-/// Time for which the operator may be gone before the agents add their load to the API server.
-const START_DELAY: Duration = Duration::from_secs(1);
+/// Time for which the feed may be stale before the agents add their load to the API server. It
+/// covers an orderly change of the operator's leader.
+const START_DELAY: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between updates, as in the operator's feed.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -31,8 +34,8 @@ pub(super) type Catalogs = watch::Sender<Option<Arc<ServiceCatalog>>>;
 /// Never returns.
 pub(super) async fn run_while_subscribed(catalogs: Catalogs) {
     loop {
-        tokio::time::sleep(START_DELAY).await;
-        if catalogs.is_closed() {
+        if timeout(START_DELAY, catalogs.closed()).await.is_ok() {
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
         tokio::select! {

@@ -63,6 +63,7 @@ pub(super) struct Enrolment {
     subscriptions: Subscriptions,
     latest: LatestReport,
     feed: Feed,
+    public_key: String,
     csr_pem: String,
     revision: String,
     /// The groups of the current configuration.
@@ -99,6 +100,7 @@ impl Enrolment {
             operator,
             latest,
             feed,
+            public_key: key.public_key_pem(),
             csr_pem: request,
             revision: String::new(),
             group_ids: Vec::new(),
@@ -151,7 +153,7 @@ impl Enrolment {
         self.renew_at = runtime::clock::now().checked_add(until_renewal);
         let mut update = self.apply_response(&saved.configured)?;
         let mut timeout = RESTART_TIMEOUT;
-        // After a rollback, the previous process is of a release that saves nothing.
+        // The operator may configure a new release differently.
         if self.pod_env.has_predecessor() {
             timeout = HANDOVER_TIMEOUT;
             if let Ok(Ok(current)) = tokio::time::timeout(timeout, self.enrol()).await {
@@ -240,6 +242,7 @@ impl Enrolment {
         let until_renewal = self.renew_at.unwrap_or(now).saturating_duration_since(now);
         let saved = SavedEnrolment {
             configured: response.clone(),
+            public_key: self.public_key.clone(),
             renew_at: (runtime::clock::since_epoch() + until_renewal).as_secs(),
         };
         if let Err(error) = saved.save(&self.pod_env.state_dir) {

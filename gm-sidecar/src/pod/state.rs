@@ -27,13 +27,17 @@ pub(super) fn write_ca_pins(directory: &Path, fingerprints: &[String]) -> Result
 /// Returns the pod's private key. The first process generates it.
 pub(super) fn load_or_generate_key(directory: &Path) -> Result<KeyPair, PodError> {
     let path = directory.join(pod_layout::KEY_FILE);
-    let saved = fs::read_to_string(&path).map(Zeroizing::new);
-    if let Some(key) = saved.ok().and_then(|it| KeyPair::from_pem(&it).ok()) {
+    if let Some(key) = load_key(directory) {
         return Ok(key);
     }
     let key = KeyPair::generate().map_err(|error| PodError::with_path(&path, error))?;
     write_atomically(&path, &Zeroizing::new(key.serialize_pem()))?;
     Ok(key)
+}
+
+fn load_key(directory: &Path) -> Option<KeyPair> {
+    let pem = fs::read_to_string(directory.join(pod_layout::KEY_FILE));
+    KeyPair::from_pem(&Zeroizing::new(pem.ok()?)).ok()
 }
 
 /// The operator's last response.
@@ -43,6 +47,9 @@ pub(super) struct SavedEnrolment {
     pub(super) configured: WatchResponse,
     /// Unix time, in seconds, at which the certificates are due for renewal.
     pub(super) renew_at: u64,
+    /// The pod's public key, in PEM. Releases that save no state replace the key at each start, so
+    /// another key shows that this state is out of date.
+    pub(super) public_key: String,
 }
 
 impl SavedEnrolment {
@@ -54,8 +61,10 @@ impl SavedEnrolment {
     /// Returns `None` unless an earlier process was ready. Until then, the other members may not
     /// know the pod, and only the operator can change that.
     pub(super) fn load(directory: &Path) -> Option<Self> {
-        let json = fs::read(directory.join(ENROLMENT_FILE)).ok();
-        serde_json::from_slice(&json.filter(|_| directory.join(STARTED_FILE).exists())?).ok()
+        let json = fs::read(directory.join(ENROLMENT_FILE)).ok()?;
+        let saved: Self = serde_json::from_slice(&json).ok()?;
+        let is_current = load_key(directory)?.public_key_pem() == saved.public_key;
+        (is_current && directory.join(STARTED_FILE).exists()).then_some(saved)
     }
 }
 
@@ -103,6 +112,25 @@ mod tests {
             chain: "chain".to_owned(),
             trust: "trust".to_owned(),
         }
+    }
+
+    #[test]
+    fn saved_state_counts_once_the_pod_has_started_and_until_its_key_is_replaced() {
+        let directory = tempfile::tempdir().expect("directory");
+        let home = directory.path();
+        let saved = SavedEnrolment {
+            configured: serde_json::from_str(r#"{"revision":"1","configuration":{}}"#)
+                .expect("JSON"),
+            renew_at: 0,
+            public_key: load_or_generate_key(home).expect("a key").public_key_pem(),
+        };
+        saved.save(home).expect("saved");
+        assert!(SavedEnrolment::load(home).is_none());
+        mark_started(home).expect("marked");
+        assert!(SavedEnrolment::load(home).is_some());
+        let other = KeyPair::generate().expect("a key").serialize_pem();
+        fs::write(home.join(pod_layout::KEY_FILE), other).expect("written");
+        assert!(SavedEnrolment::load(home).is_none());
     }
 
     #[test]
