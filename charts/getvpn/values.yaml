@@ -179,7 +179,7 @@ nodeAgent:
   resources:
     requests:
       cpu: 200m
-      memory: 320Mi
+      memory: 384Mi
   # Node selector for the agents. New pods with `placement: Node` inherit it.
   nodeSelector: {}
   # Tolerations for the agents. The default tolerates all taints.

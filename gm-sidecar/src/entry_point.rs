@@ -6,6 +6,7 @@ mod check;
 use std::fmt::Display;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -204,9 +205,15 @@ fn run_pod() -> Result<(), ExitError> {
     SigSet::empty()
         .thread_set_mask()
         .map_err(ExitError::runtime_error)?;
-    let pod_env = PodEnvironment::from_environment().map_err(ExitError::usage_error)?;
-    if !release::is_requested(&pod_env.state_dir) {
-        run_pod_member(pod_env.clone())?;
+    let mut pod_env = PodEnvironment::from_environment().map_err(ExitError::usage_error)?;
+    let mut own_data_path = None;
+    while !release::is_requested(&pod_env.state_dir) {
+        own_data_path = run_pod_member(pod_env.clone(), own_data_path)?;
+        if own_data_path.is_none() {
+            break;
+        }
+        tracing::warn!("the new member process failed before it took over; continuing");
+        pod_env.is_resuming = true;
     }
     if release::is_requested(&pod_env.state_dir) {
         build_tokio_runtime()?.block_on(async {
@@ -219,7 +226,12 @@ fn run_pod() -> Result<(), ExitError> {
     Ok(())
 }
 
-fn run_pod_member(pod_env: PodEnvironment) -> Result<(), ExitError> {
+/// Runs until shutdown or a handover. After a failed handover, returns the `own_data_path` for the
+/// next call.
+fn run_pod_member(
+    pod_env: PodEnvironment,
+    own_data_path: Option<UnixStream>,
+) -> Result<Option<UnixStream>, ExitError> {
     // Install the firewall first, so that no protected traffic can leak during startup.
     let installed = build_tokio_runtime()?
         .block_on(pod::install_initial_firewall(&pod_env))
@@ -234,7 +246,7 @@ fn run_pod_member(pod_env: PodEnvironment) -> Result<(), ExitError> {
     let handover = build_tokio_runtime()?.block_on(async {
         let (trigger, shutdown) =
             Shutdown::with_signal_handlers().map_err(ExitError::runtime_error)?;
-        pod::run(pod_env, installed, trigger, shutdown)
+        pod::run(pod_env, installed, own_data_path, trigger, shutdown)
             .await
             .map_err(|error| match error {
                 PodError::Run(error) => classify_error(error),
@@ -244,10 +256,9 @@ fn run_pod_member(pod_env: PodEnvironment) -> Result<(), ExitError> {
     // A replacement member process binds the same ports as this one. Dropping the tokio runtime
     // above released those ports, so any pending handover can now finish.
     let Some(handover) = handover else {
-        return Ok(());
+        return Ok(None);
     };
-    heartbeat::send_until_exit();
-    handover.finish().map_err(|error| {
+    heartbeat::send_during(|| handover.finish()).map_err(|error| {
         ExitError::runtime_error(format!(
             "cannot hand over traffic to the new member process: {error}"
         ))

@@ -20,6 +20,7 @@ mod trust;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -76,6 +77,8 @@ pub struct PodEnvironment {
     pub on_node: Option<NodeModePod>,
     /// Whether the pod ran unencrypted before it became a member.
     pub was_running: bool,
+    /// Whether this process starts over after a failed handover, while its data path still runs.
+    pub is_resuming: bool,
 }
 
 /// Identity and addresses of a pod whose member is run by the node agent.
@@ -176,6 +179,7 @@ impl PodEnvironment {
             state_dir: optional(pod_layout::STATE)
                 .map_or_else(|| PathBuf::from(pod_layout::STATE_DIRECTORY), PathBuf::from),
             was_running: on_node.is_some() && optional(POD_WAS_RUNNING_ENV_VAR).is_some(),
+            is_resuming: false,
             on_node,
         })
     }
@@ -186,7 +190,8 @@ impl PodEnvironment {
 
     /// Returns whether this pod still has a member process that the previous node agent started.
     fn has_predecessor(&self) -> bool {
-        self.on_node.is_some() && client::describe_listener(&self.control_socket_path()).is_some()
+        let has_listener = || client::describe_listener(&self.control_socket_path()).is_some();
+        self.is_resuming || (self.on_node.is_some() && has_listener())
     }
 }
 
@@ -249,6 +254,7 @@ pub(crate) async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result
 pub(crate) async fn run(
     pod_env: PodEnvironment,
     mut rules: Rules,
+    own_data_path: Option<UnixStream>,
     trigger: ShutdownTrigger,
     mut shutdown: Shutdown,
 ) -> Result<Option<Handover>, PodError> {
@@ -306,7 +312,7 @@ pub(crate) async fn run(
     let mut options = match pod_env.on_node {
         Some(_) => RunOptions {
             extra_routes: diagnostics::router(latest.clone(), pod_env.state_dir.clone()),
-            ..handover::set_up_handover(&pod_env, &first.config, trigger.clone())?
+            ..handover::set_up_handover(&pod_env, &first.config, trigger.clone(), own_data_path)?
         },
         None => RunOptions::default(),
     };

@@ -242,7 +242,7 @@ nodeAgent:
   resources:
     requests:
       cpu: 200m
-      memory: 320Mi
+      memory: 384Mi
   tolerations:
     - operator: Exists
 {{- end }}

@@ -151,7 +151,7 @@ impl Fixture<'_> {
     }
 
     fn roll_agents_without_key_server(&self) {
-        self.without_loss("a rollout without key server", || {
+        self.without_loss("a rollout without key server", 2, || {
             let blocked = self.block_key_server();
             self.system(&["rollout", "restart", AGENTS])
                 .expect("restarted");
@@ -163,7 +163,7 @@ impl Fixture<'_> {
 
     /// Rolls out agents whose members cannot start.
     fn roll_out_broken_agents(&self) {
-        self.without_loss("a broken release", || {
+        self.without_loss("a broken release", 2, || {
             let path = "/spec/template/spec/containers/0/securityContext/capabilities/add";
             let patch =
                 json!([{ "op": "replace", "path": path, "value": ["DAC_OVERRIDE", "SYS_ADMIN"] }]);
@@ -190,7 +190,7 @@ mod alone {
         let _operator = fixture.stop_operator();
         fixture.delete_endpoints();
         fixture.create_service();
-        fixture.without_loss("a rollout without operator", || {
+        fixture.without_loss("a rollout without operator", 1, || {
             fixture
                 .system(&["rollout", "restart", AGENTS])
                 .expect("restarted");

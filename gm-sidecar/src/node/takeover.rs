@@ -1,8 +1,9 @@
 //! Takes the members over from the previous node agent.
 //!
-//! A handover cannot be undone, so a member that works is replaced only after it has shown that the
-//! key servers admit it. The previous agent stays in charge until one new member has keys. This
-//! agent is not ready until all replacements work, which stops a rollout at its first node.
+//! An old member gets no rekeys during a handover, so a member that works is replaced only after it
+//! has shown that the key servers admit it. The previous agent stays in charge until one new member
+//! has keys. This agent is not ready until all replacements work, which stops a rollout at its
+//! first node.
 
 use std::collections::VecDeque;
 use std::os::unix::net::UnixStream;
@@ -26,7 +27,7 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a new member to get keys. It is shorter than the time for which the old member keeps
 /// forwarding packets.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// Delays between trials of the first new member. A failed trial can cost its pod a restart.
+/// Delays between trials of the first new member. After each, the old member registers again.
 const MIN_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -40,7 +41,7 @@ pub(super) struct Takeover<'a> {
 
 impl Takeover<'_> {
     /// Blocks until a member of this agent has replaced a working one, or none works. If the new
-    /// member fails, the previous agent restarts its own.
+    /// member fails, the old one continues, or the previous agent restarts it.
     pub(super) fn replace_first_member(&self) {
         let mut backoff = MIN_BACKOFF;
         while has_previous_agent()

@@ -154,7 +154,7 @@ impl Enrolment {
         let mut update = self.apply_response(&saved.configured)?;
         let mut timeout = RESTART_TIMEOUT;
         // The operator may configure a new release differently.
-        if self.pod_env.has_predecessor() {
+        if !self.pod_env.is_resuming && self.pod_env.has_predecessor() {
             timeout = HANDOVER_TIMEOUT;
             if let Ok(Ok(current)) = tokio::time::timeout(timeout, self.enrol()).await {
                 update = current;

@@ -1,6 +1,8 @@
 //! Sets up the Unix socket for handover between a pod's old and new member processes. A handover
 //! happens when the node agent is replaced.
 
+use std::os::unix::net::UnixStream;
+
 use runtime::shutdown::ShutdownTrigger;
 use tokio::net::UnixListener;
 use tokio::sync::oneshot;
@@ -18,16 +20,22 @@ const HANDOVER_SOCKET_FILE: &str = "successor.sock";
 /// If an older process is running, this function requests its TUN device and sockets. It then
 /// listens on the handover socket, so that a newer process can take over later. When that process
 /// connects, `shutdown` is triggered.
+///
+/// After a failed handover, `own_data_path` leads to the data path that this process still runs.
 pub(super) fn set_up_handover(
     pod_env: &PodEnvironment,
     config: &Config,
     shutdown: ShutdownTrigger,
+    own_data_path: Option<UnixStream>,
 ) -> Result<RunOptions, PodError> {
     let path = pod_env.state_dir.join(HANDOVER_SOCKET_FILE);
     let failed = |error: std::io::Error| PodError::with_path(&path, error);
     let inherited = if pod_env.has_predecessor() {
         let (mark, queues) = (config.network.mark, config.queue_count().count());
-        HandoverState::request_from_previous_process(&path, mark, queues.into()).map_err(failed)?
+        let stream = own_data_path.map_or_else(|| UnixStream::connect(&path), Ok);
+        stream
+            .and_then(|it| HandoverState::request_from_previous_process(it, mark, queues.into()))
+            .map_err(failed)?
     } else {
         None
     };

@@ -1,5 +1,6 @@
 //! Shows the node agent that a member is not hung. A heartbeat is an empty line in the log.
 
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use crate::metrics::LatestReport;
@@ -19,12 +20,13 @@ pub(super) async fn send_while_running(latest: LatestReport) {
     }
 }
 
-/// Sends heartbeats until the process exits. For the handover, which has its own timeout.
-pub(crate) fn send_until_exit() {
-    std::thread::spawn(|| {
-        loop {
+/// Sends heartbeats while `work` blocks. For the handover, which has its own timeout.
+pub(crate) fn send_during<T>(work: impl FnOnce() -> T) -> T {
+    let (_running, done) = mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        while done.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
             runtime::print_error!("");
-            std::thread::sleep(INTERVAL);
         }
     });
+    work()
 }

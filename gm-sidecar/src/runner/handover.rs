@@ -8,12 +8,12 @@
 //!  replaces firewall rules and routes
 //! ```
 //!
-//! No keys are transferred. The new process registers and gets its own Sender-ID.
+//! No keys are transferred. The new process registers and gets its own Sender-ID. If it exits
+//! before it reads packets, the old process starts a new member itself, and hands over to that.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::time::Duration;
 
 use runtime::clock;
@@ -31,6 +31,11 @@ use crate::network::RoutingIdsInUse;
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Read timeout on the handover socket, for both processes.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Sent by a new process when it has the descriptors, and when it reads packets. Older releases
+/// neither send nor interpret these bytes.
+const STARTING: &[u8] = b"s";
+const ACTIVE: &[u8] = b"a";
 
 /// Connection to the previous member process. Closing it tells that process to stop handling
 /// packets.
@@ -50,11 +55,10 @@ impl HandoverState {
     /// The TUN device can be reused only if its queue count equals `queues`. Otherwise, this
     /// function waits for the old process to exit and returns `None`.
     pub fn request_from_previous_process(
-        socket: &Path,
+        mut stream: UnixStream,
         mark: u32,
         queues: usize,
     ) -> io::Result<Option<Self>> {
-        let mut stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(HANDOVER_TIMEOUT))?;
         let fds = DatapathFds::receive(&stream, mark)?;
         let mut line = String::new();
@@ -64,6 +68,7 @@ impl HandoverState {
             stream.shutdown(Shutdown::Write)?;
             return stream.read_to_end(&mut Vec::new()).map(|_| None);
         }
+        stream.write_all(STARTING)?;
         Ok(Some(Self {
             routes: serde_json::from_str(&line)?,
             predecessor: Predecessor(stream),
@@ -87,17 +92,27 @@ impl Handover {
     ///
     /// The caller must first close all other sockets, because the new process binds the same
     /// addresses.
-    pub fn finish(self) -> io::Result<()> {
-        let mut successor = self.successor;
+    ///
+    /// If the new process fails, packets are still forwarded, and the result is a connection for
+    /// [`HandoverState::request_from_previous_process`].
+    pub fn finish(mut self) -> io::Result<Option<UnixStream>> {
+        let successor = &mut self.successor;
         successor.set_nonblocking(false)?;
         successor.set_read_timeout(Some(HANDOVER_TIMEOUT))?;
-        self.data_path.fds().send(&successor)?;
+        self.data_path.fds().send(successor)?;
         writeln!(successor, "{}", serde_json::to_string(&self.routes)?)?;
-        let released = successor.read_to_end(&mut Vec::new());
+        let mut received = Vec::new();
+        let released = successor.read_to_end(&mut received);
+        if released.is_ok() && received == STARTING {
+            let (successor, predecessor) = UnixStream::pair()?;
+            let again = Self { successor, ..self };
+            std::thread::Builder::new().spawn(|| again.finish())?;
+            return Ok(Some(predecessor));
+        }
         // Stop the data path before closing the stream, because EOF signals that the TUN device is
         // free.
         self.data_path.shutdown();
-        released.map(drop)
+        released.map(|_| None)
     }
 }
 
@@ -123,6 +138,7 @@ impl Runner {
         };
         self.install_data_plane();
         self.data_path.activate();
+        let _ = (&predecessor.0).write_all(ACTIVE);
         let _ = predecessor.0.shutdown(Shutdown::Write);
         tracing::info!(has_keys, "took over from the previous process");
     }

@@ -343,20 +343,22 @@ impl<'a> Fixture<'a> {
             .expect("its process")
     }
 
-    /// Sends datagrams both ways between two members on nodes while `disrupt` runs.
-    pub(super) fn without_loss(&self, phase: &str, disrupt: impl FnOnce()) {
-        let (client, server) = (&self.on_node.client, &self.on_node.servers[0]);
+    /// Sends datagrams between the client and the first `servers` servers on nodes while `disrupt` runs.
+    pub(super) fn without_loss(&self, phase: &str, servers: usize, disrupt: impl FnOnce()) {
+        let (client, servers) = (&self.on_node.client, &self.on_node.servers[..servers]);
         let end = |pod: &Pod| (pod.network.name.clone(), pod.address.ip());
-        let streams = [(client, server), (server, client)].map(|(from, to)| {
+        let pairs = servers.iter().flat_map(|it| [(client, it), (it, client)]);
+        let streams = pairs.zip(7000..).map(|((from, to), port)| {
             let config = TrafficConfig {
                 from: end(from),
                 to: end(to),
-                port: 7000,
+                port,
                 rate: 100,
                 size: 200,
             };
             Traffic::start(&config).expect("traffic")
         });
+        let streams = Vec::from_iter(streams);
         disrupt();
         self.on_node.wait_until_reachable(phase);
         for stream in streams {
