@@ -39,8 +39,7 @@ pub(crate) fn pod_manifest(name: &str, spec: &Value) -> String {
 
 /// Waits until the operator has labelled the nodes for a GroupMember with `placement: Node`.
 ///
-/// The scheduler would wait for the label, but test pods set `nodeName`, and the kubelet rejects
-/// them if the label is still missing.
+/// A node gets the label once its agent is ready, and only while such a GroupMember exists.
 pub(crate) fn wait_for_node_labels(namespace: &Namespace<'_>) {
     let label = r"--for=jsonpath={.metadata.labels.getvpn\.dev/node-agent}=ready";
     let wait = ["wait", "nodes", "--all", label, "--timeout=400s"];

@@ -12,7 +12,6 @@ use serde_json::{Value, json};
 
 use crate::NODES;
 use crate::command_line::Plugin;
-use crate::node_members::wait_for_node_labels;
 
 const TIMEOUT: Duration = Duration::from_secs(400);
 const SIDECAR_NAMESPACE: &str = "e2e-protect-web";
@@ -97,7 +96,6 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
             .apply(&application_manifest(node))
             .expect("applied");
     }
-    wait_for_node_labels(&db);
     wait_until_reachable(&web, &db);
     let before = wait_for_single_pod(&db);
     let (plugin, group) = (Plugin::new(&web), format!("{SIDECAR_NAMESPACE}/all"));
