@@ -23,7 +23,7 @@ use crate::group_member::pods::{
     runs_member,
 };
 use crate::group_sharing::GroupKey;
-use crate::services::{StreamedService, parse_protocol, port_number};
+use crate::services::{StreamedService, parse_protocol, port_number, with_optional_frontends};
 
 pub use former_members::{AddressOwner, has_lost_sandbox};
 pub use topic::{MembershipTopic, POD_START_DELAY_AFTER_ELECTION, PodState, Subscriber};
@@ -207,15 +207,7 @@ impl ClusterState {
                 }
                 if participates && service.is_candidate {
                     for (key, port) in &service.ports {
-                        let mut port = port.clone();
-                        let frontends = port.frontends.into_iter();
-                        port.frontends = frontends
-                            .map(|it| Frontend {
-                                optional: true,
-                                ..it
-                            })
-                            .collect();
-                        ports.insert(key, Cow::Owned(port));
+                        ports.insert(key, Cow::Owned(with_optional_frontends(port.clone())));
                     }
                 }
             }

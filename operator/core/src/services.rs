@@ -28,6 +28,7 @@ use crate::list_utils::sorted_unique;
 
 pub use catalog::ServiceCatalog;
 pub use node_ports::build_node_port_bypass_flows;
+pub(crate) use ports::with_optional_frontends;
 pub use ports::{StreamedService, build_streamed_services};
 pub use rules::{ALL_NETWORKS, dnat_exempt_addresses, rule_networks};
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::feed::{FeedState, Frontend, PortMapping, Update};
+use crds::feed::{FeedState, PortMapping, Update};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use super::{StreamedService, build_streamed_services};
+use super::{StreamedService, build_streamed_services, with_optional_frontends};
 
 /// The Services of all namespaces.
 #[derive(Debug)]
@@ -87,13 +87,7 @@ impl ServiceCatalog {
                         !may_have_new_members || is_member(&address) || known.contains(&address)
                     });
                 } else {
-                    let frontends = port.frontends.into_iter();
-                    port.frontends = frontends
-                        .map(|it| Frontend {
-                            optional: true,
-                            ..it
-                        })
-                        .collect();
+                    port = with_optional_frontends(port);
                 }
                 new.ports.insert(key.clone(), port);
             }

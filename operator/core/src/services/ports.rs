@@ -83,3 +83,14 @@ pub fn build_streamed_services(
     };
     services.iter().filter_map(convert).collect()
 }
+
+pub(crate) fn with_optional_frontends(mut port: PortMapping) -> PortMapping {
+    let frontends = port.frontends.into_iter();
+    port.frontends = frontends
+        .map(|it| Frontend {
+            optional: true,
+            ..it
+        })
+        .collect();
+    port
+}
