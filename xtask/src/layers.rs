@@ -74,6 +74,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "processes",
             "runtime",
             "simulation",
+            "test-support",
             "testbed",
         ],
     ),

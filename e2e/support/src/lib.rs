@@ -6,4 +6,4 @@ pub mod gdoi;
 mod wait;
 
 pub use entropy::{SeededEntropy, constant_entropy};
-pub use wait::wait_until;
+pub use wait::{read_until_stable, wait_until};

@@ -17,3 +17,13 @@ pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
         std::thread::sleep(POLL_INTERVAL);
     }
 }
+
+/// Calls `read` until it returns the same value twice in a row. `nft list`, for example, can print
+/// chains twice and without their rules if a transaction commits meanwhile.
+pub fn read_until_stable<T: PartialEq>(mut read: impl FnMut() -> T) -> T {
+    let mut last = read();
+    wait_until("two equal readings", || {
+        std::mem::replace(&mut last, read()) == last
+    });
+    last
+}

@@ -71,7 +71,8 @@ fn count_packets_from(packets: &[CapturedPacket], source: IpAddr) -> BTreeMap<(u
 /// Returns whether a member's nftables ruleset has the `allowClear` rule for port 9, and whether it
 /// has the final fail-close drop rule.
 fn fail_close_rules_present(rig: &Rig, member: &str) -> (bool, bool) {
-    let rules = rig.run(member, &["nft", "list", "ruleset"]).expect("rules");
+    let list = ["nft", "--stateless", "list", "ruleset"];
+    let rules = test_support::read_until_stable(|| rig.run(member, &list).expect("rules"));
     let has_rule = |pattern: &str, verdict: &str| {
         let mut lines = rules.lines().map(str::trim_end);
         lines.any(|line| line.contains(pattern) && line.ends_with(verdict))

@@ -1,7 +1,7 @@
 //! Tests that fail-close protection survives a failed start, a flushed ruleset, and `cleanup` while
 //! the member is running.
 
-use test_support::wait_until;
+use test_support::{read_until_stable, wait_until};
 
 use super::namespace::{Member, Namespace};
 use super::{CONFIG, has_firewall_table, set_up, set_up_with_config};
@@ -14,7 +14,8 @@ fn start_expecting_failure(namespace: &Namespace, member: &Member) -> String {
 }
 
 fn rules(namespace: &Namespace, member: &Member) -> String {
-    namespace.output(&["nft", "list", "table", "inet", &member.table()])
+    let table = member.table();
+    read_until_stable(|| namespace.output(&["nft", "--stateless", "list", "table", "inet", &table]))
 }
 
 #[test]
