@@ -71,6 +71,7 @@ pub fn encode(message: &impl Serialize) -> EncodedMessage {
 /// A message to a subscriber.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[expect(clippy::large_enum_variant, reason = "most responses are updates")]
 pub enum Response {
     /// A full copy of the group's member addresses and Services. Every stream starts with a
     /// snapshot.

@@ -101,6 +101,26 @@ pub struct ProbeRequest {
 pub struct RunningPods {
     /// Pods that have a running member process, in no particular order.
     pub pods: Vec<PodName>,
+    /// The members that do not get far enough to report to the operator themselves.
+    #[serde(default, rename = "startFailures")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub start_failures: Vec<StartFailure>,
+}
+
+/// The reason why a pod's member does not start.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StartFailure {
+    /// The member's pod.
+    pub pod: PodName,
+    /// The member's last error.
+    pub message: String,
+}
+
+impl StartFailure {
+    /// The maximum length of `message`, in characters.
+    pub const MAX_CHARS: usize = 512;
+    /// The maximum length of [`RunningPods::start_failures`].
+    pub const MAX_PER_REQUEST: usize = 16;
 }
 
 #[doc(hidden)]
@@ -128,6 +148,11 @@ pub struct JoiningPod {
     pub addresses: Vec<IpAddr>,
     /// The settings from the pod's [`ANNOTATION`].
     pub member: NodeMember,
+    /// Whether the pod is at the migration step `InboundOnly` in all its groups. It then keeps its
+    /// unencrypted traffic even if its member never reaches the operator.
+    #[serde(default, rename = "isInboundOnly")]
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub is_inbound_only: bool,
 }
 
 #[doc(hidden)]

@@ -34,6 +34,9 @@ pub(crate) struct Sandbox {
     /// Whether the pod was already running when it was added to a VPN group.
     #[serde(default)]
     pub(crate) was_running: bool,
+    /// See [`crds::node_member::JoiningPod::is_inbound_only`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) joins_inbound_only: bool,
 }
 
 /// A request to the agent.

@@ -51,7 +51,7 @@ pub(crate) struct PodInfo {
     pub(crate) name: String,
     /// The pod's UID, if the node agent runs the member.
     pub(crate) uid_on_node: Option<String>,
-    /// Whether the pod was already running, unencrypted, when it was added to a group.
+    /// Whether the pod already runs, unencrypted.
     pub(crate) is_joining: bool,
     /// Whether an earlier process was ready, so that the other members know the pod.
     pub(crate) has_started: bool,
@@ -137,8 +137,7 @@ impl Feed {
                 };
                 for group in &settings.groups {
                     let replica = state.replicas.entry(group.group_id);
-                    let replica =
-                        replica.or_insert_with(|| GroupReplica::new(&settings.addresses, step));
+                    let replica = replica.or_insert_with(|| GroupReplica::new(settings, step));
                     if state.pod.has_started {
                         replica.set_started();
                     }
@@ -205,6 +204,12 @@ impl Feed {
         is_applied
             .then_some(())
             .ok_or_else(|| io::Error::other("cannot update the nftables tables"))
+    }
+
+    /// Returns whether this pod is at `InboundOnly` in every group, and so sends plaintext.
+    pub(crate) fn is_inbound_only(&self) -> bool {
+        let state = self.lock_state();
+        state.own_step(state.replicas.values()) == MigrationStep::InboundOnly
     }
 
     /// Returns whether all members of the group have acknowledged this pod's addresses.
@@ -358,6 +363,16 @@ impl State {
             .or_else(|| self.roster_groups.iter().copied().find(is_awaited))
     }
 
+    /// Returns this pod's latest step in any of `replicas`.
+    fn own_step<'a>(&self, replicas: impl Iterator<Item = &'a GroupReplica>) -> MigrationStep {
+        let own = Vec::from_iter(self.settings.iter().flat_map(|it| &it.addresses));
+        let steps = replicas.filter_map(|replica| {
+            let steps = own.iter().filter_map(|it| replica.migration_step(**it));
+            steps.min()
+        });
+        steps.max().unwrap_or_default()
+    }
+
     /// Returns the step that applies to traffic with a member: the earlier of both pods' steps.
     fn step_with(&self, address: IpAddr) -> Option<MigrationStep> {
         match self.elements.peers.get(&address)? {
@@ -410,11 +425,10 @@ impl State {
         GroupReplica::update_peers(&active, changes, &mut self.elements.peers);
         let old_steps =
             std::mem::replace(&mut self.steps, GroupReplica::migrating_members(&active));
-        let own = self.settings.iter().flat_map(|it| &it.addresses);
-        self.rules.step = own
-            .filter_map(|it| self.steps.get(it).copied())
-            .min()
-            .unwrap_or_default();
+        self.rules.step = match active.is_empty() && self.plan.exposed {
+            true => self.own_step(self.replicas.values()),
+            false => self.own_step(active.into_iter()),
+        };
         let has_new_frontend = self.derive_services(changes);
         if old_steps != self.steps {
             self.schedule_keepalives();

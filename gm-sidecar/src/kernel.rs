@@ -25,6 +25,7 @@ use crate::config::NetworkConfig;
 use crate::netfilter::layout::TableId;
 use crate::netfilter::nft::{FirewallError, replace_table, run_nft_list};
 use crate::network::{NetworkError, RoutingIdsInUse};
+use crate::nftables::firewall::INBOUND_ONLY_CHAIN;
 use crate::nftables::{Elements, Firewall, PodRules, Rules, Ruleset};
 pub(crate) use cleanup::remove_kernel_state;
 pub(crate) use statistics::Statistics;
@@ -198,14 +199,32 @@ pub(crate) fn install_table(rules: &Rules, table: TableId) -> Result<(), Firewal
     replace_table(&table.name(&rules.firewall.member), &rules.render(table))
 }
 
-/// Returns whether the member's firewall has a drop rule, whichever process installed it.
+/// What the firewall in the kernel does, whichever process installed it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FirewallState {
+    /// It is missing, or has no drop rule.
+    Inactive,
+    /// See [`Rules::encrypts_nothing`].
+    InboundOnly,
+    Active,
+}
+
+pub(crate) fn read_firewall_state(firewall: &Firewall) -> Result<FirewallState, FirewallError> {
+    let table = TableId::Firewall.name(&firewall.member);
+    let listing = match run_nft_list(&format!("table {table}")) {
+        Err(FirewallError::Rejected(message)) if message.contains("No such file") => String::new(),
+        result => result?,
+    };
+    let has_word = |word| listing.split_whitespace().any(|it| it == word);
+    Ok(if has_word(INBOUND_ONLY_CHAIN) {
+        FirewallState::InboundOnly
+    } else if has_word("drop") {
+        FirewallState::Active
+    } else {
+        FirewallState::Inactive
+    })
+}
+
 pub(crate) fn is_firewall_active(firewall: &Firewall) -> Result<bool, FirewallError> {
-    match run_nft_list(&format!(
-        "table {}",
-        TableId::Firewall.name(&firewall.member)
-    )) {
-        Ok(listing) => Ok(listing.split_whitespace().any(|word| word == "drop")),
-        Err(FirewallError::Rejected(message)) if message.contains("No such file") => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(read_firewall_state(firewall)? != FirewallState::Inactive)
 }

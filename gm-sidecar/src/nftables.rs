@@ -116,6 +116,15 @@ impl Rules {
         }
     }
 
+    /// Returns whether the pod sends all of its own traffic as plaintext. No rule may drop any of
+    /// it then, because the member might never update that rule.
+    pub(crate) fn encrypts_nothing(&self) -> bool {
+        let mut rules = self.plan.outbound_rules();
+        self.pod.step == MigrationStep::InboundOnly
+            && !self.plan.closed
+            && rules.all(|(encrypts, selector)| !encrypts || selector.is_between_members())
+    }
+
     /// Returns whether the member needs `table`.
     pub(crate) fn has(&self, table: TableId) -> bool {
         use TableId::*;
@@ -131,7 +140,8 @@ impl Rules {
             Services => self.pod.services.has_frontends(),
             SnatExemption => self.host_has_snat,
             NetworkPolicies => self.network_policies.is_some(),
-            InterfaceFrames | TunFrames => self.firewall.restrict_mark_to_ports.is_some(),
+            InterfaceFrames => self.has(TunFrames) && !self.encrypts_nothing(),
+            TunFrames => self.firewall.restrict_mark_to_ports.is_some(),
             FastPath => self.has_fast_path,
         }
     }

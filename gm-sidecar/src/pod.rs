@@ -24,6 +24,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crds::feed::MigrationStep;
 use crds::member_config::{check_interface, default_tun_device};
 use crds::node_member::PodName;
 use crds::pod as pod_layout;
@@ -34,10 +35,10 @@ use crate::await_or_pending;
 use crate::config::{FailureMode, NetworkConfig};
 use crate::control::client;
 use crate::feed::{Feed, PodInfo};
-use crate::kernel::{install_table, is_firewall_active};
+use crate::kernel::{FirewallState, install_table, read_firewall_state};
 use crate::metrics::LatestReport;
 use crate::netfilter::layout::{Mark, TableId};
-use crate::netfilter::nft::FirewallError;
+use crate::netfilter::nft::{FirewallError, remove_table};
 use crate::network::remove_stale_routing;
 use crate::nftables::{Firewall, Rules};
 use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
@@ -48,16 +49,12 @@ pub use trust::OperatorTrust;
 
 /// Environment variable through which the node agent sets [`PodEnvironment::was_running`].
 pub(crate) const POD_WAS_RUNNING_ENV_VAR: &str = "GETVPN_POD_WAS_RUNNING";
+/// Environment variable through which the node agent sets [`PodEnvironment::joins_inbound_only`].
+pub(crate) const POD_JOINS_INBOUND_ONLY_ENV_VAR: &str = "GETVPN_POD_JOINS_INBOUND_ONLY";
 
 /// How long a running pod may keep using plaintext after joining a group. This gives the member
 /// time to obtain keys without dropping requests.
 const PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(5);
-
-/// Grace period for a running pod that joins a group in receive-only mode (`InboundOnly`). During
-/// this period, the pod may use plaintext while it waits for keys.
-///
-/// The period can be long, because a receive-only member sends plaintext even if it has keys.
-const MIGRATION_PLAINTEXT_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Settings that a pod's member reads from its environment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,6 +74,8 @@ pub struct PodEnvironment {
     pub on_node: Option<NodeModePod>,
     /// Whether the pod ran unencrypted before it became a member.
     pub was_running: bool,
+    /// Whether the pod was at the migration step `InboundOnly` when it became a member.
+    pub joins_inbound_only: bool,
     /// Whether this process starts over after a failed handover, while its data path still runs.
     pub is_resuming: bool,
 }
@@ -179,6 +178,8 @@ impl PodEnvironment {
             state_dir: optional(pod_layout::STATE)
                 .map_or_else(|| PathBuf::from(pod_layout::STATE_DIRECTORY), PathBuf::from),
             was_running: on_node.is_some() && optional(POD_WAS_RUNNING_ENV_VAR).is_some(),
+            joins_inbound_only: on_node.is_some()
+                && optional(POD_JOINS_INBOUND_ONLY_ENV_VAR).is_some(),
             is_resuming: false,
             on_node,
         })
@@ -214,23 +215,31 @@ pub(crate) async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result
             pod_layout::IKE_PORT,
         )
     };
-    // A running pod that joins a group gets a grace period, in which it may use plaintext while it
-    // waits for keys. If firewall rules already exist, the pod joined earlier and its member
-    // process is just restarting. The grace period does not apply in that case.
+    // A running pod that joins a group may use plaintext while it waits for keys. If firewall rules
+    // already exist, its member is just restarting, and they show whether the pod has encrypted.
     let is_restart = SavedEnrolment::load(&pod_env.state_dir).is_some();
-    let has_firewall = (is_restart || pod_env.was_running)
-        .then(|| is_firewall_active(&firewall).ok())
+    let found = (is_restart || pod_env.was_running)
+        .then(|| read_firewall_state(&firewall).ok())
         .flatten();
-    let is_joining = pod_env.was_running && has_firewall == Some(false);
-    let closed = pod_env.failure_mode == FailureMode::FailClosed && !is_joining;
+    let is_joining = pod_env.was_running && found == Some(FirewallState::Inactive);
+    let is_inbound_only = found == Some(FirewallState::InboundOnly)
+        || (is_joining && pod_env.joins_inbound_only && !is_restart);
+    let closed = pod_env.failure_mode == FailureMode::FailClosed && !is_joining && !is_inbound_only;
     let plan = TrafficPlan::for_unregistered_member(closed, Vec::new());
     let mut rules = Rules::new(firewall, plan);
+    if is_inbound_only {
+        rules.pod.step = MigrationStep::InboundOnly;
+    }
     // Leave the firewall unchanged during a handover, because the previous member process is still
     // handling packets.
     if !pod_env.has_predecessor() {
         // The previous process's rules have the presets, which let the kubelet's probes pass.
-        if !(is_restart && has_firewall == Some(true)) {
+        if !(is_restart && found == Some(FirewallState::Active)) {
             runner::check_interfaces_and_install_firewall(&mut rules).await?;
+        }
+        if is_inbound_only && pod_env.on_node.is_some() {
+            // The node has current endpoints, even if this process never gets any.
+            remove_table(&TableId::Services.name(pod_layout::MEMBER_NAME))?;
         }
         // Remove routes left by a previous process. With those routes, reverse-path filtering would
         // drop the operator's responses.
@@ -265,16 +274,18 @@ pub(crate) async fn run(
         .on_behalf_of_pod(on_node);
     let mut operator_address = operator.watch_operator_address();
     let latest = LatestReport::default();
-    let is_joining = pod_env.failure_mode == FailureMode::FailClosed && !rules.plan.closed;
+    let is_inbound_only = rules.encrypts_nothing();
+    let has_grace_period =
+        pod_env.failure_mode == FailureMode::FailClosed && !rules.plan.closed && !is_inbound_only;
     let saved = SavedEnrolment::load(&pod_env.state_dir);
     let feed = Feed::new(PodInfo {
         has_started: saved.is_some(),
         name: format!("{}/{}", pod_env.namespace, pod_env.name),
         uid_on_node: pod_env.on_node.as_ref().map(|it| it.pod.uid.clone()),
-        is_joining,
+        is_joining: is_inbound_only || has_grace_period,
     });
     let mut enrolment = Enrolment::new(pod_env.clone(), operator, feed.clone(), latest.clone())?;
-    let mut open_until = is_joining.then(|| runtime::clock::now() + PLAINTEXT_GRACE_PERIOD);
+    let mut open_until = has_grace_period.then(|| runtime::clock::now() + PLAINTEXT_GRACE_PERIOD);
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(mark_started_when_ready(
         pod_env.state_dir.clone(),
@@ -316,10 +327,7 @@ pub(crate) async fn run(
         },
         None => RunOptions::default(),
     };
-    options.open_until = match is_joining && feed.is_inbound_only_in_all_groups() {
-        true => Some(runtime::clock::now() + MIGRATION_PLAINTEXT_GRACE_PERIOD),
-        false => open_until,
-    };
+    options.open_until = open_until.or_else(|| is_inbound_only.then(runtime::clock::now));
     let (sender, updates) = tokio::sync::mpsc::channel(1);
     tasks.spawn(enrolment.watch_config(sender));
     tasks.spawn(feed.clone().run_timers());

@@ -63,7 +63,8 @@ const LEAVE_GROUPS_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct RunOptions {
     /// Whether to remove the firewall rules on a clean shutdown.
     pub remove_firewall: bool,
-    /// See [`GroupMember::open_until`].
+    /// Time until which a member without keys lets plaintext pass. It continues to do so while its
+    /// pod is at `InboundOnly`.
     pub open_until: Option<Instant>,
     /// Additional HTTP routes for the metrics server.
     pub extra_routes: axum::Router,
@@ -117,6 +118,8 @@ struct Runner {
     /// Deadline for applying pending policy changes to the firewall and routes. `None` if nothing
     /// is pending.
     enforce_at: Option<Instant>,
+    /// See [`RunOptions::open_until`].
+    open_until: Option<Instant>,
     health: Health,
     latest: LatestReport,
     started: Instant,
@@ -292,11 +295,22 @@ impl Runner {
         }
     }
 
+    fn update_forced_open(&mut self) {
+        self.open_until
+            .take_if(|until| *until <= clock::now() && !self.feed.is_inbound_only());
+        self.member.set_forced_open(self.open_until.is_some());
+    }
+
     /// Returns the policy for the kernel, and adds what it needs from the feed.
     fn prepare_policy(&mut self) -> TrafficPlan {
         let mut plan = self.member.build_traffic_plan();
         if !self.feed.prepare_policy(&plan) {
-            plan.closed = true;
+            if self.open_until.is_some() {
+                plan = TrafficPlan::for_unregistered_member(false, Vec::new());
+                self.feed.prepare_policy(&plan);
+            } else {
+                plan.closed = true;
+            }
             self.enforce_at = Some(clock::now() + KERNEL_UPDATE_BATCH_DELAY);
         }
         plan

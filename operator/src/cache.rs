@@ -5,6 +5,7 @@ pub mod cluster_cache;
 pub mod fetch;
 pub mod member_lists;
 pub mod outsiders;
+pub mod plugin_policies;
 pub mod reports;
 pub(crate) mod sharing;
 mod trim;

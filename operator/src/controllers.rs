@@ -4,6 +4,7 @@
 mod association;
 mod group;
 mod member;
+mod network_policies;
 mod protection;
 mod queue;
 mod shared_state;
@@ -91,7 +92,7 @@ pub fn start_controllers(
     ));
     triggers.spawn(protection::protect_namespaces(context.clone()));
     triggers.spawn(protection::report_webhook_cycles(context.clone()));
-    triggers.spawn(protection::reconcile_companion_network_policies(
+    triggers.spawn(network_policies::reconcile_companions(
         context.clone(),
         state.applier.clone(),
     ));

@@ -64,6 +64,23 @@ runtime::messages! {
         cisco: "",
         kubernetes: "condition `TrafficInClear` of the GroupMember",
     }
+    OBJECT_NOT_DECODED {
+        code: "ObjectNotDecoded",
+        severity: Warning,
+        text: "an object cannot be decoded; it is skipped, or its previous version is used",
+        advice: "`error` names the object and the value. Correct or delete the object.",
+        cisco: "",
+        kubernetes: "",
+    }
+    BUDGET_EXCEEDED {
+        code: "BudgetExceeded",
+        severity: Warning,
+        text: "the Services of a namespace or the NetworkPolicies of a pod are too large",
+        advice: "The Event states the limit. Members drop the affected connections. See \
+                 [budgets](../how-to/several-namespaces.md#budgets).",
+        cisco: "",
+        kubernetes: "",
+    }
     MIGRATION_FAILED {
         code: "MigrationFailed",
         severity: Warning,

@@ -11,19 +11,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::node_member::{NODE_LABEL, READY, ROLE};
+use crds::v1alpha1::{GroupMember, MigrationStep};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt};
 use operator_core::feed::POD_START_DELAY_AFTER_ELECTION;
-use operator_core::group_member::pods::{is_leaving, is_ready, uses_node_agent};
+use operator_core::group_member::pods::{
+    group_members_for_pod, is_leaving, is_ready, uses_node_agent,
+};
 use operator_core::injection::build_label_repair_patch;
 use operator_core::labels;
+use operator_core::pod_selection::SelectorIndex;
 use runtime::clock;
 use serde_json::json;
 
 use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests;
-use crate::k8s::watch_store::{WatchEvent, wait_for_change};
+use crate::k8s::watch_store::{WatchEvent, build_change_filter, wait_for_change};
 
 /// Interval for checking whether another client changed a node label.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -36,6 +40,10 @@ const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// gates and labels, and removes opted-out pods from their groups.
 pub(crate) async fn run_controller(context: Context) {
     let mut members = context.cache.members.subscribe();
+    let mut has_new_step = build_change_filter(|it: &GroupMember| {
+        it.migration()
+            .map(|it| it.step == MigrationStep::InboundOnly)
+    });
     // Members must reconnect to a new leader before it can announce that a pod leaves.
     let removes_from = clock::now() + POD_START_DELAY_AFTER_ELECTION;
     loop {
@@ -62,7 +70,7 @@ pub(crate) async fn run_controller(context: Context) {
             while let Ok(event) = pod_events.recv().await {
                 let needs_full_pass = match &event {
                     WatchEvent::Applied(pod)
-                        if is_agent(pod)
+                        if is_agent(pod, &context.arguments.namespace)
                             || is_leaving(pod)
                             || build_label_repair_patch(pod).is_some() =>
                     {
@@ -75,7 +83,8 @@ pub(crate) async fn run_controller(context: Context) {
                     // Recheck the node labels if the deleted pod was an agent. Also recheck them if
                     // it may have been the last pod that used an agent.
                     WatchEvent::Deleted(pod) => {
-                        is_agent(pod) || (!agents_needed && uses_node_agent(pod))
+                        is_agent(pod, &context.arguments.namespace)
+                            || (!agents_needed && uses_node_agent(pod))
                     }
                 };
                 if needs_full_pass {
@@ -100,7 +109,10 @@ pub(crate) async fn run_controller(context: Context) {
         let member_changed = wait_for_change(&mut members, |event| {
             let uses_agent =
                 matches!(event, WatchEvent::Applied(it) if running_pods::has_node_placement(it));
-            uses_agent != agents_needed && any_member_uses_agents(&context) != agents_needed
+            // The readiness gate depends on whether a pod encrypts.
+            (has_new_step(event) && uses_agent)
+                || (uses_agent != agents_needed
+                    && any_member_uses_agents(&context) != agents_needed)
         });
         tokio::select! {
             () = pod_changed => {}
@@ -119,8 +131,23 @@ fn any_member_uses_agents(context: &Context) -> bool {
         .any(|it| running_pods::has_node_placement(it))
 }
 
-pub(crate) fn is_agent(pod: &Pod) -> bool {
+/// Returns whether `pod` is a node agent. Any tenant can set the label, so the namespace counts too.
+pub(crate) fn is_agent(pod: &Pod, operator_namespace: &str) -> bool {
     labels::role(&pod.metadata) == Some(ROLE)
+        && pod.metadata.namespace.as_deref() == Some(operator_namespace)
+}
+
+/// Returns whether all of a pod's GroupMembers are at the migration step `InboundOnly`.
+pub(crate) fn is_inbound_only(context: &Context, pod: &Pod) -> bool {
+    let all = context
+        .cache
+        .members
+        .in_namespace(&pod.namespace().unwrap_or_default());
+    let members = group_members_for_pod(pod, &SelectorIndex::new(all.iter().map(AsRef::as_ref)));
+    let steps = members
+        .iter()
+        .map(|it| it.migration().map(|it| it.step).unwrap_or_default());
+    steps.max() == Some(MigrationStep::InboundOnly)
 }
 
 fn agent_pods(context: &Context) -> impl Iterator<Item = Arc<Pod>> {
@@ -128,7 +155,9 @@ fn agent_pods(context: &Context) -> impl Iterator<Item = Arc<Pod>> {
         .cache
         .pods
         .in_namespace(&context.arguments.namespace);
-    operator_pods.into_iter().filter(|pod| is_agent(pod))
+    operator_pods
+        .into_iter()
+        .filter(|pod| is_agent(pod, &context.arguments.namespace))
 }
 
 fn node_names(pods: impl Iterator<Item = Arc<Pod>>) -> BTreeSet<String> {

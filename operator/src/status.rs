@@ -42,10 +42,13 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
         "metadata": { "name": name, "uid": object.meta().uid },
         "status": status,
     });
-    // The status stores the current step of a migration between plaintext and encryption. Add a
-    // `resourceVersion` precondition, so that a stale write cannot undo a step.
+    // The status is the only record of a migration's step, and of the namespaces that have
+    // encrypted. Add a `resourceVersion` precondition, so that a stale write cannot undo either.
     let migration = &patch["status"]["migration"];
-    if *migration != json!(current)["migration"] || !migration["from"].is_null() {
+    if *migration != json!(current)["migration"]
+        || !migration["from"].is_null()
+        || !patch["status"]["encryptedNamespaces"].is_null()
+    {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);
     }
     let parameters = PatchParams::apply(labels::STATUS_FIELD_MANAGER).force();

@@ -7,6 +7,7 @@ use crds::pod::RELEASED_LABEL;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
+use operator_core::decode::Decoded;
 use operator_core::group_member::pods::{is_finished_or_terminating, runs_member};
 use runtime::standard_output::print_output;
 
@@ -44,13 +45,13 @@ pub(crate) async fn run(client: &Client, arguments: &Arguments) -> anyhow::Resul
 
 /// Adds the number of member pods in each namespace to `counts`.
 async fn count_member_pods(
-    pods: Api<Pod>,
+    pods: Api<Decoded<Pod>>,
     counts: &mut BTreeMap<String, usize>,
 ) -> anyhow::Result<()> {
     let mut parameters = ListParams::default().limit(PAGE_SIZE);
     loop {
         let page = pods.list(&parameters).await.context("cannot list pods")?;
-        for pod in &page.items {
+        for pod in page.items.iter().flat_map(|it| &it.0) {
             if runs_member(pod) && !is_finished_or_terminating(pod) {
                 let namespace = pod.namespace().unwrap_or_default();
                 *counts.entry(namespace).or_default() += 1;

@@ -76,6 +76,47 @@ rules:
       - list
       - watch
       - patch
+  # Finds policies that encryption would bypass.
+  - apiGroups:
+      - crd.projectcalico.org
+    resources:
+      - globalnetworkpolicies
+      - networkpolicies
+    verbs:
+      - list
+  # Finds policies that encryption would bypass.
+  - apiGroups:
+      - projectcalico.org
+    resources:
+      - globalnetworkpolicies
+      - networkpolicies
+    verbs:
+      - list
+  # Finds policies that encryption would bypass.
+  - apiGroups:
+      - cilium.io
+    resources:
+      - ciliumclusterwidenetworkpolicies
+      - ciliumnetworkpolicies
+    verbs:
+      - list
+  # Finds policies that encryption would bypass.
+  - apiGroups:
+      - crd.antrea.io
+    resources:
+      - clusternetworkpolicies
+      - networkpolicies
+    verbs:
+      - list
+  # Finds policies that encryption would bypass.
+  - apiGroups:
+      - policy.networking.k8s.io
+    resources:
+      - adminnetworkpolicies
+      - baselineadminnetworkpolicies
+      - clusternetworkpolicies
+    verbs:
+      - list
   # Sends members the node addresses for node ports and the source addresses of kubelet probes.
   - apiGroups:
       - ""
@@ -249,6 +290,7 @@ rules:
       - watch
       - create
       - patch
+      - delete
   # Writes the certificates of a group and reads the pre-shared keys that a group references; never lists or watches.
   - apiGroups:
       - ""

@@ -5,6 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::is_default;
+
 /// A pod's report to the operator. It lists the pod's unencrypted flows, and any problems that
 /// prevent turning encryption on or off.
 ///
@@ -33,18 +35,34 @@ pub struct TrafficReport {
     pub problems: Vec<(IpAddr, MigrationProblem)>,
     /// Whether the pod's firewall rejects connections from non-members.
     pub denies_outsiders: bool,
+    /// Whether the member enforces any NetworkPolicy on encrypted packets.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_network_policies: bool,
+    /// Recent unencrypted flows with members that those NetworkPolicies would drop.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub denied_flows: Vec<Flow>,
+    /// Members whose unencrypted packets the pod has recently dropped.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub plaintext_senders: Vec<IpAddr>,
+    /// Whether the member applies [`FeedState::held_back`](super::FeedState::held_back).
+    pub supports_held_back: bool,
 }
 
 impl TrafficReport {
     /// The maximum length of `flows` and of `problems`.
     pub const MAX_LIST_LEN: usize = 64;
+    /// The maximum length of `denied_flows` and of `plaintext_senders`.
+    pub const MAX_SAMPLES: usize = 32;
 
     /// Returns whether both reports list the same flows, ignoring flow ages. Returns false if only
     /// one report has a truncated list, or if only one reports an overflow in the kernel.
     pub fn has_same_flows(&self, other: &Self) -> bool {
         let gaps = |it: &Self| (it.omitted_flows > 0, it.seconds_since_overflow.is_some());
         let [ours, theirs] = [self, other].map(|it| it.flows.iter().map(|(flow, _)| flow));
-        ours.eq(theirs) && gaps(self) == gaps(other)
+        ours.eq(theirs)
+            && gaps(self) == gaps(other)
+            && self.denied_flows == other.denied_flows
+            && self.plaintext_senders == other.plaintext_senders
     }
 }
 

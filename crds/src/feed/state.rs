@@ -23,6 +23,14 @@ pub struct FeedState {
     /// that is not listed encrypts in both directions (`Bidirectional`).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub steps: BTreeMap<IpAddr, MigrationStep>,
+    /// Earlier steps for pairs of namespaces whose traffic cannot be encrypted yet. The key is the
+    /// namespace whose members use these steps in place of those in `steps`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub held_back: BTreeMap<String, BTreeMap<IpAddr, MigrationStep>>,
+    /// Addresses of the pods that do not encrypt although their namespace must, each with that
+    /// namespace. Members in other namespaces treat them as members at `Bidirectional`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub must_encrypt: BTreeMap<IpAddr, String>,
     /// Addresses that an encrypting member gave up within the last
     /// [`FORMER_MEMBER_TIMEOUT`](super::FORMER_MEMBER_TIMEOUT), and that have no known new owner.
     /// Members open no unencrypted flow to them.
@@ -105,6 +113,10 @@ pub struct Frontend {
 }
 
 impl Frontend {
+    /// The `port` of a frontend that blocks new connections to all ports that no other frontend
+    /// has.
+    pub const ALL_PORTS: u16 = 0;
+
     /// Creates a frontend with all options disabled.
     pub const fn new(protocol: ServiceProtocol, address: Option<IpAddr>, port: u16) -> Self {
         Self {
@@ -265,10 +277,13 @@ impl FeedState {
     pub fn apply(&mut self, Update { remove, add }: &Update) {
         self.is_stale |= add.is_stale;
         apply_set_diff(&mut self.members, &remove.members, &add.members);
-        for address in remove.steps.keys() {
-            self.steps.remove(address);
-        }
-        self.steps.extend(&add.steps);
+        apply_map_diff(&mut self.steps, &remove.steps, &add.steps);
+        apply_map_diff(&mut self.held_back, &remove.held_back, &add.held_back);
+        apply_map_diff(
+            &mut self.must_encrypt,
+            &remove.must_encrypt,
+            &add.must_encrypt,
+        );
         apply_set_diff(
             &mut self.former_members,
             &remove.former_members,
@@ -301,11 +316,11 @@ impl FeedState {
     /// Returns the entries that are in `self` but not in `other`. Service ports are not compared,
     /// so the result has no ports.
     fn difference(&self, other: &Self) -> Self {
-        let mut steps = self.steps.clone();
-        steps.retain(|address, step| other.steps.get(address) != Some(step));
         Self {
             members: &self.members - &other.members,
-            steps,
+            steps: map_difference(&self.steps, &other.steps),
+            held_back: map_difference(&self.held_back, &other.held_back),
+            must_encrypt: map_difference(&self.must_encrypt, &other.must_encrypt),
             former_members: &self.former_members - &other.former_members,
             reassigned: &self.reassigned - &other.reassigned,
             nodes: &self.nodes - &other.nodes,
@@ -314,6 +329,25 @@ impl FeedState {
             ..Self::default()
         }
     }
+}
+
+fn map_difference<K: Ord + Clone, V: PartialEq + Clone>(
+    map: &BTreeMap<K, V>,
+    other: &BTreeMap<K, V>,
+) -> BTreeMap<K, V> {
+    let changed = map.iter().filter(|(key, it)| other.get(key) != Some(it));
+    changed.map(|(key, it)| (key.clone(), it.clone())).collect()
+}
+
+fn apply_map_diff<K: Ord + Clone, V: Clone>(
+    map: &mut BTreeMap<K, V>,
+    remove: &BTreeMap<K, V>,
+    add: &BTreeMap<K, V>,
+) {
+    for key in remove.keys() {
+        map.remove(key);
+    }
+    map.extend(add.clone());
 }
 
 fn apply_set_diff<T: Ord + Clone>(set: &mut BTreeSet<T>, remove: &BTreeSet<T>, add: &BTreeSet<T>) {

@@ -5,10 +5,13 @@
 //! that select its pod, before encryption and after decryption. The operator resolves the policies'
 //! peers to addresses.
 
+use std::net::IpAddr;
+
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Ports;
+use crate::feed::FlowDirection;
 use crate::services::ServiceProtocol;
 
 /// Allow rules for new connections. Packets of established connections always pass.
@@ -21,6 +24,28 @@ pub struct NetworkPolicies {
     /// Rules for outbound connections; absent if no policy restricts egress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Vec<Allowed>>,
+}
+
+impl NetworkPolicies {
+    /// Returns whether the rules allow a new connection with `peer`. `protocol` is an IP protocol
+    /// number, and `port` is the server's port.
+    pub fn allows(&self, direction: FlowDirection, peer: IpAddr, protocol: u8, port: u16) -> bool {
+        let contains_peer = |networks: &[IpNet]| networks.iter().any(|it| it.contains(&peer));
+        let matches_port = |it: &AllowedPorts| {
+            it.protocol.number() == protocol
+                && it.ports.as_ref().is_none_or(|it| it.0.contains(&port))
+        };
+        let matches = |rule: &Allowed| {
+            (rule.networks.is_empty() || contains_peer(&rule.networks))
+                && !contains_peer(&rule.except)
+                && (rule.ports.is_empty() || rule.ports.iter().any(matches_port))
+        };
+        let rules = match direction {
+            FlowDirection::Inbound => &self.ingress,
+            FlowDirection::Outbound => &self.egress,
+        };
+        rules.as_ref().is_none_or(|it| it.iter().any(matches))
+    }
 }
 
 /// A rule that allows connections between this member and a set of peers.

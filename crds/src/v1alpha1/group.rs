@@ -181,6 +181,15 @@ pub struct GetVpnGroupSpec {
     /// set `groupRef.namespace`. If you remove a namespace, its members are evicted from the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_namespaces: Option<AllowedNamespaces>,
+    /// Whether a namespace that has encrypted may make the others exchange plaintext with it again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opt_out: Option<OptOut>,
+    /// Namespaces that may begin to encrypt although a policy of the network plugin may select
+    /// their pods. Such a policy no longer applies to encrypted traffic.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 1000), inner(length(min = 1, max = 63)))]
+    #[x_kube(merge_strategy = ListMerge::Set)]
+    pub ignore_plugin_policies_in: Vec<String>,
     /// Algorithms and limits of the registration exchange.
     #[serde(default)]
     pub registration: Registration,

@@ -116,6 +116,10 @@ pub struct GroupMemberSpec {
     /// this field in steps.
     #[serde(default)]
     pub direction: MemberDirection,
+    /// If true, a migration that has not begun to encrypt stays at `InboundOnly`, and the
+    /// `Migrated` condition reports what encryption would break.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub rehearsal: bool,
     /// Whether pods accept inbound connections from non-members. `Allow`: pods accept them
     /// unencrypted. `Deny`: pods reject them, provided that the group has a `between: Members`
     /// rule. This field never restricts outbound connections, or traffic that is exempt from
@@ -387,8 +391,8 @@ pub struct GroupMemberStatus {
     pub observed_generation: i64,
     /// Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
     /// VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
-    /// TrafficInClear, NoMatchingPods, Gateway. Present only if the group sets `spec.migration`:
-    /// Migrated, Paused.
+    /// TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped.
+    /// Present only if the group sets `spec.migration`: Migrated, Paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,

@@ -121,4 +121,35 @@ pub struct MigrationStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub last_handled_retry: Option<String>,
+    /// Other namespaces with which a GroupMember's traffic stays at an earlier step, because the
+    /// next one would drop packets. The migration is not complete while there are any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 100))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub held_back: Vec<HeldBackNamespace>,
+    /// Pods that were not reliably ready before they began to encrypt. Their readiness cannot fail
+    /// the migration.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 200), inner(length(max = 253)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub unstable_pods: Vec<String>,
+}
+
+/// The progress of the traffic with one other namespace. It advances by itself once the cause is
+/// gone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct HeldBackNamespace {
+    /// Name of the other namespace.
+    #[schemars(length(max = 63))]
+    pub namespace: String,
+    /// The step that applies between the two namespaces.
+    pub step: MigrationStep,
+    /// Time at which the step began, or the cause appeared or disappeared.
+    #[schemars(schema_with = "date_time_schema")]
+    pub since_time: Time,
+    /// What prevents the next step. Absent once nothing does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 2048))]
+    pub cause: Option<String>,
 }

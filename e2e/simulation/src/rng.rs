@@ -28,7 +28,7 @@ impl Rng {
     }
 
     /// Returns a random number in `0..bound`. `bound` must not be 0.
-    pub(super) fn below(&mut self, bound: usize) -> usize {
+    pub fn below(&mut self, bound: usize) -> usize {
         usize::try_from(self.next_u64() % bound as u64).unwrap_or(0)
     }
 

@@ -245,7 +245,7 @@ impl RosterSimulation {
         let namespace = NamespaceState {
             revision: Some(operator_core::fingerprint::hash_u64(&content)),
             pods,
-            services: Vec::new(),
+            ..NamespaceState::default()
         };
         let cluster = ClusterState {
             namespaces: [(NAMESPACE.to_owned(), namespace)].into(),

@@ -252,12 +252,28 @@ fn flux_expressions_report_expected_health_for_every_kind() {
 #[test]
 fn groups_are_applied_before_protected_applications() {
     let application = &read_documents("argocd/group.yaml")[0];
-    let patch = &application["spec"]["source"]["kustomize"]["patches"][0];
-    assert_eq!(patch["target"], json!({ "group": "getvpn.dev" }));
-    let operations = patch["patch"].as_str().expect("a patch");
-    let operations: Value = serde_saphyr::from_str(operations).expect("YAML");
-    let annotations = &operations[0]["value"];
-    assert_eq!(annotations["argocd.argoproj.io/sync-wave"], "-1");
+    let patches = application["spec"]["source"]["kustomize"]["patches"].as_array();
+    let wave = |kind: &str| {
+        let mut patches = patches.into_iter().flatten();
+        let patch = patches.find(|it| {
+            it["target"]["kind"]
+                .as_str()
+                .is_some_and(|it| it.split('|').any(|it| it == kind))
+        })?;
+        let patch: Value = serde_saphyr::from_str(patch["patch"].as_str()?).expect("YAML");
+        patch["metadata"]["annotations"]["argocd.argoproj.io/sync-wave"]
+            .as_str()?
+            .parse()
+            .ok()
+    };
+    let kinds = [
+        "Namespace",
+        "GetVpnGroup",
+        "SecurityAssociation",
+        "GroupMember",
+        "Deployment",
+    ];
+    assert_eq!(kinds.map(|it| wave(it).unwrap_or(0)), [-2, -2, -2, -1, 0]);
 
     let documents = read_documents("flux/cluster.yaml");
     let excluding_kind = |kind: &str| {
@@ -274,6 +290,28 @@ fn groups_are_applied_before_protected_applications() {
         assert_eq!(
             applications["spec"]["dependsOn"][0]["name"], *group,
             "{kind}"
+        );
+    }
+}
+
+/// Self-healing would undo a Pod Security label that someone raises by hand.
+#[test]
+fn both_examples_install_node_agents_in_a_namespace_that_admits_them() {
+    let (argo, flux) = (
+        read_documents("argocd/application.yaml"),
+        read_documents("flux/operator/operator.yaml"),
+    );
+    for (values, namespace) in [
+        (
+            &argo[0]["spec"]["source"]["helm"]["valuesObject"],
+            &argo[0]["spec"]["syncPolicy"]["managedNamespaceMetadata"],
+        ),
+        (&flux[1]["spec"]["values"], &flux[0]["metadata"]),
+    ] {
+        assert_eq!(values["nodeAgent"]["enabled"], true);
+        assert_eq!(
+            namespace["labels"]["pod-security.kubernetes.io/enforce"],
+            "privileged"
         );
     }
 }

@@ -18,6 +18,8 @@ spec:
           imageRegistry: registry.example.com
         operator:
           replicas: 2
+        nodeAgent:
+          enabled: true
   destination:
     server: https://kubernetes.default.svc
     namespace: getvpn-system
@@ -30,7 +32,8 @@ spec:
       - ServerSideApply=true
     managedNamespaceMetadata:
       labels:
-        pod-security.kubernetes.io/enforce: restricted
+        # The node agents are privileged.
+        pod-security.kubernetes.io/enforce: privileged
   ignoreDifferences:
     # Exclude `caBundle` from the diff. The operator sets it, not the chart, and server-side apply preserves it.
     - group: admissionregistration.k8s.io

@@ -1,29 +1,40 @@
-# A team's groups. Apply this once the operator's Application is healthy, because the CRDs and webhook must exist first.
+# A protected namespace. Apply this once the operator's Application is healthy, because the CRDs and webhook must exist first.
 apiVersion: argoproj.io/v1alpha1
 kind: Application
 metadata:
-  name: getvpn-quickstart
+  name: payments
   namespace: argocd
 spec:
   project: default
   source:
     repoURL: https://git.example.com/platform/getvpn.git
     targetRevision: main
-    path: examples/kubernetes/quickstart
+    path: examples/gitops/protected
     kustomize:
       patches:
-        # Argo CD creates Deployments before custom resources, regardless of file order. Pods created before the
-        # GroupMember that selects them would be unprotected, so put the group in an earlier sync wave.
+        # Argo CD creates Deployments before custom resources, regardless of file order. With these sync waves, the
+        # group is ready before pods join it, and new pods encrypt from their first packet.
         - target:
-            group: getvpn.dev
+            kind: Namespace|GetVpnGroup|SecurityAssociation
           patch: |-
-            - op: add
-              path: /metadata/annotations
-              value:
+            apiVersion: v1
+            kind: Any
+            metadata:
+              name: any
+              annotations:
+                argocd.argoproj.io/sync-wave: "-2"
+        - target:
+            kind: GroupMember
+          patch: |-
+            apiVersion: v1
+            kind: Any
+            metadata:
+              name: any
+              annotations:
                 argocd.argoproj.io/sync-wave: "-1"
   destination:
     server: https://kubernetes.default.svc
-    namespace: getvpn-quickstart
+    namespace: payments
   syncPolicy:
     automated:
       prune: true

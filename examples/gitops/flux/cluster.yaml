@@ -25,16 +25,15 @@ spec:
     kind: GitRepository
     name: getvpn
 ---
-# Applies a team's groups (the quickstart without its applications) after the operator. Flux waits until the health
-# check expressions below pass.
+# Protects a namespace after the operator is installed. Flux waits until the health check expressions below pass.
 apiVersion: kustomize.toolkit.fluxcd.io/v1
 kind: Kustomization
 metadata:
-  name: getvpn-quickstart
+  name: payments
   namespace: flux-system
 spec:
   interval: 10m
-  path: ./examples/kubernetes/quickstart
+  path: ./examples/gitops/protected
   prune: true
   wait: true
   timeout: 5m
@@ -76,15 +75,15 @@ spec:
         && status.conditions.exists(c, c.type == 'Ready' && c.status == 'True') && !status.conditions.exists(c, c.type == 'Paused' && c.status == 'True')
 ---
 # Applies the applications after the group. Otherwise Flux would create Deployments before custom resources, and pods
-# created before the GroupMember that selects them would be unprotected.
+# created before the GroupMember that selects them would start unencrypted.
 apiVersion: kustomize.toolkit.fluxcd.io/v1
 kind: Kustomization
 metadata:
-  name: getvpn-quickstart-applications
+  name: payments-applications
   namespace: flux-system
 spec:
   interval: 10m
-  path: ./examples/kubernetes/quickstart
+  path: ./examples/gitops/protected
   prune: true
   wait: true
   timeout: 5m
@@ -92,7 +91,7 @@ spec:
     kind: GitRepository
     name: getvpn
   dependsOn:
-    - name: getvpn-quickstart
+    - name: payments
   patches:
     - target:
         kind: Namespace|GetVpnGroup|SecurityAssociation|GroupMember

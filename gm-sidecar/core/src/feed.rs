@@ -15,4 +15,4 @@ pub use relay::{Relay, RelayOutput};
 pub use replica::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer, ReplicaChanges};
 pub use service_dnat::{DnatEntry, DnatTable, ServiceFrontend};
 pub use shared_map::SharedMap;
-pub use traffic_report::{ProbeTracker, report_unencrypted_flows};
+pub use traffic_report::{ProbeTracker, SOURCE_PORTS, report_unencrypted_flows};

@@ -9,11 +9,20 @@
 
 use std::ops::RangeInclusive;
 
+use crds::pod::HELLO_PORT;
 use crds::policy::MEMBERS;
 pub use gikev2::wire::AddressRange;
 
 use crate::ip::Family;
 use crate::ip::flow::{Flow, address_to_u128};
+
+/// The IP protocol of the probes between members: UDP.
+pub(crate) const PROBE_PROTOCOL: u8 = 17;
+
+/// Returns whether `flow` carries probes or hellos between members.
+pub(crate) fn is_member_probe(flow: &Flow) -> bool {
+    flow.protocol == PROBE_PROTOCOL && flow.ports.1 == HELLO_PORT
+}
 
 /// The addresses, protocol and ports that a rule matches. Source and destination have the same
 /// address family.
@@ -37,6 +46,12 @@ impl Selector {
             && MEMBERS
                 .map(AddressRange::from_network)
                 .contains(&self.source)
+    }
+
+    pub(crate) fn matches_probe_ports(&self) -> bool {
+        self.protocol.is_none_or(|it| it == PROBE_PROTOCOL)
+            && self.source_ports.contains(&HELLO_PORT)
+            && self.destination_ports.contains(&HELLO_PORT)
     }
 }
 
@@ -183,10 +198,12 @@ impl AccessList {
         }
     }
 
-    /// Looks up an outbound flow in the local bypass rules and in the rules of all groups.
+    /// Looks up an outbound flow in the local bypass rules and in the rules of all groups. No bypass
+    /// rule applies to the probes between members.
     pub fn lookup(&self, flow: &Flow) -> Verdict {
         let rules = self.rules(flow.family).iter();
-        select_verdict(rules.filter(|rule| rule.matches(flow)))
+        let applies = |rule: &CompiledRule| rule.group.is_some() || !is_member_probe(flow);
+        select_verdict(rules.filter(|rule| rule.matches(flow) && applies(rule)))
     }
 
     /// Looks up an inbound flow in the rules of one group. Skips the local bypass rules, because

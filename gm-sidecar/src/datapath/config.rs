@@ -41,7 +41,7 @@ impl Default for Config {
             udp_port: 4500,
             udp: true,
             raw: false,
-            extra_source_ports: 3,
+            extra_source_ports: gm_core::feed::SOURCE_PORTS - 1,
             multicast_interface: 0,
             queues: QueueCount::ONE,
         }

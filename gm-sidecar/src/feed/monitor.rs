@@ -4,9 +4,11 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crds::feed::{MigrationProblem, MigrationStep, TrafficReport};
+use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::feed::{ProbeTracker, report_unencrypted_flows};
 use runtime::clock;
 use tokio::time::MissedTickBehavior;
@@ -25,6 +27,8 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 const FLOW_POLL_INTERVAL_TICKS: u32 = 5;
 /// Maximum interval between reports to the operator.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// Time for which a member whose plaintext was dropped is reported.
+const PLAINTEXT_SENDER_WINDOW: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
 pub(super) struct FlowMonitor {
@@ -55,18 +59,6 @@ impl Feed {
         .await;
     }
 
-    /// Returns whether this pod is at the `InboundOnly` migration step in every group, and
-    /// therefore sends plaintext.
-    pub(crate) fn is_inbound_only_in_all_groups(&self) -> bool {
-        let state = self.lock_state();
-        let own = state.settings.as_ref().and_then(|it| it.addresses.first());
-        let mut steps = state
-            .replicas
-            .values()
-            .map(|it| it.group_state()?.steps.get(own?));
-        own.is_some() && steps.all(|it| it == Some(&MigrationStep::InboundOnly))
-    }
-
     /// Sends probes, responds to other members' probes and generates reports. Never returns.
     pub(crate) async fn run_flow_monitor(self) {
         self.wait_until(|state| {
@@ -80,7 +72,13 @@ impl Feed {
             let is_member = |address| self.lock_state().step_with(address).is_some();
             tokio::select! {
                 response = await_or_pending(socket.as_mut().map(|it| it.next_probe_response(is_member))) => match response {
-                    Ok(peer) => self.lock_state().monitor.probes.handle_probe_response(peer),
+                    Ok((peer, port)) => {
+                        let mut state = self.lock_state();
+                        let next = state.monitor.probes.handle_probe_response(peer, port);
+                        if let Some((socket, next)) = socket.as_ref().zip(next) {
+                            socket.send_request(peer, next, state.mtu);
+                        }
+                    }
                     Err(_) => socket = None,
                 },
                 _ = ticker.tick() => {
@@ -121,11 +119,8 @@ impl State {
         if !is_migrating {
             self.monitor.probes = ProbeTracker::default();
         } else if let Ok(peers) = self.find_peers_to_probe() {
-            self.monitor.probes.start_probe_round(&peers);
-            if let Some(socket) = socket {
-                peers
-                    .iter()
-                    .for_each(|peer| socket.send_request(*peer, self.mtu));
+            for (peer, port) in self.monitor.probes.start_probe_round(&peers) {
+                socket.inspect(|it| it.send_request(peer, port, self.mtu));
             }
         }
         if is_due && self.should_exchange_probes() && !self.connections.unmoved.is_empty() {
@@ -137,13 +132,14 @@ impl State {
     }
 
     /// Returns the members to probe. A member qualifies if it has exchanged packets with this pod
-    /// or shares an open connection.
+    /// or shares an open connection, and their traffic is still migrating.
     fn find_peers_to_probe(&mut self) -> io::Result<BTreeSet<IpAddr>> {
-        if self.rules.step == MigrationStep::Bidirectional {
-            return Ok(BTreeSet::new());
-        }
         let running = self.running.as_mut().ok_or(io::ErrorKind::NotFound)?;
         let mut peers = running.roster.read_peer_addresses()?;
+        if self.rules.step == MigrationStep::Bidirectional {
+            // That set no longer changes, but the pod may still be held back with some peers.
+            peers.extend(running.roster.read_flows()?.iter().map(|(it, _)| it.peer));
+        }
         // Probe even from a quiet pod whose routes would cut it off.
         peers.extend(
             running
@@ -162,7 +158,10 @@ impl State {
                     .map(|it| it.ip()),
             );
         }
-        peers.retain(|it| self.step_with(*it).is_some());
+        peers.retain(|it| {
+            self.step_with(*it)
+                .is_some_and(|it| it < MigrationStep::Bidirectional)
+        });
         Ok(peers)
     }
 
@@ -177,6 +176,7 @@ impl State {
         let is_same = |(old, created_at): &(TrafficReport, Instant)| {
             old.has_same_flows(&report)
                 && old.problems == report.problems
+                && old.has_network_policies == report.has_network_policies
                 && now < *created_at + REPORT_INTERVAL
         };
         if force || !self.monitor.report.as_ref().is_some_and(is_same) {
@@ -186,10 +186,13 @@ impl State {
 
     fn build_report(&mut self, now: Instant) -> io::Result<TrafficReport> {
         let running = self.running.as_mut().ok_or(io::ErrorKind::NotFound)?;
-        let applied =
-            (running.kernel.status().applied.as_ref()).map(|it| it.rules.pod.denies_outsiders);
-        let denies_outsiders =
-            applied.ok_or_else(|| io::Error::other("the tables are outdated"))?;
+        let status = running.kernel.status();
+        let rules = status.applied.as_ref().map(|it| Arc::clone(&it.rules));
+        let rules = rules.ok_or_else(|| io::Error::other("the tables are outdated"))?;
+        let senders = status.statistics.plaintext_sources.recent_senders().iter();
+        let senders = senders.filter(|it| now < it.last_seen + PLAINTEXT_SENDER_WINDOW);
+        let senders: BTreeSet<IpAddr> = senders.map(|it| it.source).collect();
+        drop(status);
         let reader = &mut running.roster;
         let (flows, seconds_since_overflow) =
             (reader.read_flows()?, reader.seconds_since_last_overflow()?);
@@ -197,13 +200,20 @@ impl State {
         let mut report = TrafficReport {
             observed_seconds: u32::try_from(observed.as_secs()).unwrap_or(u32::MAX),
             seconds_since_overflow,
-            denies_outsiders,
+            denies_outsiders: rules.pod.denies_outsiders,
+            plaintext_senders: senders
+                .into_iter()
+                .take(TrafficReport::MAX_SAMPLES)
+                .collect(),
+            supports_held_back: true,
             ..TrafficReport::default()
         };
         let step = self.rules.step;
         self.monitor.probes.set_migration_step(step);
         self.monitor.probes.add_to_report(&mut report);
-        report_unencrypted_flows(&mut report, flows, |peer| self.step_with(peer));
+        let none = NetworkPolicies::default();
+        let policies = rules.network_policies.as_ref().unwrap_or(&none);
+        report_unencrypted_flows(&mut report, flows, policies, |peer| self.step_with(peer));
         let mut reported_peers = BTreeSet::new();
         for (connection, endpoints) in &self.connections.unmoved {
             let problem = MigrationProblem::NotAdopted {

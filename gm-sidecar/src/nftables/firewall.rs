@@ -27,6 +27,10 @@ pub(crate) use operator_connections::OPERATOR_SOURCE_PORTS;
 pub(crate) use plaintext_sources::{PlaintextSource, PlaintextSourceTracker};
 pub(super) use ruleset::render;
 
+/// An empty chain that tells the next process that the pod encrypts nothing. Unlike a file, it
+/// disappears in the same transaction in which encryption begins.
+pub(crate) const INBOUND_ONLY_CHAIN: &str = "inbound_only";
+
 /// Name prefix of the counters for packets that the access list allows in plaintext.
 const BYPASS_COUNTER_PREFIX: &str = "bypass_";
 /// Name prefix of the fail-open counters. They count plaintext packets that pass before the member

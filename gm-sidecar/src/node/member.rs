@@ -10,6 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crds::member_report::Report;
+use crds::node_member::StartFailure;
 use crds::pod;
 use gm_core::node::{ProcessLifecycle, StartAction, StopAction};
 use nix::sys::prctl;
@@ -24,7 +25,7 @@ use super::state::{control_socket, member_directory, save_sandbox};
 use crate::agent_api::Sandbox;
 use crate::control::client;
 use crate::pod::probe::{self, Probe};
-use crate::pod::{POD_WAS_RUNNING_ENV_VAR, heartbeat, log_file};
+use crate::pod::{POD_JOINS_INBOUND_ONLY_ENV_VAR, POD_WAS_RUNNING_ENV_VAR, heartbeat, log_file};
 use crate::{messages, privileges};
 
 /// Interval for polling whether a member has keys or has exited.
@@ -32,6 +33,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of missed heartbeats after which a member is killed. Counting them, instead of reading
 /// the clock, tolerates a node that was suspended.
 const MAX_MISSED_HEARTBEATS: u32 = 5;
+
+/// Time for which a member must fail to start before the agent reports it.
+const MIN_START_FAILURE_DURATION: Duration = Duration::from_secs(3);
+/// Prefix of the line with which a member exits.
+const EXIT_MESSAGE_PREFIX: &str = "gm-sidecar: ";
 
 /// The thread that keeps a member running.
 pub(super) struct Supervisor {
@@ -57,6 +63,8 @@ struct MemberProcessState {
     setup_error: Option<Arc<NodeError>>,
     /// The most recent problem that the member logged ([`LogLine::problem`]).
     last_problem: Option<String>,
+    /// Time of the first problem since the member last had a control socket.
+    failing_since: Option<Instant>,
     /// Whether a process has exited with an error or by a signal.
     has_crashed: bool,
 }
@@ -122,6 +130,24 @@ impl Member {
     pub(super) fn disable_restarts(&self) {
         lock(&self.state).lifecycle.disable_restarts();
         self.restarts_disabled.notify_all();
+    }
+
+    /// Returns why the member does not start. Such a member cannot tell the operator itself.
+    pub(super) fn find_start_failure(&self) -> Option<StartFailure> {
+        let mut state = lock(&self.state);
+        let message = match &state.setup_error {
+            Some(error) => error.to_string(),
+            None if state.failing_since?.elapsed() < MIN_START_FAILURE_DURATION => return None,
+            None if client::listener_pid(&control_socket(&self.sandbox.id)).is_some() => {
+                state.failing_since = None;
+                return None;
+            }
+            None => state.last_problem.clone()?,
+        };
+        Some(StartFailure {
+            pod: self.sandbox.pod.clone(),
+            message: message.chars().take(StartFailure::MAX_CHARS).collect(),
+        })
     }
 
     /// Blocks until the member has keys. If `deadline` passes first, returns an error that explains
@@ -254,8 +280,12 @@ impl Member {
 
     fn record_log_line(&self, line: &str) {
         let pod = &self.sandbox.pod;
-        if let Ok(LogLine { problem }) = serde_json::from_str(line) {
-            lock(&self.state).last_problem = Some(problem);
+        let logged = serde_json::from_str(line).map(|LogLine { problem }| problem);
+        let exit_message = || line.strip_prefix(EXIT_MESSAGE_PREFIX).map(str::to_owned);
+        if let Some(problem) = logged.ok().or_else(exit_message) {
+            let mut state = lock(&self.state);
+            state.last_problem = Some(problem);
+            state.failing_since.get_or_insert_with(Instant::now);
         }
         if let Err(error) = log_file::append(&member_directory(&self.sandbox.id), line) {
             tracing::debug!(%pod, %error, "cannot save a member's log");
@@ -302,6 +332,7 @@ fn build_member_command(sandbox: &Sandbox) -> Command {
                 .was_running
                 .then_some((POD_WAS_RUNNING_ENV_VAR, "true")),
         )
+        .envs((sandbox.joins_inbound_only).then_some((POD_JOINS_INBOUND_ONLY_ENV_VAR, "true")))
         .env("GETVPN_LOG", &sandbox.member.log)
         .env("GETVPN_LOG_FORMAT", "json");
     command

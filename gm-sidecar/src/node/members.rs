@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-use crds::node_member::PodName;
+use crds::node_member::{PodName, StartFailure};
 use crds::pod::{MEMBER_NAME, TUN_NAME};
 use runtime::lock;
 
@@ -101,6 +101,14 @@ impl Members {
     pub(super) fn get(&self, id: &str) -> Option<Arc<Member>> {
         let inner = lock(&self.0);
         Some(Arc::clone(&inner.supervisors.get(id)?.member))
+    }
+
+    pub(super) fn list_start_failures(&self) -> Vec<StartFailure> {
+        let inner = lock(&self.0);
+        let members = Vec::from_iter(inner.supervisors.values().map(|it| Arc::clone(&it.member)));
+        drop(inner);
+        let failures = members.iter().filter_map(|it| it.find_start_failure());
+        failures.take(StartFailure::MAX_PER_REQUEST).collect()
     }
 
     pub(super) fn set_released_namespaces(&self, namespaces: BTreeSet<String>) {

@@ -175,6 +175,7 @@ fn build_sandbox(
         netns: environment.netns.clone(),
         addresses: result.addresses(),
         was_running: false,
+        joins_inbound_only: false,
     })
 }
 

@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crds::node_member::{CHANGES, CHANGES_WAIT_SECONDS, Changes, JoiningPod, RunningPods};
+use crds::node_member::{
+    CHANGES, CHANGES_WAIT_SECONDS, Changes, JoiningPod, RunningPods, StartFailure,
+};
 use crds::pod::ENROLMENT_DIRECTORY;
 use runtime::log_event;
 
@@ -31,8 +33,16 @@ pub(super) fn sync_with_operator(members: &Members) -> Result<(), NodeError> {
     while !members.is_spawning_disabled() {
         let started = Instant::now();
         members.remove_orphaned_members();
-        let pods = state::sandboxes().map(|sandbox| sandbox.pod).collect();
-        let response = executor.block_on(operator.post(CHANGES, &RunningPods { pods }, wait));
+        let request = RunningPods {
+            pods: state::sandboxes().map(|sandbox| sandbox.pod).collect(),
+            start_failures: members.list_start_failures(),
+        };
+        let response = executor.block_on(async {
+            tokio::select! {
+                response = operator.post(CHANGES, &request, wait) => response,
+                () = wait_for_new_failure(members, &request.start_failures) => Ok(None),
+            }
+        });
         let errors = match response {
             Ok(Some(changes)) if !members.is_spawning_disabled() => {
                 apply_membership_changes(members, changes)
@@ -52,6 +62,16 @@ pub(super) fn sync_with_operator(members: &Members) -> Result<(), NodeError> {
         logged = errors;
     }
     Ok(())
+}
+
+async fn wait_for_new_failure(members: &Members, known: &[StartFailure]) {
+    let is_known = |new: &StartFailure| known.iter().any(|it| it.pod == new.pod);
+    loop {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        if !members.list_start_failures().iter().all(is_known) {
+            return;
+        }
+    }
 }
 
 /// Starts members for joining pods and stops those of leaving pods. Returns an error message for
@@ -93,5 +113,6 @@ fn build_sandbox(joining: JoiningPod, namespaces: &[Netns]) -> Result<Sandbox, N
         addresses: joining.addresses,
         member: joining.member,
         was_running: true,
+        joins_inbound_only: joining.is_inbound_only,
     })
 }

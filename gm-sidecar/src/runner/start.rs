@@ -263,8 +263,7 @@ pub(crate) async fn run(
         config.flows_allowed_before_registration(),
         now,
     )
-    .with_member_to_member_rules(inputs.operator.is_some())
-    .with_fail_open_deadline(options.open_until);
+    .with_member_to_member_rules(inputs.operator.is_some());
     let interfaces = network.interface_indices().await?;
     let mut runner = Runner {
         config,
@@ -280,11 +279,13 @@ pub(crate) async fn run(
         event_log: EventLog::default(),
         drain_ticks: 0,
         enforce_at: None,
+        open_until: options.open_until,
         health,
         latest: inputs.latest,
         started: now,
         drop_log: DropLogLimiter::default(),
     };
+    runner.update_forced_open();
     // Notify systemd now, without waiting for registration. At boot, networking starts only after
     // this unit, so waiting would deadlock.
     runtime::systemd_notify::notify_ready(&runner.health);

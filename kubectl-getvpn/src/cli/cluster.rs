@@ -9,7 +9,7 @@ use operator_core::namespace_protection::GroupName;
 use crate::cluster::arguments::parse_duration;
 use crate::cluster::gateway_config::CONFIG_DIRECTORY;
 use crate::cluster::object_reference;
-use crate::cluster::protect_preflight::Placement;
+use crate::cluster::protect_preflight::{Placement, PolicyMode};
 
 /// Arguments shared by the list commands.
 #[derive(Args, Debug)]
@@ -78,7 +78,19 @@ pub struct ProtectArgs {
     /// the group's `migration.holdSeconds`
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=3600))]
     pub hold_seconds: Option<u16>,
-    /// Check the prerequisites, print the resources, and change nothing
+    /// Whether members apply NetworkPolicies to encrypted traffic. Defaults to `enforce`; use
+    /// `ignore` if the cluster's network does not enforce them either
+    #[arg(long, value_enum, ignore_case = true, value_name = "MODE")]
+    pub network_policies: Option<PolicyMode>,
+    /// Encrypt even if policies of Calico, Cilium, Antrea or an administrator may select the pods.
+    /// They no longer apply between members. Requires permission to edit the group
+    #[arg(long)]
+    pub ignore_plugin_policies: bool,
+    /// Make the pods members but encrypt nothing, and print what encryption would break. Exit code
+    /// 3 if there is anything
+    #[arg(long)]
+    pub rehearse: bool,
+    /// Check the prerequisites, print the resources to commit to Git, and change nothing
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -272,9 +284,6 @@ pub enum ClusterCommand {
         /// Output file
         #[arg(short, long, default_value = "getvpn-sysdump.tar.gz")]
         file: PathBuf,
-        /// Namespace of the operator; by default all namespaces are searched
-        #[arg(long, value_name = "NAME")]
-        operator_namespace: Option<String>,
     },
     /// Show the recent logs of a member or of a group's key servers.
     ///

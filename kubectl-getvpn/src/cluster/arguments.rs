@@ -29,6 +29,9 @@ pub struct ClusterArguments {
     /// Timeout for API server requests, such as 10s or 2m; 0 for no limit. The default is 30s
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub request_timeout: Option<Duration>,
+    /// Namespace of the operator; by default the one that its cluster-wide objects name
+    #[arg(long, global = true, value_name = "NAME")]
+    pub operator_namespace: Option<String>,
     /// Output format. `jsonpath=TEMPLATE` and `custom-columns=HEADING:JSONPATH,...` also work as in kubectl
     #[arg(short, long, global = true, value_parser = OutputFormatParser, default_value = "table")]
     pub output: OutputFormat,

@@ -8,6 +8,7 @@ use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Config, Resource};
+use operator_core::decode::Decoded;
 use runtime::api_timeout::TimeoutLayer;
 use serde::de::DeserializeOwned;
 
@@ -40,6 +41,8 @@ pub struct Connection {
     pub all_namespaces: bool,
     /// Label selector that restricts lists of groups.
     pub group_selector: Option<String>,
+    /// The value of `--operator-namespace`.
+    pub operator_namespace: Option<String>,
 }
 
 impl Connection {
@@ -80,6 +83,7 @@ impl Connection {
             namespace,
             all_namespaces: args.all_namespaces,
             group_selector: None,
+            operator_namespace: args.operator_namespace.clone(),
         })
     }
 
@@ -107,10 +111,8 @@ impl Connection {
     ) -> Result<Vec<K>, ClusterError> {
         let all = ListParams::default;
         let params = labels.map_or_else(all, |labels| all().labels(labels));
-        let listed = self.api_for_listing().list(&params).await;
-        Ok(listed
-            .map_err(ClusterError::wrap_api_error(operation))?
-            .items)
+        let listed = list_valid(self.api_for_listing(), &params).await;
+        listed.map_err(ClusterError::wrap_api_error(operation))
     }
 
     /// Lists objects in all namespaces. If RBAC forbids a cluster-wide list, lists only the current
@@ -120,18 +122,13 @@ impl Connection {
         parameters: &ListParams,
         operation: &str,
     ) -> Result<Vec<K>, ClusterError> {
-        let listed = match self
-            .with_all_namespaces()
-            .api_for_listing()
-            .list(parameters)
-            .await
-        {
-            Err(error) if is_forbidden(&error) => self.namespaced_api().list(parameters).await,
+        let listed = match list_valid(Api::all(self.client.clone()), parameters).await {
+            Err(error) if is_forbidden(&error) => {
+                list_valid(self.namespaced_api(), parameters).await
+            }
             result => result,
         };
-        Ok(listed
-            .map_err(ClusterError::wrap_api_error(operation))?
-            .items)
+        listed.map_err(ClusterError::wrap_api_error(operation))
     }
 
     /// Returns a copy of this connection scoped to `namespace`.
@@ -155,6 +152,20 @@ impl Connection {
             ..self.clone()
         }
     }
+}
+
+/// Lists objects. Names those that cannot be decoded in a note, and skips them.
+pub async fn list_valid<K>(api: Api<Decoded<K>>, parameters: &ListParams) -> kube::Result<Vec<K>>
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
+{
+    let objects = api.list(parameters).await?.into_iter();
+    let valid = objects.filter_map(|Decoded(object)| {
+        object
+            .inspect_err(|error| runtime::print_error!("note: {error}"))
+            .ok()
+    });
+    Ok(valid.collect())
 }
 
 fn wrap_kubeconfig_error(error: &dyn std::error::Error) -> ClusterError {

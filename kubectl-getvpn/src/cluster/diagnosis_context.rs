@@ -8,20 +8,19 @@ use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{Event, Namespace, Node, PersistentVolumeClaim, Pod};
 use kube::api::ListParams;
+use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::is_node_unready;
 use operator_core::group_member::selector::CONDITION_NO_MATCHING_PODS;
 use operator_core::{labels, names, rbac};
 
-use super::connection::{Connection, NamespacedResource};
+use super::connection::{Connection, NamespacedResource, list_valid};
 use super::diagnosis::{
     NamespaceSnapshot, OperatorObjects, PendingVolume, REASON_NOT_WATCHED, Resource,
 };
 use super::error::{ClusterError, is_forbidden};
+use super::installation::Installation;
 use super::support_bundle::OPERATOR_SELECTOR;
-
-/// The namespace in which the operator is installed by default.
-const DEFAULT_OPERATOR_NAMESPACE: &str = "getvpn-system";
 
 /// Adds non-member pods, pod template labels, pod creation failures, pending volumes and operator
 /// problems to each namespace's snapshot.
@@ -34,15 +33,13 @@ pub async fn collect_pod_and_operator_state(
 ) -> Result<Option<String>, ClusterError> {
     let without_role = ListParams::default()
         .labels(&format!("!{}", labels::ROLE_LABEL))
-        .fields("status.phase!=Succeeded,status.phase!=Failed")
+        // A pod without an address sends nothing.
+        .fields("status.phase!=Succeeded,status.phase!=Failed,status.podIP!=")
         // Read from the API server's watch cache, because there may be many pods.
         .match_any();
-    let pods = connection.api_for_listing::<Pod>();
-    let pods = pods.list_metadata(&without_role).await;
-    for pod in pods
-        .map_err(ClusterError::wrap_api_error("list pods"))?
-        .items
-    {
+    let pods =
+        list_valid::<PartialObjectMeta<Pod>>(connection.api_for_listing(), &without_role).await;
+    for pod in pods.map_err(ClusterError::wrap_api_error("list pods"))? {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         if let Some(snapshot) = snapshots.get_mut(&namespace) {
             snapshot.other_pods.push(pod.metadata);
@@ -114,8 +111,9 @@ pub async fn list_unready_nodes(connection: &Connection) -> Result<BTreeSet<Stri
 /// Returns the namespaces of the groups whose `allowedNamespaces` names the connection's namespace.
 /// Returns none if the groups cannot be listed in all namespaces.
 pub async fn find_namespaces_of_allowing_groups(connection: &Connection) -> Vec<String> {
-    let groups = Api::<GetVpnGroup>::all(connection.client.clone());
-    let groups = groups.list(&ListParams::default()).await;
+    let groups =
+        list_valid::<GetVpnGroup>(Api::all(connection.client.clone()), &ListParams::default())
+            .await;
     let allowing = groups.into_iter().flatten().filter(|group| {
         let allowed = group.spec.allowed_namespaces.iter();
         let mut names = allowed.flat_map(|it| it.names.iter().flatten());
@@ -151,7 +149,7 @@ async fn find_pending_volumes(connection: &Connection, pods: &[Pod]) -> Vec<Pend
     found
 }
 
-async fn fetch_latest_event_message(
+pub async fn fetch_latest_event_message(
     connection: &Connection,
     field_selector: &str,
 ) -> Option<String> {
@@ -161,7 +159,12 @@ async fn fetch_latest_event_message(
         .await;
     let events = events.ok()?.into_iter();
     events
-        .max_by_key(|event| event.last_timestamp.clone())?
+        .max_by_key(|event| {
+            event
+                .last_timestamp
+                .clone()
+                .or(event.metadata.creation_timestamp.clone())
+        })?
         .message
 }
 
@@ -238,34 +241,16 @@ async fn find_pod_creation_failures(
     found
 }
 
-/// Lists the operator's pods or Leases in all namespaces, or only in `getvpn-system` if RBAC
-/// forbids a cluster-wide list.
-///
-/// Returns `None` if the result is inconclusive: the fallback was also forbidden, or found nothing.
+/// Lists the operator's pods or Leases. Returns `None` if the user may not, or if an empty list
+/// proves nothing.
 async fn list_operator_objects<K: NamespacedResource>(
-    connection: &Connection,
+    installation: &Installation,
     params: &ListParams,
 ) -> Result<Option<Vec<K>>, ClusterError> {
-    let failed = ClusterError::wrap_api_error("find the operator");
-    match connection
-        .with_all_namespaces()
-        .api_for_listing()
-        .list(params)
-        .await
-    {
-        Ok(found) => return Ok(Some(found.items)),
-        Err(error) if is_forbidden(&error) => {}
-        Err(error) => return Err(failed(error)),
-    }
-    match connection
-        .with_namespace(DEFAULT_OPERATOR_NAMESPACE)
-        .namespaced_api()
-        .list(params)
-        .await
-    {
-        Ok(found) => Ok(Some(found.items).filter(|found| !found.is_empty())),
+    match list_valid(installation.namespaced.namespaced_api(), params).await {
+        Ok(found) => Ok(Some(found).filter(|it| !it.is_empty() || !installation.is_assumed)),
         Err(error) if is_forbidden(&error) => Ok(None),
-        Err(error) => Err(failed(error)),
+        Err(error) => Err(ClusterError::wrap_api_error("find the operator")(error)),
     }
 }
 
@@ -273,11 +258,15 @@ async fn list_operator_objects<K: NamespacedResource>(
 pub async fn fetch_operator_objects(
     connection: &Connection,
 ) -> Result<OperatorObjects, ClusterError> {
+    let installation = &Installation::find(connection).await?;
     let lease = format!("metadata.name={}", rbac::LEADER_LEASE_NAME);
     Ok(OperatorObjects {
-        pods: list_operator_objects(connection, &ListParams::default().labels(OPERATOR_SELECTOR))
-            .await?,
-        leases: list_operator_objects(connection, &ListParams::default().fields(&lease)).await?,
+        pods: list_operator_objects(
+            installation,
+            &ListParams::default().labels(OPERATOR_SELECTOR),
+        )
+        .await?,
+        leases: list_operator_objects(installation, &ListParams::default().fields(&lease)).await?,
     })
 }
 
@@ -316,6 +305,7 @@ mod tests {
         let url = format!("http://{address}").parse().expect("a URL");
         Connection {
             group_selector: None,
+            operator_namespace: None,
             client: Client::try_from(Config::new(url)).expect("a client"),
             server: address.to_string(),
             namespace: "shop".to_owned(),

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use crds::v1alpha1::{ExposedFlow, ExposureReason, FlowDirection};
 use ipnet::IpNet;
@@ -10,7 +11,9 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use operator_core::fingerprint;
-use operator_core::group_member::pods::{is_finished, owning_workload, pod_ip_addresses};
+use operator_core::group_member::pods::{
+    is_finished, owning_workload, pod_ip_addresses, uses_host_network,
+};
 use operator_core::labels::Labels;
 use operator_core::node_context::node_source_addresses;
 use operator_core::services::cluster_ips_of_service;
@@ -31,6 +34,9 @@ const WORKLOAD_LABEL_KEYS: [&str; 8] = [
     "run",
 ];
 
+/// Tolerance for comparing the time of a flow with the lifetime of a pod, in seconds.
+const TIME_TOLERANCE_SECONDS: i64 = 90;
+
 /// The remote end of a flow.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct FlowPeer {
@@ -38,11 +44,17 @@ struct FlowPeer {
     /// The namespace and labels that select the peer's workload. `None` unless the peer is a pod
     /// with workload labels.
     selector: Option<(String, Labels)>,
+    is_pod: bool,
 }
 
 /// An index from IP address to the pod, Service or node that owns it.
 #[derive(Default)]
-pub struct PeerIndex(BTreeMap<IpAddr, FlowPeer>);
+pub struct PeerIndex {
+    /// The owners of each address, with the Unix times between which they may have had it.
+    owners: BTreeMap<IpAddr, Vec<(FlowPeer, RangeInclusive<i64>)>>,
+    /// The networks from which pods may get their addresses.
+    pod_networks: BTreeSet<IpNet>,
+}
 
 /// Aggregated flows between two workloads on one port.
 #[derive(Debug, Serialize)]
@@ -56,41 +68,61 @@ pub struct UnencryptedFlowRow {
     pub port: i32,
     pub reason: ExposureReason,
     pub last_seen_time: Time,
+    /// Whether the peer is or was a pod, whose address the next pod may get.
+    pub is_pod: bool,
     #[serde(skip)]
     selector: Option<(String, Labels)>,
 }
 
 impl PeerIndex {
     pub fn new(pods: &[Pod], services: &[Service], nodes: &[Node]) -> Self {
-        let mut peers = BTreeMap::new();
-        let mut add = |addresses: Vec<IpAddr>, name, selector| {
-            let peer = FlowPeer { name, selector };
-            peers.extend(addresses.into_iter().map(|it| (it, peer.clone())));
+        let mut owners = BTreeMap::<_, Vec<_>>::new();
+        let mut add = |addresses: Vec<IpAddr>, peer: FlowPeer, time: RangeInclusive<i64>| {
+            for address in addresses {
+                owners
+                    .entry(address)
+                    .or_default()
+                    .push((peer.clone(), time.clone()));
+            }
         };
-        for node in nodes {
+        let nodes_and_services = (nodes.iter())
+            .map(|it| {
+                (
+                    node_source_addresses(it, &|_| false),
+                    format!("node {}", it.name_any()),
+                )
+            })
+            .chain(services.iter().map(|it| {
+                (
+                    cluster_ips_of_service(it),
+                    format!("Service {}", namespaced_name(it)),
+                )
+            }));
+        for (addresses, name) in nodes_and_services {
             add(
-                node_source_addresses(node, &|_| false),
-                format!("node {}", node.name_any()),
-                None,
+                addresses,
+                FlowPeer {
+                    name,
+                    selector: None,
+                    is_pod: false,
+                },
+                i64::MIN..=i64::MAX,
             );
         }
-        for service in services {
-            add(
-                cluster_ips_of_service(service),
-                format!("Service {}", namespaced_name(service)),
-                None,
-            );
-        }
-        let has_own_network = |pod: &&Pod| {
-            pod.spec
-                .as_ref()
-                .is_none_or(|it| it.host_network != Some(true))
-        };
-        for pod in pods
+        let cidrs = nodes
             .iter()
-            .filter(has_own_network)
-            .filter(|it| !is_finished(it))
-        {
+            .flat_map(|it| &it.spec)
+            .flat_map(|it| &it.pod_cidrs)
+            .flatten();
+        let mut pod_networks: BTreeSet<IpNet> = cidrs.filter_map(|it| it.parse().ok()).collect();
+        for pod in pods.iter().filter(|it| !uses_host_network(it)) {
+            for address in pod_ip_addresses(pod) {
+                // Many network plugins ignore the nodes' CIDRs, so assume a usual pool size.
+                if !pod_networks.iter().any(|it| it.contains(&address)) {
+                    let pool = IpNet::new(address, if address.is_ipv4() { 16 } else { 64 });
+                    pod_networks.extend(pool.map(|it| it.trunc()));
+                }
+            }
             let (namespace, mut labels) =
                 (pod.namespace().unwrap_or_default(), pod.labels().clone());
             labels.retain(|key, _| WORKLOAD_LABEL_KEYS.contains(&key.as_str()));
@@ -98,13 +130,36 @@ impl PeerIndex {
                 || namespaced_name(pod),
                 |(_, name)| format!("{namespace}/{name}"),
             );
+            let selector = (!labels.is_empty()).then_some((namespace, labels));
             add(
                 pod_ip_addresses(pod),
-                name,
-                (!labels.is_empty()).then_some((namespace, labels)),
+                FlowPeer {
+                    name,
+                    selector,
+                    is_pod: true,
+                },
+                lifetime(pod),
             );
         }
-        Self(peers)
+        Self {
+            owners,
+            pod_networks,
+        }
+    }
+
+    /// Returns the owner that `address` had at `time`.
+    fn find_owner(&self, address: IpAddr, time: &Time) -> FlowPeer {
+        let owners = self.owners.get(&address).into_iter().flatten();
+        let owners = owners.filter(|(_, lifetime)| lifetime.contains(&time.0.as_second()));
+        let latest = owners.max_by_key(|(_, lifetime)| *lifetime.start());
+        latest.map_or_else(
+            || FlowPeer {
+                name: address.to_string(),
+                selector: None,
+                is_pod: self.pod_networks.iter().any(|it| it.contains(&address)),
+            },
+            |(peer, _)| peer.clone(),
+        )
     }
 
     /// Aggregates flows into rows, merging peers that belong to the same workload.
@@ -114,10 +169,7 @@ impl PeerIndex {
             .iter()
             .filter_map(|it| Some((it, it.peer.parse().ok()?)))
         {
-            let peer = self.0.get(&address).cloned().unwrap_or_else(|| FlowPeer {
-                name: flow.peer.clone(),
-                selector: None,
-            });
+            let peer = self.find_owner(address, &flow.last_seen_time);
             let ExposedFlow {
                 direction,
                 protocol_number,
@@ -142,6 +194,7 @@ impl PeerIndex {
                 port,
                 reason,
                 last_seen_time: flow.last_seen_time.clone(),
+                is_pod: peer.is_pod,
                 selector: peer.selector,
             });
             row.addresses.insert(address);
@@ -151,7 +204,36 @@ impl PeerIndex {
     }
 }
 
+/// Returns the Unix times between which a pod may have sent packets.
+fn lifetime(pod: &Pod) -> RangeInclusive<i64> {
+    let start = pod
+        .metadata
+        .creation_timestamp
+        .as_ref()
+        .map(|it| it.0.as_second());
+    let containers = pod
+        .status
+        .iter()
+        .flat_map(|it| &it.container_statuses)
+        .flatten();
+    let exits =
+        containers.filter_map(|it| it.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
+    let end = match is_finished(pod) {
+        true => exits
+            .map(|it| it.0.as_second() + TIME_TOLERANCE_SECONDS)
+            .max()
+            .unwrap_or(i64::MIN),
+        false => i64::MAX,
+    };
+    start.map_or(i64::MIN, |it| it - TIME_TOLERANCE_SECONDS)..=end
+}
+
 impl UnencryptedFlowRow {
+    /// Returns whether the peer is a pod for which no exception can be proposed.
+    pub fn is_unselectable_pod(&self) -> bool {
+        self.is_pod && (self.selector.is_none() || self.protocol().is_none())
+    }
+
     /// Returns whether these flows would be blocked by `outsiders: Deny`, the setting that rejects
     /// traffic from non-members.
     pub fn is_inbound_from_non_member(&self) -> bool {
@@ -174,10 +256,10 @@ impl UnencryptedFlowRow {
 }
 
 /// Builds the `bypassPods` and `bypass` entries that would allow the given inbound flows without
-/// encryption.
+/// encryption. No entry names a pod's address.
 pub fn build_bypass_entries(rows: &[UnencryptedFlowRow]) -> BTreeMap<&'static str, Vec<Value>> {
     let mut entries = BTreeMap::<String, (&str, Value, BTreeSet<i32>)>::new();
-    for row in rows {
+    for row in rows.iter().filter(|it| !it.is_unselectable_pod()) {
         let (list, peer_entries) = match &row.selector {
             Some((namespace, labels)) if row.protocol().is_some() => {
                 let namespace =
@@ -247,6 +329,9 @@ mod tests {
             ("10.1.0.2", 6, 80),
             ("10.1.0.2", 6, 443),
             ("2001:db8::", 58, 0),
+            // A pod that is gone, and a protocol that `bypassPods` cannot name.
+            ("10.1.7.7", 6, 80),
+            ("10.1.0.1", 1, 0),
         ];
         let flows = flows.map(|(peer, protocol_number, port)| ExposedFlow {
             workload: "web".to_owned(),
@@ -265,7 +350,13 @@ mod tests {
             .collect();
         assert_eq!(
             peers,
-            [("2001:db8::", 1), ("edge/nginx", 2), ("edge/nginx", 1)]
+            [
+                ("10.1.7.7", 1),
+                ("2001:db8::", 1),
+                ("edge/nginx", 1),
+                ("edge/nginx", 2),
+                ("edge/nginx", 1)
+            ]
         );
         let lists = build_bypass_entries(&rows);
         let ([pods], [other]) = (&lists["bypassPods"][..], &lists["bypass"][..]) else {

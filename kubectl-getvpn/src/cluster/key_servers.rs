@@ -293,6 +293,7 @@ mod tests {
         let router: Router = Router::new().fallback(response);
         Connection {
             group_selector: None,
+            operator_namespace: None,
             client: kube::Client::new(router, "shop"),
             server: String::new(),
             namespace: "shop".to_owned(),

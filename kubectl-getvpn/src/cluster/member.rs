@@ -15,6 +15,7 @@ use tokio::io::AsyncReadExt;
 
 use super::connection::Connection;
 use super::error::ClusterError;
+use super::installation::Installation;
 
 /// Container name in node agent pods.
 pub const NODE_AGENT_CONTAINER_NAME: &str = "agent";
@@ -193,11 +194,9 @@ pub async fn find_node_agent(
     let params = ListParams::default()
         .labels(&format!("{}={}", labels::ROLE_LABEL, node_member::ROLE))
         .fields(&format!("spec.nodeName={node}"));
-    let agents = connection
-        .with_all_namespaces()
-        .api_for_listing::<Pod>()
-        .list(&params)
-        .await;
+    let installation = Installation::find(connection).await?;
+    let agents = installation.namespaced.namespaced_api::<Pod>();
+    let agents = agents.list(&params).await;
     let agents = agents.map_err(ClusterError::wrap_api_error("find the pod's node agent"))?;
     let not_terminating = |agent: &&Pod| agent.metadata.deletion_timestamp.is_none();
     let agent = agents.iter().find(not_terminating).ok_or_else(|| {

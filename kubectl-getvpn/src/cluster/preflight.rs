@@ -15,6 +15,7 @@ use operator_core::injection::find_quota_conflict;
 use operator_core::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use operator_core::list_utils::sorted_unique;
 use operator_core::namespace_protection::check_default_storage_class;
+use operator_core::plugin_policies::describe_bypass;
 
 use super::diagnosis::Severity;
 pub use report::Report;
@@ -27,6 +28,13 @@ pub fn check(state: &ClusterState) -> Report {
     network::check(state, &mut report);
     check_service_meshes(state, &mut report);
     check_namespaces(state, &mut report);
+    for (namespace, policies) in &state.plugin_policies {
+        report.finding_recorder("Namespace", namespace).add_warning(
+            "PluginPolicies",
+            &describe_bypass(policies),
+            "replace them with NetworkPolicies, or use `protect --ignore-plugin-policies`",
+        );
+    }
     if state.has_list_permission("storageclasses") {
         let problem = check_default_storage_class(&state.storage_classes);
         report.cluster.default_storage_class = Some(problem.is_none());
@@ -64,7 +72,7 @@ fn split_problem_and_remedy(message: &str) -> (&str, &str) {
 }
 
 /// Returns whether a version such as `v1.30.2-gke.1` or `containerd://1.5.9` is below `minimum`.
-fn is_version_below(version: &str, minimum: [u32; 2]) -> bool {
+pub(super) fn is_version_below(version: &str, minimum: [u32; 2]) -> bool {
     let numbers = version
         .split(|it: char| !it.is_ascii_digit())
         .filter_map(|it| it.parse().ok());
@@ -135,6 +143,17 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
         }
     }
     report.cluster.runtimes = runtimes;
+    let old_kernels = usable
+        .iter()
+        .filter(|it| is_version_below(&it.kernel_version, [5, 16]));
+    if let count @ 1.. = old_kernels.count() {
+        report.finding_recorder("Cluster", "nodes").add(
+            Severity::Note,
+            "PacketSocketsNotFiltered",
+            &format!("{count} nodes run Linux older than 5.16, where a pod with NET_RAW can bypass its member"),
+            "drop NET_RAW from member pods, or upgrade the nodes",
+        );
+    }
     for (image, selinux_type) in [
         ("Red Hat", "spc_t"),
         ("CoreOS", "spc_t"),

@@ -1,24 +1,25 @@
 //! Checks whether the `protect` command can enable encryption for the given namespaces. Does not
 //! change the cluster.
 
-use crds::v1alpha1::{GroupMember, MemberPlacement};
-use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{LimitRange, Namespace, ResourceQuota};
+use crds::v1alpha1::{GroupMember, MemberPlacement, MigrationStep};
+use k8s_openapi::api::core::v1::{LimitRange, Namespace, Pod, ResourceQuota};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
+use operator_core::group_member::pods::{is_finished, uses_host_network};
 use operator_core::injection::find_quota_conflict;
+use operator_core::labels;
 use operator_core::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
 use operator_core::namespace_protection::{
-    DEFAULT_GROUP_NAME, GroupName, NamespaceProtection, check_default_storage_class,
-    default_placement, has_dns_label_chars,
+    DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, GroupName, NamespaceProtection,
+    check_default_storage_class, default_placement, has_dns_label_chars,
 };
+use operator_core::plugin_policies::{self, NamespacePods, PluginPolicies};
 
 use super::connection::Connection;
 use super::error::ClusterError;
-
-const OPERATOR_LABEL_SELECTOR: &str = "app.kubernetes.io/name=getvpn";
-const OPERATOR_DEPLOYMENT: &str = "getvpn-operator";
+use super::installation::{Installation, scan_plugin_policies};
+use super::preflight::is_version_below;
 
 /// The component that encrypts a pod's traffic: a sidecar or the node agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -27,6 +28,25 @@ pub enum Placement {
     Sidecar,
     /// Encrypt traffic in the node agent on each node
     Node,
+}
+
+/// Whether members enforce NetworkPolicies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+pub enum PolicyMode {
+    /// Apply the NetworkPolicies to the packets inside ESP
+    Enforce,
+    /// Leave the NetworkPolicies to the network, which sees only ESP
+    Ignore,
+}
+
+/// What the user asks of `protect`.
+pub struct ProtectRequest<'a> {
+    pub namespaces: &'a [String],
+    pub group: Option<GroupName>,
+    pub placement: Option<Placement>,
+    pub ignores_plugin_policies: bool,
+    pub is_rehearsal: bool,
+    pub is_dry_run: bool,
 }
 
 /// Returns a namespace, or a usage error if it does not exist.
@@ -52,29 +72,17 @@ pub async fn get_namespace(connection: &Connection, name: &str) -> Result<Namesp
 /// or node agents. Fails with a usage error that lists every missing prerequisite.
 pub async fn resolve_protect_settings(
     connection: &Connection,
-    namespaces: &[String],
-    group: Option<GroupName>,
-    placement: Option<Placement>,
+    request: ProtectRequest<'_>,
 ) -> Result<NamespaceProtection, ClusterError> {
-    let operators: Vec<Deployment> = connection
-        .with_all_namespaces()
-        .list(Some(OPERATOR_LABEL_SELECTOR), "find the operator")
-        .await?;
-    let operator = operators
-        .iter()
-        .find(|it| it.name_any() == OPERATOR_DEPLOYMENT)
-        .ok_or_else(|| {
-            ClusterError::Usage(
-                "getvpn is not installed in this cluster; install its Helm chart first".to_owned(),
-            )
-        })?;
-    let pods = operator.spec.iter().flat_map(|it| &it.template.spec);
-    let mut flags = pods
-        .flat_map(|it| &it.containers)
-        .flat_map(|it| &it.args)
-        .flatten();
-    let has_agents = flags.any(|it| it == "--node-agents=enabled");
-    let system = operator.namespace().unwrap_or_default();
+    let (namespaces, placement) = (request.namespaces, request.placement);
+    let installation = Installation::find(connection).await?;
+    let system = installation.namespaced.namespace.clone();
+    let flags = installation.read_flags().await?.ok_or_else(|| {
+        ClusterError::Usage(format!(
+            "getvpn is not installed in namespace `{system}`; install its Helm chart first, or use --operator-namespace"
+        ))
+    })?;
+    let (has_agents, group) = (flags.has_node_agents(), request.group.clone());
     let group = group.unwrap_or_else(|| GroupName {
         namespace: system.clone(),
         name: DEFAULT_GROUP_NAME.to_owned(),
@@ -85,7 +93,7 @@ pub async fn resolve_protect_settings(
         .namespaced_api()
         .get_opt(&group.name)
         .await;
-    let plan = NamespaceProtection {
+    let mut plan = NamespaceProtection {
         existing: existing.map_err(ClusterError::wrap_api_error("read the group"))?,
         placement: match placement {
             Some(Placement::Node) => MemberPlacement::Node,
@@ -108,13 +116,60 @@ pub async fn resolve_protect_settings(
                 .items,
         ));
     }
+    if request.is_rehearsal
+        && plan
+            .existing
+            .as_ref()
+            .is_some_and(|it| it.spec.migration.is_none())
+    {
+        problems.push(format!(
+            "GetVpnGroup `{}` has no `spec.migration`, which a rehearsal needs",
+            plan.group
+        ));
+    }
+    let mut policies = scan_plugin_policies(connection).await?;
+    // The operator checks what this user may not list.
+    policies.unreadable.clear();
     for name in namespaces {
         let object = get_namespace(connection, name).await?;
+        if labels::is_released(&object.metadata) {
+            problems.push(format!(
+                "namespace `{name}` was released by `unprotect --now`; run `kubectl getvpn unprotect namespace {name}` to finish that first."
+            ));
+            continue;
+        }
+        if request.is_dry_run {
+            plan.allow_in_local_copy([&object.metadata]);
+        }
         let members: Vec<GroupMember> = connection
             .with_namespace(name)
             .list(None, "list GroupMembers")
             .await?;
         problems.extend(plan.check_prerequisites(&object.metadata, &members));
+        let encrypts = (members
+            .iter()
+            .filter(|it| it.name_any() == DEFAULT_GROUP_MEMBER_NAME))
+        .any(|it| {
+            it.migration()
+                .is_none_or(|it| it.step > MigrationStep::InboundOnly)
+        });
+        let is_accepted = request.ignores_plugin_policies
+            || plan
+                .existing
+                .as_ref()
+                .is_some_and(|it| plugin_policies::is_ignored(it, name));
+        if request.is_rehearsal && encrypts {
+            problems.push(format!(
+                "namespace `{name}` already encrypts, so there is nothing to rehearse"
+            ));
+        } else if !(request.is_rehearsal || encrypts || is_accepted)
+            && let Some(found) = describe_plugin_policies(connection, &policies, &object).await?
+        {
+            problems.push(format!(
+                "namespace `{name}`: {}; replace them with NetworkPolicies, or accept that with --ignore-plugin-policies",
+                plugin_policies::describe_bypass(&found)
+            ));
+        }
         if plan.placement == MemberPlacement::Sidecar {
             let conflict = match check_quotas(&connection.with_namespace(name), &members).await {
                 Err(error) if error.is_forbidden() => None,
@@ -133,7 +188,51 @@ pub async fn resolve_protect_settings(
             problems.join("\n")
         )));
     }
+    if let Some(secret) = flags
+        .image_pull_secret()
+        .filter(|_| plan.placement == MemberPlacement::Node)
+    {
+        warn_about_pull_secret(connection, secret).await;
+    }
     Ok(plan)
+}
+
+/// From Kubernetes 1.35, a pod needs credentials even for an image that its node already has.
+async fn warn_about_pull_secret(connection: &Connection, secret: &str) {
+    let version = connection.client.apiserver_version().await;
+    if version.is_ok_and(|it| !is_version_below(&it.git_version, [1, 35])) {
+        runtime::print_error!(
+            "warning: new pods must be able to pull getvpn's image; copy the Secret `{secret}` into their namespaces, and add it to their service accounts"
+        );
+    }
+}
+
+/// Lists the `policies` that may select a pod of `namespace`, or returns `None`.
+pub async fn describe_plugin_policies(
+    connection: &Connection,
+    policies: &PluginPolicies,
+    namespace: &Namespace,
+) -> Result<Option<String>, ClusterError> {
+    if policies.policies.is_empty() {
+        return Ok(None);
+    }
+    let name = &namespace.name_any();
+    let pods: Vec<Pod> = match connection
+        .with_namespace(name)
+        .list(None, "list pods")
+        .await
+    {
+        Err(error) if error.is_forbidden() => Vec::new(),
+        listed => listed?,
+    };
+    let pods = pods
+        .iter()
+        .filter(|it| !is_finished(it) && !uses_host_network(it));
+    Ok(policies.describe_selecting(&NamespacePods {
+        name,
+        labels: Some(namespace.labels()),
+        pods: pods.map(ResourceExt::labels).collect(),
+    }))
 }
 
 /// Returns an error message for each webhook in `namespaces` that must admit getvpn's own pods.

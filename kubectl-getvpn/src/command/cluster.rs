@@ -157,13 +157,7 @@ impl ClusterSession {
             }
             ClusterCommand::Diagnose => self.diagnose().await,
             ClusterCommand::NetworkPolicies => self.print_network_policies().await,
-            ClusterCommand::Sysdump {
-                file,
-                operator_namespace,
-            } => {
-                self.write_support_bundle(&file, operator_namespace.as_deref())
-                    .await
-            }
+            ClusterCommand::Sysdump { file } => self.write_support_bundle(&file).await,
             ClusterCommand::Logs(args) => self.show_logs(&args).await,
             ClusterCommand::Rsa(command) => self.run_signing_key_command(command).await,
             ClusterCommand::Member(MemberCommand::Config { name }) => {

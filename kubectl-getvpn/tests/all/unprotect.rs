@@ -39,9 +39,14 @@ impl State {
         let mut words = line.split(' ');
         let (method, target) = (words.next()?, words.next()?);
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        if path == "/apis" {
+            return Some((200, json!({ "groups": [] })));
+        }
         let path = path.split_once("/v1")?.1.split_once('/')?.1;
-        let in_shop = path.strip_prefix("namespaces/shop/");
-        let key = in_shop.unwrap_or(path);
+        let scoped = path
+            .strip_prefix("namespaces/")
+            .and_then(|it| it.split_once('/'));
+        let (namespace, key) = scoped.map_or((None, path), |(name, key)| (Some(name), key));
         if key == "selfsubjectaccessreviews" {
             let resource = body["spec"]["resourceAttributes"]["resource"].as_str()?;
             let mut review = body.clone();
@@ -62,7 +67,7 @@ impl State {
                     None => metadata["labels"][selector].is_string(),
                 };
                 selector.as_ref().is_none_or(has_label)
-                    && (in_shop.is_none() || metadata["namespace"] == "shop")
+                    && namespace.is_none_or(|it| metadata["namespace"] == it)
             };
             let found = (self.objects.iter()).filter(|(it, _)| it.starts_with(key));
             let found = found.map(|(_, it)| it.clone()).filter(matches);
@@ -290,6 +295,9 @@ fn release_lasts_until_unprotect_has_finished() {
     let cluster = MockCluster::new();
     cluster.mark_released();
     cluster.run("unprotect", 3, &["stays released"]);
+    let operator = json!({ "metadata": { "namespace": "getvpn-system" } });
+    cluster.set("deployments/getvpn-operator", operator);
+    cluster.set("namespaces/getvpn-system", json!({}));
     cluster.run(
         "protect",
         2,

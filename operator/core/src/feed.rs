@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crds::feed::{FeedState, Frontend, PortMap, PortMapping};
-use crds::v1alpha1::MigrationStep;
+use crds::v1alpha1::{HeldBackNamespace, MigrationStep};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
@@ -49,6 +49,9 @@ pub struct ClusterState {
 pub struct NamespaceState {
     pub pods: Vec<PublishedMemberPod>,
     pub services: Vec<StreamedService>,
+    /// The `heldBack` entries of the namespace's GroupMembers, each with the group's
+    /// `NAMESPACE/NAME`.
+    pub held_back: Vec<(String, HeldBackNamespace)>,
     /// Version number of `pods`, used to skip unchanged namespaces. If `None`, the pods are always
     /// processed again.
     pub revision: Option<u64>,
@@ -162,18 +165,20 @@ impl ClusterState {
         let members = self.namespaces.values().flat_map(|it| &it.pods);
         (members.filter_map(|it| it.owner.as_ref()))
             .chain(self.outsiders.iter().map(AsRef::as_ref))
-            .filter(|it| self.ready_nodes.contains(&it.node))
+            .filter(|it| !it.is_terminating && self.ready_nodes.contains(&it.node))
     }
 
     /// Adds the nodes and Service addresses to a group's `items`, which already list its pods.
     /// Returns the Service ports that its members translate.
     ///
-    /// `participants` holds the namespaces that use the group.
+    /// `participants` holds the namespaces that use the group. The node must not translate any
+    /// Service of the `locked` namespaces, because it would send plaintext to their pods.
     fn add_services(
         &self,
         items: &mut FeedState,
         published: Option<&FeedState>,
         participants: &BTreeSet<String>,
+        locked: &BTreeSet<String>,
     ) -> PortMap<'_> {
         let mut ports = PortMap::new();
         items.nodes.clone_from(&self.nodes);
@@ -188,6 +193,7 @@ impl ClusterState {
                 // A Service is not left to the node just because its last member is gone. The node
                 // may still have that endpoint, or learn of the next one first.
                 let targets_members = (participates && service.targets_members)
+                    || locked.contains(name)
                     || service
                         .endpoints
                         .iter()

@@ -28,6 +28,18 @@ pub const REASON_MIGRATING: &str = "Migrating";
 /// `unprotect --now` has released.
 pub const REASON_RELEASED: &str = "Released";
 
+/// Reason used in the `Migrated` condition if only the traffic with some namespaces is left.
+pub const REASON_HELD_BACK: &str = "HeldBack";
+/// Reason used in the `Migrated` condition if a rehearsal has found no problem.
+pub const REASON_REHEARSAL_PASSED: &str = "RehearsalPassed";
+/// Reason used in the `Migrated` condition if a rehearsal has found that something would break.
+pub const REASON_REHEARSAL_FAILED: &str = "RehearsalFailed";
+
+/// The text of `status.migration.waitingFor` after a rehearsal that found no problem.
+const REHEARSAL_PASSED_MESSAGE: &str = "the rehearsal found nothing that encryption would break";
+/// The start of `status.migration.waitingFor` after any other rehearsal.
+const REHEARSAL_FAILED_PREFIX: &str = "the rehearsal failed: ";
+
 /// The text of `status.migration.waitingFor` while the migration is paused.
 const PAUSED_MESSAGE: &str = "`migration.mode` of the group is 'Paused'";
 
@@ -65,6 +77,18 @@ impl MigrationPlanner<'_> {
         }
     }
 
+    fn retry_hash(&self) -> String {
+        let requested_at = labels::annotation(self.object, labels::RETRY_REQUESTED_AT_ANNOTATION);
+        fingerprint::hash_hex(&requested_at)
+    }
+
+    /// Returns whether the migration is complete, or was rolled back and awaits a retry.
+    pub fn is_idle(&self, current: &MigrationStatus) -> bool {
+        let is_rolled_back = current.step < self.goal
+            && current.last_handled_retry.as_ref() == Some(&self.retry_hash());
+        is_rolled_back || (current.step == self.goal && current.from.is_none())
+    }
+
     /// Moves the migration by at most one step and returns the new status.
     pub fn advance_migration(
         &self,
@@ -72,12 +96,7 @@ impl MigrationPlanner<'_> {
         blockers: impl FnOnce() -> MigrationBlockers,
     ) -> MigrationStatus {
         let (step, goal) = (current.step, self.goal);
-        let retry = fingerprint::hash_hex(&labels::annotation(
-            self.object,
-            labels::RETRY_REQUESTED_AT_ANNOTATION,
-        ));
-        let is_rolled_back = step < goal && current.last_handled_retry.as_ref() == Some(&retry);
-        if is_rolled_back || (step == goal && current.from.is_none()) {
+        if self.is_idle(current) {
             return current.clone();
         }
         let Some(from) = current.from else {
@@ -93,7 +112,7 @@ impl MigrationPlanner<'_> {
             return match self.spec.on_failure == OnFailure::RollBack && from < step {
                 true => MigrationStatus {
                     failure,
-                    last_handled_retry: Some(retry),
+                    last_handled_retry: Some(self.retry_hash()),
                     ..self.build_status_for_step(InboundOnly, Some(from))
                 },
                 false => MigrationStatus {
@@ -106,12 +125,14 @@ impl MigrationPlanner<'_> {
         if current.failure.is_some() {
             return self.build_status_for_step(step, Some(from));
         }
+        // No member has encrypted yet, so there is nothing to confirm.
+        let is_cancelled = (from, step, goal) == (InboundOnly, InboundOnly, InboundOnly);
         // Wait until all members have confirmed the current step. Skip the wait when going back
         // from `Strict`. The only effect of that change is that members accept connections from
         // non-members again.
         if let Some(reason) = blockers
             .not_applied
-            .filter(|_| step != Strict || goal == Strict)
+            .filter(|_| (step != Strict || goal == Strict) && !is_cancelled)
         {
             return wait(reason);
         }
@@ -154,6 +175,8 @@ impl MigrationPlanner<'_> {
             waiting_for: None,
             failure: None,
             last_handled_retry: None,
+            held_back: Vec::new(),
+            unstable_pods: Vec::new(),
         }
     }
 
@@ -189,10 +212,16 @@ pub fn build_migration_conditions(status: &MigrationStatus) -> Vec<ConditionUpda
         .waiting_for
         .as_deref()
         .unwrap_or("sending the step to the members");
+    let code = match reason {
+        REHEARSAL_PASSED_MESSAGE => REASON_REHEARSAL_PASSED,
+        _ if reason.starts_with(REHEARSAL_FAILED_PREFIX) => REASON_REHEARSAL_FAILED,
+        _ if step >= Bidirectional && !status.held_back.is_empty() => REASON_HELD_BACK,
+        _ => REASON_MIGRATING,
+    };
     let mut updates = vec![ConditionUpdate::new(
         CONDITION_MIGRATED,
         false,
-        REASON_MIGRATING,
+        code,
         format!("{step:?}: {reason}"),
     )];
     updates
@@ -200,6 +229,22 @@ pub fn build_migration_conditions(status: &MigrationStatus) -> Vec<ConditionUpda
             ConditionUpdate::new(CONDITION_PAUSED, true, REASON_MIGRATION_PAUSED, reason)
         }));
     updates
+}
+
+/// The parts of a GroupMember's migration status that reach its pods or their peers.
+pub type PublishedProgress = (
+    MigrationStep,
+    Option<MigrationStep>,
+    Vec<(String, MigrationStep)>,
+);
+
+pub fn published_progress(member: &GroupMember) -> Option<PublishedProgress> {
+    let status = member.migration()?;
+    let held_back = status
+        .held_back
+        .iter()
+        .map(|it| (it.namespace.clone(), it.step));
+    Some((status.step, status.from, held_back.collect()))
 }
 
 /// Builds a condition of type `kind` that is false because the namespace is released.

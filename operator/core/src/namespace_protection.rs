@@ -3,13 +3,16 @@
 //! This module checks the prerequisites and builds the resources. Both `kubectl getvpn protect` and
 //! the operator use it.
 
+mod gitops;
 pub mod webhooks;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberPlacement};
+use crds::v1alpha1::{
+    AllowedNamespaces, GetVpnGroup, GroupMember, MemberPlacement, NamespacesFrom,
+};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -19,6 +22,7 @@ use crate::group_sharing::{self, GroupKey};
 use crate::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use crate::network_policies::{VpnTrafficPolicyOptions, build_vpn_traffic_policy};
 use crate::pod_selection;
+pub use gitops::{build_namespace_manifest, export_for_git};
 
 /// The name of the default group, which is in the operator's namespace.
 pub const DEFAULT_GROUP_NAME: &str = "cluster";
@@ -141,6 +145,30 @@ impl NamespaceProtection {
         managed_namespace_names(self.existing.as_ref()?)
     }
 
+    /// Adds `namespaces` to the local copy of the existing group, unless it allows them already.
+    pub fn allow_in_local_copy<'a>(
+        &mut self,
+        namespaces: impl IntoIterator<Item = &'a ObjectMeta>,
+    ) {
+        let Some(group) = &mut self.existing else {
+            return;
+        };
+        for namespace in namespaces {
+            let name = namespace.name.clone().unwrap_or_default();
+            if !group_sharing::allows_namespace(group, &name, labels::get_all(namespace)) {
+                let allowed = group
+                    .spec
+                    .allowed_namespaces
+                    .get_or_insert(AllowedNamespaces {
+                        placement: self.placement,
+                        ..AllowedNamespaces::default()
+                    });
+                allowed.from = NamespacesFrom::Selector;
+                allowed.names.get_or_insert_default().push(name);
+            }
+        }
+    }
+
     /// Builds a merge patch that adds `namespaces` to the existing group's `allowedNamespaces`.
     /// Returns `None` if no patch is needed.
     pub fn build_allow_namespaces_patch(&self, namespaces: &BTreeSet<String>) -> Option<Value> {
@@ -246,7 +274,24 @@ pub fn build_disallow_namespace_patch(group: &GetVpnGroup, namespace: &str) -> O
         true if has_selector => json!({ "names": null }),
         true => Value::Null,
     };
-    Some(build_allowed_namespaces_patch(group, &allowed))
+    let mut patch = build_allowed_namespaces_patch(group, &allowed);
+    // A later namespace with the same name must not inherit the exceptions either.
+    let without = |list: &[String]| {
+        let rest = Vec::from_iter(list.iter().filter(|it| *it != namespace));
+        (rest.len() < list.len()).then(|| json!(rest))
+    };
+    if let Some(rest) = without(&group.spec.ignore_plugin_policies_in) {
+        patch["spec"]["ignorePluginPoliciesIn"] = rest;
+    }
+    if let Some(rest) = group
+        .spec
+        .opt_out
+        .as_ref()
+        .and_then(|it| without(&it.except))
+    {
+        patch["spec"]["optOut"]["except"] = rest;
+    }
+    Some(patch)
 }
 
 /// Builds a merge patch for `allowedNamespaces`.
@@ -262,8 +307,11 @@ fn build_allowed_namespaces_patch(group: &GetVpnGroup, allowed: &Value) -> Value
 
 /// Builds an additional NetworkPolicy for the pods that `policy` isolates. The new policy allows
 /// getvpn's encrypted packets. It is owned by `policy`, so Kubernetes deletes both together.
-pub fn build_vpn_traffic_policy_with_owner_ref(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
-    let mut transport = build_vpn_traffic_policy(policy, &VpnTrafficPolicyOptions::default())?;
+pub fn build_vpn_traffic_policy_with_owner_ref(
+    policy: &NetworkPolicy,
+    options: &VpnTrafficPolicyOptions,
+) -> Option<NetworkPolicy> {
+    let mut transport = build_vpn_traffic_policy(policy, options)?;
     let transport_labels = transport.metadata.labels.insert(labels::for_operator());
     transport_labels.extend(labels::from_pairs(&[CREATED_BY_LABEL]));
     transport.metadata.owner_references = Some(vec![OwnerReference {

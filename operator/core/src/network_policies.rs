@@ -11,6 +11,7 @@ pub(crate) mod transport;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crds::feed::FlowDirection;
 use crds::member_config::Ports;
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
 use ipnet::IpNet;
@@ -28,7 +29,29 @@ use crate::list_utils::sorted_unique;
 use crate::services::parse_protocol;
 
 pub use crate::labels::Labels;
-pub use transport::{VpnTrafficPolicyOptions, build_vpn_traffic_policy};
+pub use transport::{OperatorPods, VpnTrafficPolicyOptions, build_vpn_traffic_policy};
+
+/// Maximum number of combinations of a peer and a port in the policies that select one pod.
+pub const MAX_RULE_COMBINATIONS: usize = 20_000;
+/// Maximum number of combinations of a network and a port that those policies resolve to.
+pub const MAX_RESOLVED_COMBINATIONS: usize = 250_000;
+
+/// What an `ipBlock` matches, which differs between network plugins.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum IpBlocks<'a> {
+    #[default]
+    AllAddresses,
+    /// No pod, as on Cilium. The value holds the addresses of all members.
+    ExceptMembers(&'a [IpAddr]),
+    /// No pod, in groups that encrypt only between pods.
+    Nothing,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the NetworkPolicies of this pod have more than {MAX_RULE_COMBINATIONS} combinations of a peer and a port, or resolve to more than {MAX_RESOLVED_COMBINATIONS}; its encrypted connections are denied until they are smaller"
+)]
+pub struct PoliciesTooLarge;
 
 /// A pod with the data needed to evaluate NetworkPolicies.
 #[derive(Clone, Copy, Debug)]
@@ -45,27 +68,34 @@ pub fn compute_allowed_traffic<'a>(
     local: NetworkPolicyPodInfo<'_>,
     policies: impl IntoIterator<Item = &'a NetworkPolicy>,
     members: &[NetworkPolicyPodInfo<'_>],
-) -> NetworkPolicies {
+    ip_blocks: IpBlocks<'_>,
+) -> Result<NetworkPolicies, PoliciesTooLarge> {
     let mut allowed = NetworkPolicies::default();
+    let resolver = NetworkPolicyResolver {
+        local,
+        members,
+        ip_blocks,
+    };
+    let mut budget = Budget::default();
     for policy in policies {
         let Some(spec) = &policy.spec else { continue };
-        if !selector_matches(
-            spec.pod_selector.as_ref(),
-            labels::get_all(&local.pod.metadata),
-        ) {
-            continue;
+        // The generated policies are for the network. Their rules must not open anything inside ESP.
+        let applies = !transport::is_getvpn_policy(policy);
+        if isolates(policy, local.pod, FlowDirection::Inbound) {
+            let side = allowed.ingress.get_or_insert_default();
+            for rule in spec.ingress.iter().flatten().filter(|_| applies) {
+                budget.add_rule(side, &rule.from, &rule.ports, || {
+                    resolver.resolve_ingress_rule(rule)
+                })?;
+            }
         }
-        let context = NetworkPolicyResolver { local, members };
-        let (ingress, egress) = policy_types(spec);
-        if ingress {
-            let rules = spec.ingress.iter().flatten();
-            let found = rules.flat_map(|rule| context.resolve_ingress_rule(rule));
-            allowed.ingress.get_or_insert_default().extend(found);
-        }
-        if egress {
-            let rules = spec.egress.iter().flatten();
-            let found = rules.flat_map(|rule| context.resolve_egress_rule(rule));
-            allowed.egress.get_or_insert_default().extend(found);
+        if isolates(policy, local.pod, FlowDirection::Outbound) {
+            let side = allowed.egress.get_or_insert_default();
+            for rule in spec.egress.iter().flatten().filter(|_| applies) {
+                budget.add_rule(side, &rule.to, &rule.ports, || {
+                    resolver.resolve_egress_rule(rule)
+                })?;
+            }
         }
     }
     let sides = [&mut allowed.ingress, &mut allowed.egress];
@@ -74,7 +104,65 @@ pub fn compute_allowed_traffic<'a>(
         side.sort_unstable();
         side.dedup();
     }
-    allowed
+    Ok(allowed)
+}
+
+/// The size of one pod's rules so far.
+#[derive(Default)]
+struct Budget {
+    written: usize,
+    resolved: usize,
+}
+
+impl Budget {
+    fn add_rule(
+        &mut self,
+        side: &mut Vec<Allowed>,
+        peers: &Option<Vec<NetworkPolicyPeer>>,
+        ports: &Option<Vec<NetworkPolicyPort>>,
+        resolve: impl FnOnce() -> Vec<Allowed>,
+    ) -> Result<(), PoliciesTooLarge> {
+        self.written +=
+            peers.iter().flatten().count().max(1) * ports.iter().flatten().count().max(1);
+        if self.written > MAX_RULE_COMBINATIONS {
+            return Err(PoliciesTooLarge);
+        }
+        for allowed in resolve() {
+            self.resolved +=
+                (allowed.networks.len() + allowed.except.len()) * allowed.ports.len().max(1);
+            side.push(allowed);
+        }
+        (self.resolved <= MAX_RESOLVED_COMBINATIONS)
+            .then_some(())
+            .ok_or(PoliciesTooLarge)
+    }
+}
+
+/// Returns whether `policy` restricts the connections of `pod` in `direction`.
+pub(crate) fn isolates(policy: &NetworkPolicy, pod: &Pod, direction: FlowDirection) -> bool {
+    policy.spec.as_ref().is_some_and(|spec| {
+        let (ingress, egress) = policy_types(spec);
+        let restricts = match direction {
+            FlowDirection::Inbound => ingress,
+            FlowDirection::Outbound => egress,
+        };
+        restricts && selector_matches(spec.pod_selector.as_ref(), labels::get_all(&pod.metadata))
+    })
+}
+
+/// Returns whether any rule of `policy` has an `ipBlock`.
+pub fn has_ip_block(policy: &NetworkPolicy) -> bool {
+    policy
+        .spec
+        .iter()
+        .flat_map(peers_of)
+        .any(|it| it.ip_block.is_some())
+}
+
+fn peers_of(spec: &NetworkPolicySpec) -> impl Iterator<Item = &NetworkPolicyPeer> {
+    let sources = spec.ingress.iter().flatten().flat_map(|it| &it.from);
+    let destinations = spec.egress.iter().flatten().flat_map(|it| &it.to);
+    sources.chain(destinations).flatten()
 }
 
 /// Returns whether a change to the pods in `namespace` can affect what `policy` allows for `pod`.
@@ -90,18 +178,11 @@ pub fn depends_on_namespace(
     let Some(spec) = policy.spec.as_ref().filter(applies) else {
         return false;
     };
-    // Skip the NetworkPolicies that getvpn generates. Their only peers are key servers and the
-    // operator, which are not members.
     if transport::is_getvpn_policy(policy) {
         return false;
     }
-    let (ingress, mut egress) = (spec.ingress.iter().flatten(), spec.egress.iter().flatten());
-    let mut peers = ingress
-        .flat_map(|it| &it.from)
-        .chain(egress.clone().flat_map(|it| &it.to))
-        .flatten();
-    peers.any(|peer| selects_namespace(pod, peer, Some(namespace), namespace_labels))
-        || egress.any(|rule| {
+    peers_of(spec).any(|peer| selects_namespace(pod, peer, Some(namespace), namespace_labels))
+        || spec.egress.iter().flatten().any(|rule| {
             rule.to.as_ref().is_none_or(Vec::is_empty)
                 && rule.ports.iter().flatten().any(is_named_port)
         })
@@ -154,6 +235,7 @@ fn selector_matches(selector: Option<&LabelSelector>, object_labels: &Labels) ->
 struct NetworkPolicyResolver<'a> {
     local: NetworkPolicyPodInfo<'a>,
     members: &'a [NetworkPolicyPodInfo<'a>],
+    ip_blocks: IpBlocks<'a>,
 }
 
 impl NetworkPolicyResolver<'_> {
@@ -208,10 +290,20 @@ impl NetworkPolicyResolver<'_> {
         let blocks = peers.iter().filter_map(|peer| {
             let block = peer.ip_block.as_ref()?;
             let network = block.cidr.parse::<IpNet>().ok()?.trunc();
-            let except = block.except.iter().flatten();
+            let except = block
+                .except
+                .iter()
+                .flatten()
+                .filter_map(|it| it.parse().ok());
+            let members = match self.ip_blocks {
+                IpBlocks::AllAddresses => &[],
+                IpBlocks::ExceptMembers(addresses) => addresses,
+                IpBlocks::Nothing => return None,
+            };
+            let members = members.iter().filter(|it| network.contains(*it));
             Some(PeerNetworks {
                 networks: vec![network],
-                except: aggregate_prefixes(except.filter_map(|it| it.parse().ok())),
+                except: aggregate_prefixes(except.chain(members.map(|it| IpNet::from(*it)))),
             })
         });
         let members = self.selected_members(peers).into_iter();

@@ -44,6 +44,45 @@ pub const LEADER_LEASE_NAME: &str = "getvpn-operator";
 /// enrolment endpoint both use this certificate.
 pub const SERVING_CERT_SECRET_NAME: &str = "getvpn-operator-serving";
 
+/// The API groups and resources of the network plugins' own policies.
+pub const PLUGIN_POLICY_RESOURCES: [(&str, &[&str]); 5] = [
+    (
+        "crd.projectcalico.org",
+        &["globalnetworkpolicies", "networkpolicies"],
+    ),
+    (
+        "projectcalico.org",
+        &["globalnetworkpolicies", "networkpolicies"],
+    ),
+    (
+        "cilium.io",
+        &["ciliumclusterwidenetworkpolicies", "ciliumnetworkpolicies"],
+    ),
+    (
+        "crd.antrea.io",
+        &["clusternetworkpolicies", "networkpolicies"],
+    ),
+    (
+        "policy.networking.k8s.io",
+        &[
+            "adminnetworkpolicies",
+            "baselineadminnetworkpolicies",
+            "clusternetworkpolicies",
+        ],
+    ),
+];
+
+const fn list_plugin_policies((group, resources): (&'static str, &'static [&'static str])) -> Rule {
+    Rule {
+        scope: Scope::Cluster,
+        group,
+        resources,
+        names: &[],
+        verbs: &["list"],
+        reason: "finds policies that encryption would bypass",
+    }
+}
+
 /// All RBAC rules of the operator, each with its purpose.
 pub const RULES: &[Rule] = &[
     // Permissions on the custom resources.
@@ -122,6 +161,11 @@ pub const RULES: &[Rule] = &[
         verbs: &["list"],
         reason: "finds webhooks in protected namespaces that must admit getvpn's own pods",
     },
+    list_plugin_policies(PLUGIN_POLICY_RESOURCES[0]),
+    list_plugin_policies(PLUGIN_POLICY_RESOURCES[1]),
+    list_plugin_policies(PLUGIN_POLICY_RESOURCES[2]),
+    list_plugin_policies(PLUGIN_POLICY_RESOURCES[3]),
+    list_plugin_policies(PLUGIN_POLICY_RESOURCES[4]),
     // Permissions for running key servers.
     Rule {
         scope: Scope::Watched,
@@ -152,7 +196,7 @@ pub const RULES: &[Rule] = &[
         group: "networking.k8s.io",
         resources: &["networkpolicies"],
         names: &[],
-        verbs: &["list", "watch", "create", "patch"],
+        verbs: &["list", "watch", "create", "patch", "delete"],
         reason: "restricts ingress to key servers; lets encrypted packets pass in protected namespaces; reads the policies that members enforce",
     },
     Rule {

@@ -5,6 +5,7 @@
 //! result for streaming to members. Members that run an older release get a per-pod table from
 //! [`build_pod_dnat_table`] instead.
 
+mod budget;
 mod catalog;
 mod node_ports;
 mod ports;
@@ -26,6 +27,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::labels;
 use crate::list_utils::sorted_unique;
 
+pub use budget::describe_budget;
 pub use catalog::ServiceCatalog;
 pub use node_ports::build_node_port_bypass_flows;
 pub(crate) use ports::with_optional_frontends;
@@ -113,6 +115,7 @@ pub fn find_services_for_dnat(
         .flat_map(|pod| pod.addresses.iter().copied())
         .collect();
     let by_service = group_slices_by_service(slices);
+    let over_budget = budget::find_services_over_budget(services, &by_service);
     let mut found: Vec<DnatCandidateService> = services
         .iter()
         .filter_map(|service| {
@@ -130,7 +133,9 @@ pub fn find_services_for_dnat(
                     )
             };
             (targets_members || covered_by_rules())
-                .then(|| parse_service(service, slices, targets_members))
+                .then(|| {
+                    parse_service(service, slices, targets_members, over_budget.contains(name))
+                })
                 .flatten()
         })
         .collect();
@@ -154,7 +159,7 @@ fn endpoint_addresses(slices: &[&EndpointSlice]) -> Vec<IpAddr> {
     slices
         .iter()
         .flat_map(|slice| &slice.endpoints)
-        .flat_map(|endpoint| &endpoint.addresses)
+        .filter_map(|endpoint| endpoint.addresses.first())
         .filter_map(|address| address.parse().ok())
         .collect()
 }
@@ -182,10 +187,12 @@ fn may_have_member_endpoints(
         })
 }
 
+/// Parses a Service. The result has no ports if it `is_over_budget`.
 fn parse_service(
     service: &Service,
     slices: &[&EndpointSlice],
     targets_members: bool,
+    is_over_budget: bool,
 ) -> Option<DnatCandidateService> {
     let spec = service.spec.as_ref()?;
     let addresses = all_service_ips(service);
@@ -205,6 +212,7 @@ fn parse_service(
         .ports
         .iter()
         .flatten()
+        .filter(|_| !is_over_budget)
         .filter_map(|port| parse_service_port(port, slices))
         .collect();
     ports.sort_by_key(|port| (port.protocol, port.port));
@@ -240,10 +248,17 @@ fn all_service_ips(service: &Service) -> Vec<IpAddr> {
         .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
         .filter_map(|ingress| ingress.ip.as_ref());
     let external = spec.external_ips.iter().flatten();
+    // kube-proxy serves only the IP families in which the Service has a cluster IP.
+    let cluster_ips = cluster_ips_of_service(service);
     let others = external
         .chain(balancer)
-        .filter_map(|address| address.parse().ok());
-    sorted_unique(cluster_ips_of_service(service).into_iter().chain(others))
+        .filter_map(|address| address.parse::<IpAddr>().ok())
+        .filter(|address| {
+            cluster_ips
+                .iter()
+                .any(|it| it.is_ipv4() == address.is_ipv4())
+        });
+    sorted_unique(cluster_ips.iter().copied().chain(others))
 }
 
 /// Returns the cluster IPs of a Service.
@@ -271,7 +286,7 @@ fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<DnatCand
             continue;
         };
         let slice_endpoints = slice.endpoints.iter();
-        endpoints.extend(slice_endpoints.flat_map(|endpoint| parse_endpoint(endpoint, target)));
+        endpoints.extend(slice_endpoints.filter_map(|endpoint| parse_endpoint(endpoint, target)));
     }
     // Deduplicate the endpoints, preferring ready entries. An endpoint can briefly appear in two
     // EndpointSlices.
@@ -288,18 +303,16 @@ fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<DnatCand
     })
 }
 
-fn parse_endpoint(endpoint: &SliceEndpoint, port: u16) -> Vec<feed::Endpoint> {
+fn parse_endpoint(endpoint: &SliceEndpoint, port: u16) -> Option<feed::Endpoint> {
     let conditions = endpoint.conditions.clone().unwrap_or_default();
-    // Apply the EndpointSlice API defaults: `ready` defaults to true, and `serving` defaults to the
-    // value of `ready`.
     let ready = conditions.ready.unwrap_or(true);
-    let serving = conditions.serving.unwrap_or(ready);
+    let serving = conditions.serving.unwrap_or(true);
     let state = if ready {
         EndpointState::Ready
     } else if serving && conditions.terminating == Some(true) {
         EndpointState::Terminating
     } else {
-        return Vec::new();
+        return None;
     };
     let hints = endpoint.hints.clone().unwrap_or_default();
     let zones = hints.for_zones.into_iter().flatten();
@@ -309,17 +322,13 @@ fn parse_endpoint(endpoint: &SliceEndpoint, port: u16) -> Vec<feed::Endpoint> {
         nodes: nodes.map(|node| node.name).collect(),
     };
     let hints = (hints != feed::TopologyHints::default()).then(|| Box::new(hints));
-    endpoint
-        .addresses
-        .iter()
-        .filter_map(|address| address.parse().ok())
-        .map(|address| feed::Endpoint {
-            address: SocketAddr::new(address, port),
-            state,
-            node: endpoint.node_name.as_deref().map(Box::from),
-            hints: hints.clone(),
-        })
-        .collect()
+    Some(feed::Endpoint {
+        // kube-proxy ignores all addresses but the first.
+        address: SocketAddr::new(endpoint.addresses.first()?.parse().ok()?, port),
+        state,
+        node: endpoint.node_name.as_deref().map(Box::from),
+        hints,
+    })
 }
 
 pub(crate) fn parse_protocol(name: Option<&str>) -> Option<ServiceProtocol> {

@@ -19,6 +19,7 @@ use operator_core::list_utils::sorted_unique;
 use tokio::task::JoinSet;
 
 use crate::cache::outsiders::Outsiders;
+use crate::cache::plugin_policies::PluginPolicyCache;
 use crate::cli::Arguments;
 use crate::k8s::watch_store::{self, IndexKey, WatchStore};
 
@@ -47,6 +48,7 @@ pub struct ClusterCache {
     /// All NetworkPolicies. The CNI plugin cannot see inside ESP packets, so members enforce the
     /// policies themselves.
     pub network_policies: WatchStore<NetworkPolicy>,
+    pub plugin_policies: PluginPolicyCache,
     /// All ResourceQuotas. The operator reads quotas and LimitRanges only to explain why a pod was
     /// rejected. Its readiness does not depend on these watches.
     pub quotas: WatchStore<ResourceQuota>,
@@ -84,7 +86,10 @@ impl ClusterCache {
         let outsiders = Outsiders::new();
         let for_signer =
             watcher::Config::default().fields(&format!("spec.signerName={}", signer::SIGNER));
+        let plugin_policies = PluginPolicyCache::new(client);
+        tasks.spawn(plugin_policies.clone().poll());
         Self {
+            plugin_policies,
             groups: watch_store::watch(client, &scopes, &all, tasks),
             associations: watch_store::watch(client, &scopes, &all, tasks),
             members: watch_store::watch(client, &scopes, &all, tasks),

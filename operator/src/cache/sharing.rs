@@ -49,7 +49,7 @@ pub(crate) fn resolve_cross_namespace_groups(
         .collect()
 }
 
-fn allows_namespace(cache: &ClusterCache, group: &GetVpnGroup, namespace: &str) -> bool {
+pub(crate) fn allows_namespace(cache: &ClusterCache, group: &GetVpnGroup, namespace: &str) -> bool {
     group_sharing::allows_namespace(group, namespace, &namespace_labels(cache, namespace))
 }
 

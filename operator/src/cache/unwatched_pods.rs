@@ -8,7 +8,9 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::ListParams;
-use kube::{Api, Client};
+use kube::core::PartialObjectMeta;
+use kube::{Api, Client, Resource};
+use operator_core::decode::Decoded;
 use operator_core::labels;
 use runtime::lock;
 use tokio::sync::OnceCell;
@@ -101,6 +103,15 @@ pub(crate) async fn list_running_pods(
     list_pods(client, namespace, running).await
 }
 
+/// Lists the pods that have no address yet, and so send nothing.
+pub(crate) async fn list_pods_without_network(
+    client: &Client,
+    namespace: &str,
+) -> Result<Vec<ObjectMeta>, Error> {
+    let pending = ListParams::default().fields("status.phase=Pending,status.podIP=");
+    list_pods(client, namespace, pending).await
+}
+
 async fn list_pods(
     client: &Client,
     namespace: &str,
@@ -109,8 +120,8 @@ async fn list_pods(
     // Allow a stale response from the API server's watch cache to reduce load. Pods are listed
     // often, so stale data is soon replaced.
     let parameters = parameters.match_any();
-    let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
-    let pods = api.list_metadata(&parameters).await;
+    let api: Api<Decoded<PartialObjectMeta<Pod>>> = Api::namespaced(client.clone(), namespace);
+    let pods = api.list(&parameters).await;
     let pods = pods.api_context(|| format!("list the pods of {namespace}"))?;
     // Keep only the needed fields, to save memory.
     let strip = |metadata: ObjectMeta| ObjectMeta {
@@ -127,8 +138,7 @@ async fn list_pods(
         deletion_timestamp: metadata.deletion_timestamp,
         ..ObjectMeta::default()
     };
-    let pods = pods.items.into_iter().map(|pod| strip(pod.metadata));
-    Ok(pods.collect())
+    Ok(pods.iter().map(|pod| strip(pod.meta().clone())).collect())
 }
 
 #[cfg(test)]

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 
 use crds::policy::GroupPolicy;
-use crds::v1alpha1::{GetVpnGroup, MigrationStep};
+use crds::v1alpha1::GetVpnGroup;
 use operator_core::group_sharing::GroupKey;
 use operator_core::injection::ResourceIndex;
+use operator_core::migration::{PublishedProgress, published_progress};
 use operator_core::namespace::{self, ValidationReport};
 use operator_core::pod_selection::is_gateway;
 use operator_core::policy::{self, BuildError};
@@ -94,9 +95,8 @@ struct ValidationDependencies {
     state_losses: i64,
     /// Number of GroupMembers that represent gateways.
     gateways: usize,
-    /// Each GroupMember's progress in migrating between plaintext and encryption, as
-    /// `(current step, starting step)`. The key is the GroupMember's name.
-    steps: BTreeMap<Option<String>, (MigrationStep, Option<MigrationStep>)>,
+    /// Each GroupMember's progress in migrating between plaintext and encryption, by name.
+    steps: BTreeMap<Option<String>, PublishedProgress>,
     /// The referenced groups from other namespaces, as `(NAMESPACE/NAME, revision)`. The revision
     /// increases whenever a GetVpnGroup or SecurityAssociation changes in that namespace.
     shared: Vec<(String, u64)>,
@@ -123,11 +123,7 @@ impl ValidationDependencies {
             shared: shared.into_iter().map(revisions).collect(),
             steps: members
                 .iter()
-                .filter_map(|member| {
-                    member
-                        .migration()
-                        .map(|it| (member.metadata.name.clone(), (it.step, it.from)))
-                })
+                .filter_map(|it| Some((it.metadata.name.clone(), published_progress(it)?)))
                 .collect(),
             state_losses: groups.iter().filter_map(lost).sum(),
             gateways: members.iter().filter(|member| is_gateway(member)).count(),

@@ -416,7 +416,7 @@ impl Reconciliation<'_> {
         };
         let context = &self.state.context;
         let status = migration::build_group_status(
-            &context.cache,
+            context,
             &inputs,
             self.migration.as_ref(),
             synced.rows.as_deref(),

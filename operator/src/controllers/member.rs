@@ -37,7 +37,7 @@ use runtime::lock;
 use super::shared_state::ControllerState;
 use crate::backoff::with_jitter;
 use crate::cache::sharing;
-use crate::cache::unwatched_pods::PodListing;
+use crate::cache::unwatched_pods::{PodListing, list_pods_without_network};
 use crate::cli::FeatureToggle;
 use crate::context::Context;
 use crate::error::Error;
@@ -83,7 +83,7 @@ pub(super) async fn reconcile(
         .map(AsRef::as_ref)
         .filter(|pod| belongs_to_group_member(pod, &name, members))
         .collect();
-    let (pods, locations): (Vec<MemberPod>, Vec<PodAddresses>) = member_pods
+    let (mut pods, locations): (Vec<MemberPod>, Vec<PodAddresses>) = member_pods
         .iter()
         .filter_map(|pod| {
             let mut view = MemberPod::new(pod)?;
@@ -167,9 +167,18 @@ pub(super) async fn reconcile(
         }),
         _ => None,
     };
-    let migration = match &accepted {
-        Some(accepted) => accepted.compute_migration_status(&without_sidecar).await?,
-        None => object.migration().cloned(),
+    let (migration, plugin_policies) = match &accepted {
+        Some(accepted) => {
+            let others = unwatched.as_ref().map_or(&[][..], |it| &it.active);
+            let found = accepted.check_plugin_policies(others).await?;
+            (
+                accepted
+                    .compute_migration_status(&without_sidecar, found.as_ref())
+                    .await?,
+                found,
+            )
+        }
+        None => (object.migration().cloned(), None),
     };
     // Do not add running pods to the group until the key servers can provide keys. During a
     // migration from plaintext to encryption, also wait until the GroupMember's status records the
@@ -187,6 +196,8 @@ pub(super) async fn reconcile(
             .iter()
             .flat_map(|it| it.build_migration_conditions(migration.as_ref())),
     );
+    conditions.extend(plugin_policies);
+    conditions.extend(accepted.iter().flat_map(|it| it.build_peer_conditions()));
     let uid = object.uid();
     let certified = uid.is_some_and(|uid| lock(&context.certified_gateways).contains(&uid));
     conditions.extend(gateway::build_gateway_condition(
@@ -204,6 +215,13 @@ pub(super) async fn reconcile(
             &other_pods,
         ));
     }
+    let has_unjoined_pods = !without_sidecar.is_empty();
+    // A pod without a network sends nothing, and nothing that getvpn does would start it.
+    if has_unjoined_pods {
+        let pending = list_pods_without_network(&context.client, &member_namespace).await?;
+        without_sidecar.retain(|name| pending.iter().all(|it| it.name.as_ref() != Some(name)));
+    }
+    pods.retain(|it| it.node.is_some());
     let inputs = MemberStatusInputs {
         member: &object,
         now: now(),
@@ -230,7 +248,7 @@ pub(super) async fn reconcile(
     }
     let starting = find_condition(&status.conditions, CONDITION_REGISTERED)
         .is_some_and(|it| it.reason == REASON_PODS_STARTING);
-    let is_idle = without_sidecar.is_empty() && !starting && status.exposure.is_none();
+    let is_idle = !has_unjoined_pods && !starting && status.exposure.is_none();
     let interval = status::migration_requeue_delay(object.migration(), status.migration.as_ref());
     Ok(Action::requeue(interval.unwrap_or_else(|| {
         with_jitter(if is_idle {

@@ -1,7 +1,6 @@
 //! Sets up encryption for namespaces labelled `getvpn.dev/injection=protect`.
 //!
-//! The controller adds each such namespace to the default group. It also allows encrypted packets
-//! through the namespace's NetworkPolicies.
+//! The controller adds each such namespace to the default group.
 //!
 //! The group and the GroupMembers are created once and not reconciled, so that users can edit them.
 //! Removing the label does not delete any resource.
@@ -9,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember, NetworkPolicyMode, SecurityAssociation};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, PostParams};
@@ -25,13 +24,11 @@ use runtime::message::Message;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::DEBOUNCE_INTERVAL;
 use crate::cli::FeatureToggle;
 use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
-use crate::k8s::apply::Applier;
 use crate::k8s::kube_requests::{self, NamespacedResource};
-use crate::k8s::watch_store::{WatchEvent, build_change_filter, wait_for_change};
+use crate::k8s::watch_store::{WatchEvent, wait_for_change};
 use crate::messages::{NOT_PROTECTED, WEBHOOK_CYCLE};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -86,7 +83,7 @@ pub(super) async fn protect_namespaces(context: Context) {
 }
 
 /// Logs the errors of one reconcile and returns the delay before the next reconcile.
-fn log_errors_and_choose_delay(errors: &[Error]) -> Duration {
+pub(super) fn log_errors_and_choose_delay(errors: &[Error]) -> Duration {
     for error in errors {
         tracing::warn!(%error, "cannot update the resources of a protected namespace; retrying");
     }
@@ -291,46 +288,4 @@ async fn create_resource<K: NamespacedResource + Serialize>(
     created.api_context(|| format!("create {kind} {namespace}/{name}"))?;
     tracing::info!(%kind, namespace, name, "created a resource for a protected namespace");
     Ok(())
-}
-
-/// Creates NetworkPolicies that allow ESP in namespaces labelled `getvpn.dev/injection=protect`.
-/// There is one for each of the user's NetworkPolicies, with the name prefix `getvpn-`.
-pub(super) async fn reconcile_companion_network_policies(context: Context, applier: Applier) {
-    let cache = &context.cache;
-    // The CNI plugin cannot see inside ESP, so allowing ESP bypasses the user's NetworkPolicies.
-    // Allow it only where getvpn enforces those policies itself.
-    let needs_policies = |member: &GroupMember| {
-        namespace_protection::is_created_by_namespace_protection(&member.metadata)
-            && member.spec.network_policies == NetworkPolicyMode::Enforce
-    };
-    let (mut members, mut changed) = (
-        cache.members.subscribe(),
-        build_change_filter(needs_policies),
-    );
-    loop {
-        let (mut policies, mut errors) = (cache.network_policies.subscribe(), Vec::new());
-        for member in cache.members.all().iter().filter(|it| needs_policies(it)) {
-            let namespace = member.namespace().unwrap_or_default();
-            let namespace_policies = cache.network_policies.in_namespace(&namespace);
-            for desired in namespace_policies
-                .iter()
-                .filter_map(|it| namespace_protection::build_vpn_traffic_policy_with_owner_ref(it))
-            {
-                let existing = cache.network_policies.get(&namespace, &desired.name_any());
-                match applier
-                    .apply_if_changed(&desired, existing.as_ref().map(|it| &it.metadata))
-                    .await
-                {
-                    // Leave a user's NetworkPolicy with the same name untouched.
-                    Ok(_) | Err(Error::NameConflict(_)) => {}
-                    Err(error) => errors.push(error),
-                }
-            }
-        }
-        tokio::select! {
-            () = wait_for_change(&mut members, |event| changed(event) && needs_policies(event.object())) => {}
-            () = wait_for_change(&mut policies, |_| true) => tokio::time::sleep(DEBOUNCE_INTERVAL).await,
-            () = tokio::time::sleep(log_errors_and_choose_delay(&errors)) => {}
-        }
-    }
 }

@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
-use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::GetVpnGroup;
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota};
 use kube::ResourceExt;
+use operator_core::conditions::find_condition;
 use operator_core::group_member::pods::{group_members_for_pod, is_node_unready, runs_member};
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
+use operator_core::migration::published_progress;
+use operator_core::opt_out::CONDITION_PLAINTEXT_DROPPED;
 use operator_core::pod_selection::SelectorIndex;
 use tokio::sync::broadcast::Receiver;
 use tokio::task::JoinSet;
@@ -52,16 +55,36 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
     });
     // Enqueue the group when a GroupMember's migration progresses. The group's `Migrated` condition
     // summarizes all of its GroupMembers, and `status.admissions` depends on their steps.
-    let mut changed = watch_store::build_change_filter(|it: &GroupMember| {
-        it.migration().map(|it| (it.step, it.from))
-    });
+    let mut changed = watch_store::build_change_filter(published_progress);
     listeners.spawn_listener(cache.members.subscribe(), move |queues, _, event| {
         if changed(&event) && event.object().migration().is_some() {
             let group = GroupKey::from_member(event.object());
             queues.groups.push(group.namespace, group.name);
         }
     });
-    listeners.spawn_listener(cache.pods.subscribe(), |queues, cache, event| {
+    // No pod may report anything new when another namespace is locked out.
+    let mut changed = watch_store::build_change_filter(|group: &GetVpnGroup| {
+        let dropped = find_condition(
+            &group.status.as_ref()?.conditions,
+            CONDITION_PLAINTEXT_DROPPED,
+        );
+        Some(dropped?.message.clone())
+    });
+    listeners.spawn_listener(cache.groups.subscribe(), move |queues, cache, event| {
+        if changed(&event) {
+            let group = GroupKey::from_group(event.object());
+            (queues.members).push_all(sharing::find_members_by_group_ref(cache, |it| it == group));
+        }
+    });
+    let operator_namespace = context.arguments.namespace.clone();
+    listeners.spawn_listener(cache.pods.subscribe(), move |queues, cache, event| {
+        // Pods with `placement: Node` may be waiting for this agent.
+        if is_agent(event.object(), &operator_namespace) {
+            let all = cache.members.all().into_iter();
+            queues
+                .members
+                .push_all(all.filter(|it| has_node_placement(it)));
+        }
         enqueue_objects_affected_by_pod(queues, cache, event.object());
     });
     // The Pod objects of a dead node keep their last container statuses.
@@ -112,6 +135,13 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
             }
         },
     );
+    let (mut scans, scan_queues) = (cache.plugin_policies.subscribe(), queues.clone());
+    let members = cache.members.clone();
+    tasks.spawn(async move {
+        while scans.changed().await.is_ok() {
+            scan_queues.members.push_all(members.all());
+        }
+    });
     let (recount_queues, pods) = (queues.clone(), cache.pods.clone());
     tasks.spawn(async move {
         recount_queues
@@ -155,14 +185,6 @@ fn enqueue_objects_affected_by_pod(queues: &WorkQueues, cache: &ClusterCache, po
         && let Some(group) = pod.labels().get(labels::GROUP_LABEL)
     {
         queues.groups.push(&namespace, group);
-    }
-    // When a node agent changes, enqueue all GroupMembers with `placement: Node`. Their pods may be
-    // waiting for that agent.
-    if is_agent(pod) {
-        let all = cache.members.all().into_iter();
-        queues
-            .members
-            .push_all(all.filter(|it| has_node_placement(it)));
     }
     // If injection failed for the pod, enqueue every GroupMember in its namespace. The pod's labels
     // do not show which GroupMembers select it.

@@ -31,6 +31,9 @@ pub(super) struct AuthenticatedPod {
     pub(super) key: PodName,
     /// The latest known Pod object.
     pub(super) pod: Arc<Pod>,
+    /// Whether a node agent authenticated for the pod. Unlike the pod's annotation, this cannot
+    /// change during a request.
+    pub(super) is_via_agent: bool,
     /// The next-hop routers that the pod reported.
     pub(super) next_hops: Vec<IpAddr>,
     /// Whether the pod's sidecar or node agent can enforce NetworkPolicies.
@@ -78,6 +81,7 @@ impl AuthenticatedPod {
         Ok(Self {
             key,
             pod,
+            is_via_agent: headers.contains_key(FOR_POD),
             next_hops,
             enforces_network_policies: headers.contains_key(ENFORCES_NETWORK_POLICIES),
             follows_feed: headers.contains_key(crds::feed::UPGRADE_PROTOCOL),
@@ -103,6 +107,7 @@ impl AuthenticatedPod {
         Ok(Self {
             key: key.clone(),
             pod: fill_missing_pod_ips(pod, &join(addresses)),
+            is_via_agent: matches!(owner, StreamOwner::Agent { .. }),
             next_hops: parse_next_hops(&join(&watch.next_hops)),
             enforces_network_policies: true,
             follows_feed: true,

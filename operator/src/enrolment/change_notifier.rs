@@ -13,7 +13,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use operator_core::group_member::pods::{is_finished, pod_ip_addresses};
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
+use operator_core::migration::published_progress;
+use operator_core::network_policies::has_ip_block;
 use operator_core::node_context::{node_source_addresses, pod_location_for_node};
+use operator_core::opt_out::locked_namespaces;
 use operator_core::pod_selection::is_gateway;
 use operator_core::services::{DnatCandidateService, SERVICE_NAME_LABEL};
 use runtime::lock;
@@ -224,7 +227,8 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
     let changes = ChangeNotifier::default();
     let group_hash = |group: &GetVpnGroup| {
         let key_servers = group.status.as_ref().and_then(|it| it.key_servers.as_ref());
-        watch_store::hash((spec_hash(group), key_servers.map(|it| it.formations_lost)))
+        let lost = key_servers.map(|it| it.formations_lost);
+        watch_store::hash((spec_hash(group), lost, locked_namespaces(group)))
     };
     spawn_namespace_notifier(
         &cache.groups,
@@ -260,9 +264,7 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
                 .collect()
         },
     );
-    let steps = watch_store::build_change_filter(|it: &GroupMember| {
-        it.migration().map(|it| (it.step, it.from))
-    });
+    let steps = watch_store::build_change_filter(published_progress);
     spawn_watch_event_notifier(
         &cache.members,
         &changes,
@@ -322,7 +324,22 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
         node_change_filter(),
         settings_scope_for_object,
     );
+    tasks.spawn(notify_when_cilium_changes(cache.clone(), changes.clone()));
     changes
+}
+
+/// Whether the cluster has Cilium decides what an `ipBlock` matches.
+async fn notify_when_cilium_changes(cache: ClusterCache, changes: ChangeNotifier) {
+    let (mut scans, mut known) = (cache.plugin_policies.subscribe(), None);
+    while scans.changed().await.is_ok() {
+        let has_cilium = scans.borrow_and_update().as_ref().map(|it| it.has_cilium);
+        let mut policies = cache.network_policies.all().into_iter();
+        if std::mem::replace(&mut known, has_cilium) != has_cilium
+            && policies.any(|it| has_ip_block(&it))
+        {
+            changes.notify_settings_changed(None);
+        }
+    }
 }
 
 /// Returns a hash for detecting changes to an object's spec or metadata. The status is ignored.

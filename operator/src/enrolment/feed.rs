@@ -11,6 +11,7 @@ use axum::extract::{Request as HttpRequest, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use crds::feed::{self, IDLE_TIMEOUT, MAX_REQUEST_BYTES, Request};
+use crds::v1alpha1::GetVpnGroup;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
@@ -18,6 +19,7 @@ use kube::{Api, ResourceExt};
 use operator_core::feed::{ClusterState, MembershipTopic, Subscriber, is_node_ready};
 use operator_core::group_sharing::GroupKey;
 use operator_core::node_context::pod_location_for_node;
+use operator_core::opt_out::locked_namespaces;
 use runtime::{clock, json_lines, lock};
 use tokio::sync::{broadcast, mpsc};
 
@@ -180,7 +182,7 @@ fn authorize_subscription(
 ) -> Result<Subscriber, EnrolmentError> {
     let (is_allowed, subscriber) = match peer {
         AuthenticatedSubscriber::Agent(node) => (
-            participating_namespaces(&enrolment.context, group).is_some(),
+            find_group(&enrolment.context, group).is_some(),
             Subscriber::Agent { node },
         ),
         AuthenticatedSubscriber::Sidecar(caller) => {
@@ -197,11 +199,10 @@ fn authorize_subscription(
     is_allowed.then_some(subscriber).ok_or_else(rejection)
 }
 
-/// Returns the namespaces that participate in a group, or `None` if the group does not exist.
-fn participating_namespaces(context: &Context, group: &str) -> Option<BTreeSet<String>> {
+/// Returns the group whose `NAMESPACE/NAME` is `group`.
+fn find_group(context: &Context, group: &str) -> Option<Arc<GetVpnGroup>> {
     let (namespace, name) = group.split_once('/')?;
-    let group = sharing::find_group(&context.cache, GroupKey { namespace, name })?;
-    Some(sharing::group_namespaces(&context.cache, &group))
+    sharing::find_group(&context.cache, GroupKey { namespace, name })
 }
 
 struct FeedServer {
@@ -262,10 +263,8 @@ impl FeedServer {
                         _ => self.stale_namespaces = None,
                     }
                 }
-                Ok(()) = outsiders.changed() => self.needs_publish |= next_publish.is_some(),
-                () = wait_for_change(&mut nodes, &mut has_readiness_changed) => {
-                    self.needs_publish |= next_publish.is_some();
-                }
+                Ok(()) = outsiders.changed() => self.needs_publish = true,
+                () = wait_for_change(&mut nodes, &mut has_readiness_changed) => self.needs_publish = true,
                 () = tokio::time::sleep_until(deadline.into()) => {}
             }
         }
@@ -344,11 +343,13 @@ impl FeedServer {
         let mut topics = lock(&self.context.topics);
         // Publish each group's updates. If a group was deleted, close its streams without a final
         // update. Its members then keep their current state.
-        topics.retain(|group, topic| {
-            let participants = participating_namespaces(&self.context, group);
-            participants
-                .inspect(|it| topic.publish(&self.cluster, it, now))
-                .is_some()
+        topics.retain(|name, topic| {
+            let group = find_group(&self.context, name);
+            if let Some(group) = &group {
+                topic.set_locked_namespaces(locked_namespaces(group));
+                topic.publish(&self.cluster, &sharing::group_namespaces(cache, group), now);
+            }
+            group.is_some()
         });
         self.streams
             .retain(|id, (group, _)| topics.get(group).is_some_and(|it| it.has_stream(*id)));

@@ -15,9 +15,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use operator_core::admissions::NamespaceAdmissions;
 use operator_core::bypass_pods::{MAX_NETWORKS_PER_FLOW, convert_bypass_pods_to_cidrs};
-use operator_core::group_member::pods::{
-    MemberPod as MemberState, pod_ip_addresses, runs_member, uses_node_agent,
-};
+use operator_core::group_member::pods::{MemberPod as MemberState, pod_ip_addresses, runs_member};
 use operator_core::group_sharing::{GroupKey, requires_node_agent};
 use operator_core::injection::{PodMemberships, ResourceIndex, resolve_memberships};
 use operator_core::key_server::{build, ownership};
@@ -114,7 +112,7 @@ pub(super) fn build_config_and_subscribe(
     }
     let groups = joined.members.iter();
     let groups =
-        groups.map(|member| resolve_group_and_key_server_owner(cache, catalog, pod, member));
+        groups.map(|member| resolve_group_and_key_server_owner(cache, catalog, caller, member));
     let groups = groups.collect::<Result<Vec<_>, _>>()?;
     // The pod's peers in a withdrawn group still encrypt, so the pod must keep that group's rules.
     for (group, admission) in admissions.for_pod(pod).withdrawn {
@@ -207,9 +205,10 @@ pub(super) fn build_config_and_subscribe(
     }
     let group_members: Vec<&GroupMember> = resolved.iter().map(|it| &*it.member).collect();
     environment.network_policies = network_policies::resolve_policies_for_pod(
-        cache,
+        enrolment,
         caller,
         &group_members,
+        !networks.is_empty(),
         || &*namespaces,
         subscription,
     )?;
@@ -337,16 +336,14 @@ fn not_selected_error(catalog: &ResourceIndex<'_>, pod: &Pod) -> EnrolmentError 
 fn resolve_group_and_key_server_owner<'a>(
     cache: &ClusterCache,
     catalog: &ResourceIndex<'a>,
-    pod: &Pod,
+    caller: &AuthenticatedPod,
     member: &GroupMember,
 ) -> Result<(&'a GetVpnGroup, Arc<GetVpnGroup>), EnrolmentError> {
     let group = catalog.resolve_group(member);
     let group =
         group.map_err(|conflict| EnrolmentError::service_unavailable(conflict.to_string()))?;
     let mut key = GroupKey::from_group(group);
-    // Reject a pod that has a sidecar if the group requires node agents. Check the pod itself,
-    // because its GroupMember's `placement` may have changed since the pod was created.
-    if requires_node_agent(group, &pod.namespace().unwrap_or_default()) && !uses_node_agent(pod) {
+    if requires_node_agent(group, &caller.key.namespace) && !caller.is_via_agent {
         return Err(EnrolmentError::service_unavailable(format!(
             "GetVpnGroup `{key}` requires pods in other namespaces to use a node agent, but this pod has a sidecar; recreate the pod"
         )));

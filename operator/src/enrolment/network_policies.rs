@@ -7,13 +7,12 @@ use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
 use operator_core::group_member::pods::{is_finished, pod_ip_addresses, runs_member};
 use operator_core::network_policies::{
-    NetworkPolicyPodInfo, compute_allowed_traffic, depends_on_namespace,
+    IpBlocks, NetworkPolicyPodInfo, compute_allowed_traffic, depends_on_namespace, has_ip_block,
 };
 
-use super::EnrolmentError;
 use super::caller::AuthenticatedPod;
 use super::change_notifier::{ChangeScope, ChangeSubscription};
-use crate::cache::cluster_cache::ClusterCache;
+use super::{EnrolmentError, EnrolmentState};
 use crate::cache::sharing::namespace_labels;
 
 /// Computes the traffic that NetworkPolicies allow for the calling pod.
@@ -24,13 +23,14 @@ use crate::cache::sharing::namespace_labels;
 /// The `namespaces` callback returns the pod's namespace and every namespace that participates in
 /// the pod's groups.
 pub(super) fn resolve_policies_for_pod<'a>(
-    cache: &ClusterCache,
+    enrolment: &EnrolmentState,
     caller: &AuthenticatedPod,
     members: &[&GroupMember],
+    has_address_rules: bool,
     namespaces: impl FnOnce() -> &'a BTreeSet<String>,
     subscription: &mut ChangeSubscription,
 ) -> Result<Option<NetworkPolicies>, EnrolmentError> {
-    let mut members = members.iter();
+    let (cache, mut members) = (&enrolment.context.cache, members.iter());
     let enforced = members.any(|it| it.spec.network_policies == NetworkPolicyMode::Enforce);
     if !enforced || !caller.enforces_network_policies {
         return Ok(None);
@@ -48,13 +48,21 @@ pub(super) fn resolve_policies_for_pod<'a>(
     if policies.is_empty() {
         return Ok(Some(NetworkPolicies::default()));
     }
+    let excludes_pods = policies.iter().any(|it| has_ip_block(it))
+        && cache.plugin_policies.latest().map(|it| it.has_cilium).ok_or_else(|| {
+            EnrolmentError::service_unavailable(
+                "cannot evaluate NetworkPolicies: the operator has not identified the network plugin yet; the member will retry",
+            )
+        })?;
+    let needs_all_pods = excludes_pods && has_address_rules;
     let namespaces: BTreeMap<&str, _> = namespaces()
         .iter()
         .map(|name| (name.as_str(), namespace_labels(cache, name)))
         .filter(|(name, labels)| {
-            policies
-                .iter()
-                .any(|it| depends_on_namespace(&caller.pod, it, name, labels))
+            needs_all_pods
+                || policies
+                    .iter()
+                    .any(|it| depends_on_namespace(&caller.pod, it, name, labels))
         })
         .collect();
     let mut all_pods = Vec::new();
@@ -82,7 +90,20 @@ pub(super) fn resolve_policies_for_pod<'a>(
         namespace: &namespace_labels(cache, namespace),
     };
     let policies = policies.iter().map(AsRef::as_ref);
-    Ok(Some(compute_allowed_traffic(
-        caller_pod, policies, &members,
-    )))
+    let addresses = members.iter().flat_map(|it| it.addresses).copied();
+    let addresses = Vec::from_iter(addresses.filter(|_| needs_all_pods));
+    let ip_blocks = match (excludes_pods, has_address_rules) {
+        (false, _) => IpBlocks::AllAddresses,
+        (true, true) => IpBlocks::ExceptMembers(&addresses),
+        (true, false) => IpBlocks::Nothing,
+    };
+    let allowed = compute_allowed_traffic(caller_pod, policies, &members, ip_blocks);
+    Ok(Some(allowed.unwrap_or_else(|error| {
+        let events = &enrolment.context.events;
+        (enrolment.pod_events).report_large_policies(events, caller, error.to_string());
+        NetworkPolicies {
+            ingress: Some(Vec::new()),
+            egress: Some(Vec::new()),
+        }
+    })))
 }

@@ -9,7 +9,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use crds::node_member::{
-    ANNOTATION, CHANGES_WAIT_SECONDS, Changes, JoiningPod, PodName, RunningPods,
+    ANNOTATION, CHANGES_WAIT_SECONDS, Changes, JoiningPod, PodName, RunningPods, StartFailure,
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt};
@@ -22,10 +22,12 @@ use super::change_notifier::ChangeScope;
 use super::{EnrolmentError, EnrolmentState, caller, log_and_count_request};
 use crate::context::Context;
 use crate::k8s::watch_store::IndexKey;
+use crate::node_agents::is_inbound_only;
 use crate::node_agents::running_pods::find_members_to_join;
 
-/// Request body limit, large enough for 500 pods with names of maximum length.
-pub(super) const MAX_REQUEST_BYTES: usize = 256 << 10;
+/// Request body limit, large enough for 500 pods with names of maximum length, and their
+/// start failures.
+pub(super) const MAX_REQUEST_BYTES: usize = 320 << 10;
 
 pub(super) async fn long_poll_membership_changes(
     State(enrolment): State<EnrolmentState>,
@@ -37,6 +39,19 @@ pub(super) async fn long_poll_membership_changes(
         log_and_count_request(&enrolment, "watch", None, Some(rejection))
     })?;
     let context = &enrolment.context;
+    for failure in running
+        .start_failures
+        .iter()
+        .take(StartFailure::MAX_PER_REQUEST)
+    {
+        let pod = context
+            .cache
+            .pods
+            .get(&failure.pod.namespace, &failure.pod.name);
+        if let Some(pod) = pod.filter(|it| is_on_node(it, &node) && pod_name(it) == failure.pod) {
+            (enrolment.pod_events).report_start_failure(&context.events, pod, failure);
+        }
+    }
     let mut subscription = enrolment.changes.new_subscription();
     subscription.subscribe(ChangeScope::Node(node.clone()));
     let next_changes = async {
@@ -78,7 +93,7 @@ async fn compute_membership_changes(
     let mut changes = Changes {
         join: not_running
             .into_values()
-            .filter_map(|pod| build_pod_join_message(pod))
+            .filter_map(|pod| build_pod_join_message(pod, is_inbound_only(context, pod)))
             .collect(),
         leave: Vec::new(),
     };
@@ -139,7 +154,7 @@ fn has_left_on_purpose(context: &Context, pod: &Pod) -> bool {
 
 /// Builds the message that tells a node agent to start encrypting for a pod. Returns `None` if the
 /// pod uses the host network, has no address, or is terminating.
-fn build_pod_join_message(pod: &Pod) -> Option<JoiningPod> {
+fn build_pod_join_message(pod: &Pod, is_inbound_only: bool) -> Option<JoiningPod> {
     let addresses = pod_ip_addresses(pod);
     if is_finished_or_terminating(pod)
         || addresses.is_empty()
@@ -151,6 +166,7 @@ fn build_pod_join_message(pod: &Pod) -> Option<JoiningPod> {
         pod: pod_name(pod),
         addresses,
         member: serde_json::from_str(pod.annotations().get(ANNOTATION)?).ok()?,
+        is_inbound_only,
     })
 }
 
@@ -173,7 +189,7 @@ mod tests {
 
     #[test]
     fn only_running_pods_without_host_network_join() {
-        let joins = build_pod_join_message(&pod(|_| ())).expect("a running pod joins");
+        let joins = build_pod_join_message(&pod(|_| ()), false).expect("a running pod joins");
         assert_eq!(joins.pod.to_string(), "shop/web/7");
         assert_eq!(joins.member.interfaces, ["eth0"]);
         for (part, field, value) in [
@@ -187,7 +203,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                build_pod_join_message(&pod(|it| it[part][field] = value)),
+                build_pod_join_message(&pod(|it| it[part][field] = value), false),
                 None,
                 "{field}"
             );

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crds::enrolment::{GroupReport, MemberReport};
-use crds::node_member::PodName;
+use crds::node_member::{PodName, StartFailure};
 use k8s_openapi::api::core::v1::Pod;
 use runtime::lock;
 use runtime::message::Message;
@@ -13,7 +13,7 @@ use runtime::message::Message;
 use super::EnrolmentError;
 use super::caller::AuthenticatedPod;
 use crate::k8s::events::EventPublisher;
-use crate::messages::{NOT_ENROLLED, NOT_REGISTERED};
+use crate::messages::{BUDGET_EXCEEDED, NOT_ENROLLED, NOT_REGISTERED};
 
 /// Time for which a problem must persist before it is reported. Brief failures at pod startup are
 /// normal.
@@ -53,6 +53,32 @@ impl PodEventPublisher {
         self.publish_rate_limited_event(events, caller, &NOT_ENROLLED, note);
     }
 
+    /// Publishes an Event with the error of a member that does not start. Its agent has already
+    /// waited for the problem to persist, and repeats it only twice a minute.
+    pub(super) fn report_start_failure(
+        &self,
+        events: &EventPublisher,
+        pod: Arc<Pod>,
+        failure: &StartFailure,
+    ) {
+        let note = format!("the member does not start: {}", failure.message);
+        if self.should_publish_event(&failure.pod, &note, Duration::ZERO, runtime::clock::now()) {
+            spawn_event(events, pod, &NOT_ENROLLED, note);
+        }
+    }
+
+    /// Publishes an Event on a pod whose NetworkPolicies exceed the budget.
+    pub(super) fn report_large_policies(
+        &self,
+        events: &EventPublisher,
+        caller: &AuthenticatedPod,
+        note: String,
+    ) {
+        if self.should_publish_event(&caller.key, &note, Duration::ZERO, runtime::clock::now()) {
+            spawn_event(events, Arc::clone(&caller.pod), &BUDGET_EXCEEDED, note);
+        }
+    }
+
     /// Publishes an Event if the member's report shows that it has no keys for a group.
     pub(super) fn report_missing_keys(
         &self,
@@ -82,18 +108,26 @@ impl PodEventPublisher {
         message: &'static Message,
         note: String,
     ) {
-        if !self.should_publish_event(&caller.key, &note, runtime::clock::now()) {
-            return;
+        if self.should_publish_event(
+            &caller.key,
+            &note,
+            MIN_PROBLEM_DURATION,
+            runtime::clock::now(),
+        ) {
+            spawn_event(events, Arc::clone(&caller.pod), message, note);
         }
-        let (events, pod): (EventPublisher, Arc<Pod>) = (events.clone(), Arc::clone(&caller.pod));
-        tokio::spawn(async move { events.log_and_publish(&*pod, message, "Enrol", &note).await });
     }
 
     /// Returns whether to publish an Event for a pod's problem, and if so records the time.
     ///
-    /// The problem must have lasted for `MIN_PROBLEM_DURATION` and must not have been reported
-    /// recently.
-    fn should_publish_event(&self, pod: &PodName, note: &str, now: Instant) -> bool {
+    /// The problem must have lasted for `min_duration` and must not have been reported recently.
+    fn should_publish_event(
+        &self,
+        pod: &PodName,
+        note: &str,
+        min_duration: Duration,
+        now: Instant,
+    ) -> bool {
         let mut problems = lock(&self.problems);
         if problems.len() >= MAX_TRACKED_PODS && !problems.contains_key(pod) {
             let oldest = problems
@@ -112,8 +146,7 @@ impl PodEventPublisher {
         if problem.note != note {
             *problem = new();
         }
-        let has_persisted =
-            now.saturating_duration_since(problem.first_seen) >= MIN_PROBLEM_DURATION;
+        let has_persisted = now.saturating_duration_since(problem.first_seen) >= min_duration;
         let is_due = problem
             .last_emitted
             .is_none_or(|at| now.saturating_duration_since(at) >= MIN_REPEAT_INTERVAL);
@@ -122,6 +155,11 @@ impl PodEventPublisher {
         }
         has_persisted && is_due
     }
+}
+
+fn spawn_event(events: &EventPublisher, pod: Arc<Pod>, message: &'static Message, note: String) {
+    let events = events.clone();
+    tokio::spawn(async move { events.log_and_publish(&*pod, message, "Enrol", &note).await });
 }
 
 /// Formats the Event note for a member that has no keys for `group`.
@@ -153,7 +191,12 @@ mod tests {
     fn emits_after_grace_period_and_at_most_once_per_minute() {
         let (pod_events, start) = (PodEventPublisher::default(), Instant::now());
         let emits = |name: &str, note: &str, after: u64| {
-            pod_events.should_publish_event(&pod(name), note, start + Duration::from_secs(after))
+            pod_events.should_publish_event(
+                &pod(name),
+                note,
+                MIN_PROBLEM_DURATION,
+                start + Duration::from_secs(after),
+            )
         };
         assert!(!emits("a", "no key server", 0));
         assert!(emits("a", "no key server", 4));
@@ -181,7 +224,12 @@ mod tests {
         let (pod_events, start) = (PodEventPublisher::default(), Instant::now());
         for number in 0..MAX_TRACKED_PODS + 10 {
             let at = start + Duration::from_millis(number as u64);
-            pod_events.should_publish_event(&pod(&number.to_string()), "waits", at);
+            pod_events.should_publish_event(
+                &pod(&number.to_string()),
+                "waits",
+                MIN_PROBLEM_DURATION,
+                at,
+            );
         }
         assert_eq!(
             pod_events

@@ -13,16 +13,18 @@ use std::sync::{Arc, Mutex};
 
 use futures::{Stream, StreamExt, TryStreamExt};
 use k8s_openapi::ClusterResourceScope;
+use kube::runtime::WatchStreamExt;
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::reflector::{ObjectRef, Store, store};
 use kube::runtime::watcher::{self, Event};
-use kube::runtime::{WatchStreamExt, watcher as watch_objects};
 use kube::{Api, Client, Resource};
+use operator_core::decode::Decoded;
 use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
 use crate::k8s::kube_requests::{NamespacedResource, StaticResource};
+use crate::messages::OBJECT_NOT_DECODED;
 use index::{Index, IndexFn};
 
 pub use index::IndexKey;
@@ -252,13 +254,13 @@ pub(crate) fn watch_indexed<K: NamespacedResource, F>(
 where
     F: FnMut(Event<K>) -> Option<Event<K>> + Send + 'static,
 {
-    spawn_reflectors(scopes, keys, tasks, |scope| {
+    spawn_reflectors(scopes, keys, tasks, |scope, store| {
         let api = match scope {
             Some(namespace) => Api::namespaced(client.clone(), namespace),
             None => Api::all(client.clone()),
         };
         let mut filter = build_filter(scope);
-        watch_objects(api, config.clone())
+        watch_objects(api, config.clone(), store)
             .try_filter_map(move |event| std::future::ready(Ok(filter(event))))
     })
 }
@@ -273,15 +275,40 @@ pub fn watch_cluster_scoped<K: StaticResource<Scope = ClusterResourceScope>>(
         &[None],
         |_| Vec::new(),
         tasks,
-        |_| watch_objects(Api::all(client.clone()), config.clone()),
+        |_, store| watch_objects(Api::all(client.clone()), config.clone(), store),
     )
+}
+
+/// Watches `api`. If an object cannot be decoded, its version in `store` stays valid.
+fn watch_objects<K: StaticResource>(
+    api: Api<Decoded<K>>,
+    config: watcher::Config,
+    store: Store<K>,
+) -> impl Stream<Item = watcher::Result<Event<K>>> + Send + 'static {
+    let unwrap = move |Decoded(object): Decoded<K>| {
+        object.map(Some).unwrap_or_else(|error| {
+            runtime::log_event!(&OBJECT_NOT_DECODED, %error);
+            let mut key = ObjectRef::new(error.metadata.name.as_ref()?);
+            key.namespace = error.metadata.namespace;
+            store.get(&key).map(Arc::unwrap_or_clone)
+        })
+    };
+    watcher::watcher(api, config).try_filter_map(move |event| {
+        std::future::ready(Ok(match event {
+            Event::Apply(object) => unwrap(object).map(Event::Apply),
+            Event::Delete(object) => unwrap(object).map(Event::Delete),
+            Event::InitApply(object) => unwrap(object).map(Event::InitApply),
+            Event::Init => Some(Event::Init),
+            Event::InitDone => Some(Event::InitDone),
+        }))
+    })
 }
 
 fn spawn_reflectors<K: StaticResource, S>(
     scopes: &[Option<String>],
     keys: IndexFn<K>,
     tasks: &mut JoinSet<()>,
-    stream: impl Fn(Option<&str>) -> S,
+    stream: impl Fn(Option<&str>, Store<K>) -> S,
 ) -> WatchStore<K>
 where
     S: Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
@@ -293,9 +320,9 @@ where
     let mut stores = BTreeMap::new();
     for scope in scopes {
         let (reader, writer) = store::<K>();
-        stores.insert(scope.clone(), reader);
+        stores.insert(scope.clone(), reader.clone());
         tasks.spawn(run_reflector(
-            stream(scope.as_deref()).default_backoff(),
+            stream(scope.as_deref(), reader).default_backoff(),
             writer,
             events.clone(),
             Arc::clone(&changes),
@@ -326,7 +353,7 @@ async fn run_reflector<K: StaticResource>(
     let mut stream = std::pin::pin!(stream);
     let reader = writer.as_reader();
     while let Some(event) = stream.next().await {
-        let mut event = match event {
+        let event = match event {
             Ok(event) => event,
             Err(error) => {
                 tracing::warn!(
@@ -345,11 +372,6 @@ async fn run_reflector<K: StaticResource>(
                 continue;
             }
         };
-        if let Event::Apply(object) | Event::InitApply(object) = &mut event {
-            // Drop `managedFields` to save memory. It is unused and often the largest part of an
-            // object.
-            object.meta_mut().managed_fields = None;
-        }
         let affected = || match &event {
             Event::Apply(object) | Event::Delete(object) => {
                 Vec::from_iter(reader.get(&ObjectRef::from_obj(object)))

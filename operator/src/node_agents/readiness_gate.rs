@@ -13,7 +13,7 @@ use operator_core::group_member::pods::{
 use operator_core::group_member::status::REASON_POD_CUT_OFF;
 use serde_json::json;
 
-use super::nodes_with_running_agent;
+use super::{is_inbound_only, nodes_with_running_agent};
 use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
 use crate::status::now;
@@ -91,7 +91,9 @@ async fn update_condition(
     let Some(node) = node_name_if_readiness_gated(pod) else {
         return Ok(());
     };
-    let (reason, message) = find_problem(context, pod, agents.contains(node)).unzip();
+    let (reason, message) = (find_problem(context, pod, agents.contains(node)))
+        .filter(|_| !is_inbound_only(context, pod))
+        .unzip();
     if readiness_gate_status(pod) == Some(reason.is_none()) {
         return Ok(());
     }

@@ -109,7 +109,7 @@ const STOCK_KERNEL: &str = "test(/^stock_kernel::/)";
 /// Unit tests of the CEL rules, which run again to show that a real API server agrees.
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
-const LONG_SCENARIOS: &str = "test(/^(disruption|emergency_exit|key_servers|node_failures|routers|start_order|uninstallation|used_permissions)::alone::/)";
+const LONG_SCENARIOS: &str = "test(/^(disruption|emergency_exit|gitops|key_servers|node_failures|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
 const OWN_CLUSTER: &str = "test(/^(production|upgrade)::/)";
 const ON_PRODUCTION: &str = "test(/^(injection|pod_life|production|quickstart|services)::/)";
 
@@ -152,7 +152,7 @@ pub(super) fn steps() -> Vec<Step> {
         (Test, Cluster, "validation rules on an API server", TestOn(Plain, cel_rules())),
         (Test, Cluster, "cluster tests", TestOn(Plain, cluster(format!("- {LONG_SCENARIOS} - {OWN_CLUSTER}")))),
 
-        (All, Cluster, "cluster failures, routers and uninstallation", TestOn(Plain, cluster(format!("& {LONG_SCENARIOS}")))),
+        (All, Cluster, "long cluster scenarios", TestOn(Plain, cluster(format!("& {LONG_SCENARIOS}")))),
         (All, Cluster, "validation rules like production", TestOn(Production, cel_rules())),
         (All, Cluster, "cluster tests like production", TestOn(Production, cluster(format!("& {ON_PRODUCTION}")))),
         (All, Unit, "instruction counts", run(instruction_counts())),

@@ -488,6 +488,17 @@ spec:
                 - Hostname
                 - DistinguishedName
                 type: string
+              ignorePluginPoliciesIn:
+                description: |-
+                  Namespaces that may begin to encrypt although a policy of the network plugin may select
+                  their pods. Such a policy no longer applies to encrypted traffic.
+                items:
+                  maxLength: 63
+                  minLength: 1
+                  type: string
+                maxItems: 1000
+                type: array
+                x-kubernetes-list-type: set
               keyServers:
                 description: |-
                   The group's own set of key servers. Exactly one of `keyServers`, `keyServersFrom` and
@@ -978,6 +989,31 @@ spec:
                 - Multicast
                 - HeadEndReplication
                 type: string
+              optOut:
+                description: >-
+                  Whether a namespace that has encrypted may make the others exchange plaintext
+                  with it again.
+                properties:
+                  except:
+                    description: Namespaces to which `Deny` does not apply.
+                    items:
+                      maxLength: 63
+                      minLength: 1
+                      type: string
+                    maxItems: 1000
+                    type: array
+                    x-kubernetes-list-type: set
+                  mode:
+                    default: Allow
+                    description: |-
+                      `Allow`: other namespaces follow a step back or a pod's opt-out, and send plaintext. `Deny`:
+                      they drop that traffic instead. `Deny` applies to the namespaces in
+                      `status.encryptedNamespaces`, and to all their pods that do not use the host network.
+                    enum:
+                    - Allow
+                    - Deny
+                    type: string
+                type: object
               registration:
                 default:
                   keyServerLifetimeSeconds: 86400
@@ -1539,8 +1575,8 @@ spec:
                 description: |-
                   Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
                   SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
-                  MembersAhead, PodsLeftBehind, SecurityReduced. Present only if `spec.migration` is set:
-                  Migrated.
+                  MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped. Present only
+                  if `spec.migration` is set: Migrated.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1585,6 +1621,16 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              encryptedNamespaces:
+                description: |-
+                  The other namespaces that have completed a migration to encryption. `spec.optOut` applies to
+                  them.
+                items:
+                  maxLength: 63
+                  type: string
+                maxItems: 5000
+                type: array
+                x-kubernetes-list-type: atomic
               evicted:
                 description: |-
                   Backup of the list of evicted members, which are banned from registering again. The operator
@@ -1805,6 +1851,43 @@ spec:
                     - Bidirectional
                     - Strict
                     type: string
+                  heldBack:
+                    description: |-
+                      Other namespaces with which a GroupMember's traffic stays at an earlier step, because the
+                      next one would drop packets. The migration is not complete while there are any.
+                    items:
+                      description: |-
+                        The progress of the traffic with one other namespace. It advances by itself once the cause is
+                        gone.
+                      properties:
+                        cause:
+                          description: What prevents the next step. Absent once nothing does.
+                          maxLength: 2048
+                          type: string
+                        namespace:
+                          description: Name of the other namespace.
+                          maxLength: 63
+                          type: string
+                        sinceTime:
+                          description: Time at which the step began, or the cause appeared or disappeared.
+                          format: date-time
+                          type: string
+                        step:
+                          description: The step that applies between the two namespaces.
+                          enum:
+                          - InboundOnly
+                          - InboundOptional
+                          - Bidirectional
+                          - Strict
+                          type: string
+                      required:
+                      - namespace
+                      - sinceTime
+                      - step
+                      type: object
+                    maxItems: 100
+                    type: array
+                    x-kubernetes-list-type: atomic
                   lastHandledRetry:
                     description: |-
                       Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration was
@@ -1827,6 +1910,16 @@ spec:
                     - Bidirectional
                     - Strict
                     type: string
+                  unstablePods:
+                    description: |-
+                      Pods that were not reliably ready before they began to encrypt. Their readiness cannot fail
+                      the migration.
+                    items:
+                      maxLength: 253
+                      type: string
+                    maxItems: 200
+                    type: array
+                    x-kubernetes-list-type: atomic
                   waitingFor:
                     description: Description of what must happen before the next migration step.
                     maxLength: 8192

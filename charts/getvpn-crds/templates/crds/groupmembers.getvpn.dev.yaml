@@ -778,6 +778,11 @@ spec:
                     maxProperties: 16
                     type: object
                 type: object
+              rehearsal:
+                description: |-
+                  If true, a migration that has not begun to encrypt stays at `InboundOnly`, and the
+                  `Migrated` condition reports what encryption would break.
+                type: boolean
               sidecar:
                 default:
                   logLevel: Info
@@ -873,8 +878,8 @@ spec:
                 description: |-
                   Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
                   VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
-                  TrafficInClear, NoMatchingPods, Gateway. Present only if the group sets `spec.migration`:
-                  Migrated, Paused.
+                  TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped.
+                  Present only if the group sets `spec.migration`: Migrated, Paused.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1040,6 +1045,43 @@ spec:
                     - Bidirectional
                     - Strict
                     type: string
+                  heldBack:
+                    description: |-
+                      Other namespaces with which a GroupMember's traffic stays at an earlier step, because the
+                      next one would drop packets. The migration is not complete while there are any.
+                    items:
+                      description: |-
+                        The progress of the traffic with one other namespace. It advances by itself once the cause is
+                        gone.
+                      properties:
+                        cause:
+                          description: What prevents the next step. Absent once nothing does.
+                          maxLength: 2048
+                          type: string
+                        namespace:
+                          description: Name of the other namespace.
+                          maxLength: 63
+                          type: string
+                        sinceTime:
+                          description: Time at which the step began, or the cause appeared or disappeared.
+                          format: date-time
+                          type: string
+                        step:
+                          description: The step that applies between the two namespaces.
+                          enum:
+                          - InboundOnly
+                          - InboundOptional
+                          - Bidirectional
+                          - Strict
+                          type: string
+                      required:
+                      - namespace
+                      - sinceTime
+                      - step
+                      type: object
+                    maxItems: 100
+                    type: array
+                    x-kubernetes-list-type: atomic
                   lastHandledRetry:
                     description: |-
                       Hash of the `getvpn.dev/retry-requested-at` annotation, recorded when the migration was
@@ -1062,6 +1104,16 @@ spec:
                     - Bidirectional
                     - Strict
                     type: string
+                  unstablePods:
+                    description: |-
+                      Pods that were not reliably ready before they began to encrypt. Their readiness cannot fail
+                      the migration.
+                    items:
+                      maxLength: 253
+                      type: string
+                    maxItems: 200
+                    type: array
+                    x-kubernetes-list-type: atomic
                   waitingFor:
                     description: Description of what must happen before the next migration step.
                     maxLength: 8192

@@ -46,6 +46,32 @@ pub struct AllowedNamespaces {
     pub placement: MemberPlacement,
 }
 
+/// Whether a namespace can turn off the encryption of its traffic with other namespaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct OptOut {
+    /// `Allow`: other namespaces follow a step back or a pod's opt-out, and send plaintext. `Deny`:
+    /// they drop that traffic instead. `Deny` applies to the namespaces in
+    /// `status.encryptedNamespaces`, and to all their pods that do not use the host network.
+    #[serde(default)]
+    pub mode: OptOutMode,
+    /// Namespaces to which `Deny` does not apply.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 1000), inner(length(min = 1, max = 63)))]
+    #[x_kube(merge_strategy = ListMerge::Set)]
+    pub except: Vec<String>,
+}
+
+/// How other namespaces treat a namespace that stops encrypting.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum OptOutMode {
+    /// They exchange plaintext with it.
+    #[default]
+    Allow,
+    /// They drop the traffic.
+    Deny,
+}
+
 /// Method for selecting a group's allowed namespaces, as in Gateway API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum NamespacesFrom {

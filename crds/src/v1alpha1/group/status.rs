@@ -23,8 +23,8 @@ pub struct GetVpnGroupStatus {
     pub observed_generation: i64,
     /// Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
     /// SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
-    /// MembersAhead, PodsLeftBehind, SecurityReduced. Present only if `spec.migration` is set:
-    /// Migrated.
+    /// MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped. Present only
+    /// if `spec.migration` is set: Migrated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
@@ -63,6 +63,12 @@ pub struct GetVpnGroupStatus {
     #[schemars(length(max = 1000), inner(length(max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub namespaces: Option<Vec<String>>,
+    /// The other namespaces that have completed a migration to encryption. `spec.optOut` applies to
+    /// them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 5000), inner(length(max = 63)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub encrypted_namespaces: Vec<String>,
     /// The GroupMembers through which running pods joined the group. Traffic to these pods stays
     /// encrypted if their GroupMember is deleted or their namespace is no longer allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]

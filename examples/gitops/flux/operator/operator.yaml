@@ -4,7 +4,8 @@ kind: Namespace
 metadata:
   name: getvpn-system
   labels:
-    pod-security.kubernetes.io/enforce: restricted
+    # The node agents are privileged.
+    pod-security.kubernetes.io/enforce: privileged
 ---
 apiVersion: helm.toolkit.fluxcd.io/v2
 kind: HelmRelease
@@ -30,3 +31,5 @@ spec:
       imageRegistry: registry.example.com
     operator:
       replicas: 2
+    nodeAgent:
+      enabled: true

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{FORMER_MEMBER_TIMEOUT, FeedState, MigrationStep, Response};
+use crds::feed::{FORMER_MEMBER_TIMEOUT, FeedState, MigrationStep, Response, SubscriptionSettings};
 
 use super::SharedMap;
 
@@ -59,6 +59,8 @@ pub enum Peer {
 #[derive(Debug, Default)]
 pub struct GroupReplica {
     items: Option<FeedState>,
+    /// This pod's namespace.
+    namespace: String,
     /// The addresses that this pod saw leave the roster, with their expiry times.
     departed: BTreeMap<IpAddr, (Peer, Instant)>,
     next_expiry: Option<Instant>,
@@ -107,13 +109,14 @@ impl ReplicaChanges {
 }
 
 impl GroupReplica {
-    /// Creates an empty copy of the group state. `addresses` are this pod's IP addresses.
+    /// Creates an empty copy of the group state.
     ///
     /// `step` is the pod's initial migration step, which determines whether the pod sends and
     /// accepts plaintext. It applies until the operator assigns a step.
-    pub fn new(addresses: &[IpAddr], step: MigrationStep) -> Self {
+    pub fn new(settings: &SubscriptionSettings, step: MigrationStep) -> Self {
         Self {
-            own: addresses.iter().map(|it| (*it, step)).collect(),
+            namespace: settings.namespace.clone(),
+            own: settings.addresses.iter().map(|it| (*it, step)).collect(),
             ..Self::default()
         }
     }
@@ -139,6 +142,7 @@ impl GroupReplica {
                 for address in &old.members {
                     self.record_departure(*address, old.steps.get(address).copied(), now);
                 }
+                self.record_releases(&old.must_encrypt, now);
                 changes.vacated = self.forget_reused(Vec::from_iter(self.departed.keys().copied()));
                 Some(changes)
             }
@@ -147,8 +151,9 @@ impl GroupReplica {
                 for address in &update.remove.members {
                     self.record_departure(*address, update.remove.steps.get(address).copied(), now);
                 }
+                self.record_releases(&update.remove.must_encrypt, now);
                 let mut changes = ReplicaChanges::default();
-                for items in [update.remove, update.add] {
+                for mut items in [update.remove, update.add] {
                     changes.addresses |= !(items.nodes.is_empty()
                         && items.service_networks.is_empty()
                         && items.passed.is_empty());
@@ -159,7 +164,10 @@ impl GroupReplica {
                         items.nodes,
                     ];
                     changes.peers.extend(peers.into_iter().flatten());
+                    let held_back = items.held_back.remove(&self.namespace).unwrap_or_default();
+                    changes.peers.extend(held_back.into_keys());
                     changes.peers.extend(items.steps.into_keys());
+                    changes.peers.extend(items.must_encrypt.into_keys());
                     changes.frontends |= items.ports.values().any(|it| !it.frontends.is_empty());
                     changes.ports.extend(items.ports.into_keys());
                 }
@@ -207,6 +215,18 @@ impl GroupReplica {
         self.next_expiry = self.next_expiry.into_iter().chain([until]).min();
     }
 
+    /// Lets flows continue unencrypted with the outsiders in `listed` that no longer must encrypt.
+    fn record_releases(&mut self, listed: &BTreeMap<IpAddr, String>, now: Instant) {
+        for (address, namespace) in listed {
+            if *namespace != self.namespace {
+                let is_former = |it: &FeedState| it.former_members.contains(address);
+                let is_blocked = self.items.as_ref().is_some_and(is_former);
+                let step = (!is_blocked).then_some(MigrationStep::InboundOnly);
+                self.record_departure(*address, step, now);
+            }
+        }
+    }
+
     /// Forgets the departure of those `addresses` that have a new owner, and returns those whose
     /// owner is an outsider.
     fn forget_reused(&mut self, addresses: impl IntoIterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
@@ -231,15 +251,22 @@ impl GroupReplica {
     /// Returns what `address` is to this group, or `None` for an outsider.
     pub fn peer(&self, address: IpAddr) -> Option<Peer> {
         let items = self.items.as_ref()?;
-        if items.members.contains(&address) {
-            Some(Peer::Member(
-                items.steps.get(&address).copied().unwrap_or_default(),
-            ))
+        let owner = items.must_encrypt.get(&address);
+        if owner.is_some_and(|it| *it != self.namespace) {
+            Some(Peer::Member(MigrationStep::Bidirectional))
+        } else if items.members.contains(&address) {
+            let held_back = self.held_back().and_then(|it| it.get(&address));
+            let steps = items.steps.get(&address).into_iter().chain(held_back);
+            Some(Peer::Member(steps.min().copied().unwrap_or_default()))
         } else if items.former_members.contains(&address) && !self.has_outside_owner(address) {
             Some(Peer::Former)
         } else {
             self.departed.get(&address).map(|(peer, _)| *peer)
         }
+    }
+
+    fn held_back(&self) -> Option<&BTreeMap<IpAddr, MigrationStep>> {
+        self.items.as_ref()?.held_back.get(&self.namespace)
     }
 
     /// Updates `peers`, which combines all `replicas`, after `changes` to one of them.
@@ -257,6 +284,7 @@ impl GroupReplica {
                     .iter()
                     .flat_map(|it| [&it.members, &it.former_members]);
                 addresses.extend(listed.flatten().chain(replica.departed.keys()));
+                addresses.extend(replica.items.iter().flat_map(|it| it.must_encrypt.keys()));
             }
         }
         for address in addresses {
@@ -274,13 +302,11 @@ impl GroupReplica {
 
     /// Returns the [`MigrationStep`] of the member at `address`, which determines whether that
     /// member sends and accepts plaintext. `address` may be one of this pod's own.
-    fn migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
-        let listed = self.items.as_ref().and_then(|it| it.steps.get(&address));
-        let known = listed.or(self.own.get(&address)).copied();
-        known.or_else(|| {
-            self.contains_member(address)
-                .then_some(MigrationStep::Bidirectional)
-        })
+    pub fn migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
+        match self.peer(address) {
+            Some(Peer::Member(step)) => Some(step),
+            _ => self.own.get(&address).copied(),
+        }
     }
 
     /// Returns the members that still accept plaintext from other members, each with its
@@ -291,7 +317,8 @@ impl GroupReplica {
     pub fn migrating_members(replicas: &[&Self]) -> BTreeMap<IpAddr, MigrationStep> {
         let addresses = replicas.iter().flat_map(|replica| {
             let listed = replica.items.iter().flat_map(|it| it.steps.keys());
-            listed.chain(replica.own.keys()).copied()
+            let held_back = replica.held_back().into_iter().flat_map(BTreeMap::keys);
+            listed.chain(held_back).chain(replica.own.keys()).copied()
         });
         let highest = |address| {
             Some((
@@ -376,141 +403,4 @@ impl GroupReplica {
 }
 
 #[cfg(test)]
-mod tests {
-    use MigrationStep::{InboundOnly, InboundOptional};
-
-    use super::*;
-
-    const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 1));
-
-    fn apply_snapshot(replica: &mut GroupReplica, members: &[IpAddr], step: Option<MigrationStep>) {
-        let items = FeedState {
-            members: members.iter().copied().collect(),
-            steps: step.map(|it| (OWN, it)).into_iter().collect(),
-            ..FeedState::default()
-        };
-        replica.handle_response(Response::Snapshot(items), Instant::now());
-    }
-
-    #[test]
-    fn a_pod_keeps_its_step_while_the_roster_does_not_list_it() {
-        let mut replica = GroupReplica::new(&[OWN], InboundOnly);
-        apply_snapshot(&mut replica, &[], None);
-        assert_eq!(
-            GroupReplica::migrating_members(&[&replica]),
-            [(OWN, InboundOnly)].into()
-        );
-        for step in [Some(InboundOptional), None, Some(InboundOnly)] {
-            apply_snapshot(&mut replica, &[OWN], step);
-            apply_snapshot(&mut replica, &[], None);
-            assert_eq!(
-                GroupReplica::migrating_members(&[&replica]).remove(&OWN),
-                step
-            );
-        }
-    }
-
-    const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 2));
-
-    /// Returns replicas that went through `states`, one by snapshots and one by updates.
-    fn follow(states: &[&FeedState], now: Instant) -> [(GroupReplica, ReplicaChanges); 2] {
-        [true, false].map(|uses_snapshots| {
-            let (mut replica, mut changes) = (GroupReplica::default(), None);
-            for &state in states {
-                let response = match replica.group_state().filter(|_| !uses_snapshots) {
-                    Some(old) => Response::Update(crds::feed::Update::diff(old, state)),
-                    None => Response::Snapshot(state.clone()),
-                };
-                changes = replica.handle_response(response, now);
-            }
-            (replica, changes.expect("changes"))
-        })
-    }
-
-    fn listing(list: fn(&mut FeedState) -> &mut BTreeSet<IpAddr>) -> FeedState {
-        let mut state = FeedState::default();
-        list(&mut state).insert(PEER);
-        state
-    }
-
-    #[test]
-    fn an_address_stays_blocked_until_it_is_released_or_has_a_new_owner() {
-        let (member, none) = (&listing(|it| &mut it.members), &FeedState::default());
-        let former = &listing(|it| &mut it.former_members);
-        let (pod, node) = (
-            &listing(|it| &mut it.reassigned),
-            &listing(|it| &mut it.nodes),
-        );
-        let at = |step| FeedState {
-            steps: [(PEER, step)].into(),
-            ..member.clone()
-        };
-        for (states, expected, is_vacated) in [
-            (&[member, none][..], Some(Peer::Former), false),
-            (&[&at(InboundOptional), none], Some(Peer::Former), false),
-            (
-                &[member, &at(InboundOnly), pod],
-                Some(Peer::Released),
-                false,
-            ),
-            (&[former], Some(Peer::Former), false),
-            (&[former, none], None, false),
-            (&[member, former, none], Some(Peer::Former), false),
-            (&[member, former, pod], None, true),
-            (&[member, pod], None, true),
-            (&[member, none, node], None, true),
-            (&[member, pod, none], None, false),
-        ] {
-            for (replica, changes) in follow(states, Instant::now()) {
-                assert_eq!(replica.peer(PEER), expected, "{states:?}");
-                assert_eq!(changes.vacated.contains(&PEER), is_vacated, "{states:?}");
-            }
-        }
-    }
-
-    #[test]
-    fn the_block_ends_after_the_timeout() {
-        let (member, now) = (listing(|it| &mut it.members), Instant::now());
-        for (mut replica, _) in follow(&[&member, &FeedState::default()], now) {
-            replica.remove_expired_members(now + FORMER_MEMBER_TIMEOUT / 2);
-            assert_eq!(replica.peer(PEER), Some(Peer::Former));
-            let due = replica.next_member_expiry().expect("a deadline");
-            assert_eq!(replica.remove_expired_members(due).vacated, [PEER].into());
-            assert_eq!(
-                (replica.peer(PEER), replica.next_member_expiry()),
-                (None, None)
-            );
-        }
-    }
-
-    #[test]
-    fn the_block_lasts_while_the_feed_is_stale() {
-        let (now, empty) = (Instant::now(), FeedState::default());
-        let later = now + 2 * FORMER_MEMBER_TIMEOUT;
-        for (mut replica, _) in follow(&[&listing(|it| &mut it.members), &empty], now) {
-            replica.handle_response(Response::Update(crds::feed::Update::stale()), now);
-            replica.remove_expired_members(later);
-            assert_eq!(replica.peer(PEER), Some(Peer::Former));
-            assert_eq!(replica.next_member_expiry(), None);
-
-            replica.handle_response(Response::Snapshot(empty.clone()), later);
-            replica.remove_expired_members(later);
-            assert_eq!(replica.peer(PEER), None);
-        }
-    }
-
-    #[test]
-    fn the_migration_of_one_group_does_not_lower_the_step_in_another() {
-        let (mut migrating, mut complete) = (GroupReplica::default(), GroupReplica::default());
-        apply_snapshot(&mut migrating, &[OWN], Some(InboundOnly));
-        assert_eq!(
-            GroupReplica::migrating_members(&[&migrating, &complete]).len(),
-            1
-        );
-        apply_snapshot(&mut complete, &[OWN], None);
-        assert_eq!(
-            GroupReplica::migrating_members(&[&migrating, &complete]).len(),
-            0
-        );
-    }
-}
+mod tests;

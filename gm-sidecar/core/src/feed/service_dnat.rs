@@ -123,10 +123,12 @@ impl DnatTable {
             }
             self.foreign_addresses = foreign.keys().filter_map(|it| it.address).collect();
             for (target, value) in foreign {
-                let has_node_port = desired.contains_key(&ServiceFrontend {
+                let node_port = ServiceFrontend {
                     address: None,
                     ..target
-                });
+                };
+                let has_node_port =
+                    target.port == Frontend::ALL_PORTS || desired.contains_key(&node_port);
                 if !target
                     .address
                     .is_some_and(|it| self.is_reserved(it, has_node_port, sources, settings))

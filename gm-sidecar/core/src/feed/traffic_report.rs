@@ -7,10 +7,18 @@ use std::net::IpAddr;
 use crds::feed::{
     ExposureReason, Flow, FlowDirection, MigrationProblem, MigrationStep, TrafficReport,
 };
+use crds::member_config::network_policies::NetworkPolicies;
 
 /// Maximum idle time, in seconds, for a plaintext flow to count as active. An active plaintext flow
 /// is reported as a problem if its two members should already be encrypting.
 const UNENCRYPTED_REPORT_WINDOW_SECS: u32 = 2;
+
+/// Maximum idle time, in seconds, of a flow that a NetworkPolicy would drop and that is reported.
+const DENIED_FLOW_WINDOW_SECS: u32 = 300;
+
+/// Number of outer source ports that a member sends from. A filter may pass only some of them, so
+/// probes test each.
+pub const SOURCE_PORTS: u8 = 4;
 
 /// A per-peer count of unanswered connectivity probes. The pod reports these counts to the
 /// operator.
@@ -24,21 +32,23 @@ pub struct ProbeTracker {
 #[derive(Debug, Default)]
 struct PeerProbeState {
     has_responded: bool,
-    /// Number of consecutive connectivity probes that this peer has not answered, including the
-    /// probe in flight.
+    /// Index of the outer source port to test next.
+    port: u8,
+    /// Number of rounds, including the current one, since the peer last responded on all ports.
     outstanding: u32,
 }
 
 impl ProbeTracker {
-    /// Records that a connectivity probe is being sent to each of `peers`. A probe counts as
-    /// unanswered until the peer responds.
-    pub fn start_probe_round(&mut self, peers: &BTreeSet<IpAddr>) {
+    /// Starts a round, and returns the probes to send as `(peer, port index)`.
+    pub fn start_probe_round(&mut self, peers: &BTreeSet<IpAddr>) -> Vec<(IpAddr, u8)> {
         self.peers.retain(|address, _| peers.contains(address));
-        for address in peers {
+        self.rounds = self.rounds.saturating_add(1);
+        let start = |address: &IpAddr| {
             let peer = self.peers.entry(*address).or_default();
             peer.outstanding = peer.outstanding.saturating_add(1);
-        }
-        self.rounds = self.rounds.saturating_add(1);
+            (*address, peer.port)
+        };
+        peers.iter().map(start).collect()
     }
 
     /// Records the pod's [`MigrationStep`], its current stage in the rollout of encryption. Probe
@@ -49,10 +59,19 @@ impl ProbeTracker {
         }
     }
 
-    pub fn handle_probe_response(&mut self, address: IpAddr) {
-        if let Some(peer) = self.peers.get_mut(&address) {
+    /// Records a response from the port with index `port`. Returns the next port to test in this
+    /// round, if any.
+    pub fn handle_probe_response(&mut self, address: IpAddr, port: Option<u8>) -> Option<u8> {
+        let peer = self.peers.get_mut(&address)?;
+        // Earlier releases do not name the port.
+        if port.is_some_and(|it| it != peer.port) {
+            return None;
+        }
+        peer.port = (peer.port + 1) % SOURCE_PORTS;
+        if peer.port == 0 {
             (peer.has_responded, peer.outstanding) = (true, 0);
         }
+        Some(peer.port).filter(|it| *it != 0)
     }
 
     /// Adds the probe results to `report`.
@@ -69,7 +88,7 @@ impl ProbeTracker {
     }
 }
 
-/// Adds the flows that are still unencrypted to `report`.
+/// Adds the flows that are still unencrypted to `report`, and those that `policies` would drop.
 ///
 /// `recorded` holds the plaintext flows that the kernel saw, each with its idle time in seconds.
 ///
@@ -78,6 +97,7 @@ impl ProbeTracker {
 pub fn report_unencrypted_flows(
     report: &mut TrafficReport,
     mut recorded: Vec<(Flow, u32)>,
+    policies: &NetworkPolicies,
     step_for_peer: impl Fn(IpAddr) -> Option<MigrationStep>,
 ) {
     // The kernel records each plaintext flow together with the reason it was not encrypted. A flow
@@ -107,6 +127,16 @@ pub fn report_unencrypted_flows(
         },
     );
     recorded.sort_by_key(|(flow, idle)| (flow.reason, flow.direction, *idle));
+    report.has_network_policies = *policies != NetworkPolicies::default();
+    let denied = recorded.iter().filter(|(flow, idle)| {
+        flow.reason == ExposureReason::Migrating
+            && *idle < DENIED_FLOW_WINDOW_SECS
+            && flow.port != crds::pod::PROBE_PORT
+            && !policies.allows(flow.direction, flow.peer, flow.protocol, flow.port)
+    });
+    let denied = denied.map(|(flow, _)| *flow);
+    report.denied_flows = denied.take(TrafficReport::MAX_SAMPLES).collect();
+    report.denied_flows.sort_unstable();
     let omitted = recorded.len().saturating_sub(TrafficReport::MAX_LIST_LEN);
     report.omitted_flows = u32::try_from(omitted).unwrap_or(u32::MAX);
     recorded.truncate(TrafficReport::MAX_LIST_LEN);
@@ -152,8 +182,52 @@ mod tests {
                 expected.map(|it| (PEER, MigrationProblem::Unanswered(it)))
             );
             if answers {
-                probes.handle_probe_response(PEER);
+                for port in 0..SOURCE_PORTS {
+                    probes.handle_probe_response(PEER, Some(port));
+                }
             }
+        }
+    }
+
+    #[test]
+    fn a_peer_must_respond_on_every_source_port() {
+        for blocked in 0..=SOURCE_PORTS {
+            let (mut probes, mut report) = (ProbeTracker::default(), TrafficReport::default());
+            for _ in 0..9 {
+                let mut next = Some(probes.start_probe_round(&[PEER].into())[0].1);
+                while let Some(port) = next.filter(|it| *it != blocked) {
+                    next = probes.handle_probe_response(PEER, Some(port));
+                }
+            }
+            probes.add_to_report(&mut report);
+            let expected = (blocked < SOURCE_PORTS).then_some(MigrationProblem::Unanswered(8));
+            assert_eq!(report.problems.pop().map(|(_, it)| it), expected);
+        }
+    }
+
+    #[test]
+    fn recent_plaintext_flows_with_members_are_checked_against_the_policies() {
+        let policies = NetworkPolicies {
+            ingress: None,
+            egress: Some(Vec::new()),
+        };
+        let inbound = Flow {
+            direction: FlowDirection::Inbound,
+            ..flow(Migrating, 80)
+        };
+        for (flow, idle, step, is_denied) in [
+            (flow(Migrating, 80), 9, Some(InboundOnly), true),
+            (flow(Migrating, 80), 900, Some(InboundOnly), false),
+            (flow(Migrating, 80), 9, None, false),
+            (flow(Exception, 80), 9, Some(InboundOnly), false),
+            (inbound, 9, Some(InboundOnly), false),
+        ] {
+            let mut report = TrafficReport::default();
+            report_unencrypted_flows(&mut report, vec![(flow, idle)], &policies, |_| step);
+            assert_eq!(
+                report.denied_flows,
+                Vec::from_iter(is_denied.then_some(flow))
+            );
         }
     }
 
@@ -171,7 +245,12 @@ mod tests {
             let flows = recorded
                 .iter()
                 .map(|(reason, idle)| (flow(*reason, 80), *idle));
-            report_unencrypted_flows(&mut report, flows.collect(), |_| step);
+            report_unencrypted_flows(
+                &mut report,
+                flows.collect(),
+                &NetworkPolicies::default(),
+                |_| step,
+            );
             let reasons: Vec<_> = report.flows.iter().map(|(it, _)| it.reason).collect();
             assert_eq!(
                 (&reasons[..], report.problems.len()),
@@ -188,6 +267,7 @@ mod tests {
         report_unencrypted_flows(
             &mut report,
             flows.chain([(flow(Outsider, 80), 3000)]).collect(),
+            &NetworkPolicies::default(),
             |_| None,
         );
         assert_eq!(
@@ -199,6 +279,8 @@ mod tests {
             service: (PEER, u16::MAX).into(),
         };
         report.problems = vec![(PEER, problem); TrafficReport::MAX_LIST_LEN];
+        report.denied_flows = vec![flow(Migrating, u16::MAX); TrafficReport::MAX_SAMPLES];
+        report.plaintext_senders = vec![PEER; TrafficReport::MAX_SAMPLES];
         assert!((encode(&Request::Report(report)).len() as u64) < MAX_REQUEST_BYTES);
     }
 }

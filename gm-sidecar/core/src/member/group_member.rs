@@ -39,8 +39,8 @@ pub struct GroupMember {
     /// Whether the operator sends this member the addresses of all members (the roster). Without
     /// them, the member ignores access list rules that select traffic between members.
     has_roster: bool,
-    /// Deadline until which the member fails open, regardless of `failure_mode`.
-    open_until: Option<Instant>,
+    /// Whether the member fails open, regardless of `failure_mode`.
+    is_forced_open: bool,
 }
 
 /// The IDs of the groups affected by a reconfiguration.
@@ -74,7 +74,7 @@ impl GroupMember {
             changed: false,
             skew: SkewDetector::default(),
             has_roster: false,
-            open_until: None,
+            is_forced_open: false,
         }
     }
 
@@ -84,15 +84,17 @@ impl GroupMember {
         Self { has_roster, ..self }
     }
 
-    /// Sets a deadline before which an unregistered member allows plaintext (fail-open). This
-    /// avoids an outage on a host that was already sending plaintext.
-    pub fn with_fail_open_deadline(self, open_until: Option<Instant>) -> Self {
-        Self { open_until, ..self }
+    /// Sets whether an unregistered member allows plaintext, whatever its failure mode. This avoids
+    /// an outage on a host that was already sending plaintext.
+    pub fn set_forced_open(&mut self, is_open: bool) {
+        self.changed |= std::mem::replace(&mut self.is_forced_open, is_open) != is_open;
     }
 
     fn current_failure_mode(&self) -> FailureMode {
-        self.open_until
-            .map_or(self.failure_mode, |_| FailureMode::FailOpen)
+        match self.is_forced_open {
+            true => FailureMode::FailOpen,
+            false => self.failure_mode,
+        }
     }
 
     fn is_selector_enabled(&self, selector: &Selector) -> bool {
@@ -166,7 +168,6 @@ impl GroupMember {
 
     /// Runs the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.changed |= self.open_until.take_if(|until| *until <= now).is_some();
         for membership in &mut self.memberships {
             membership.handle_timeout(now, entropy);
         }
@@ -177,7 +178,6 @@ impl GroupMember {
         self.memberships
             .iter()
             .filter_map(Membership::poll_timeout)
-            .chain(self.open_until.map(|until| (until, "fail closed")))
             .min_by_key(|(at, _)| *at)
     }
 
@@ -376,7 +376,16 @@ impl GroupMember {
         let open =
             all().filter(|membership| !membership.is_failing_closed(self.current_failure_mode()));
         let received = all().flat_map(|membership| &membership.list.inbound_only);
-        let entries = local.chain(open.flat_map(Membership::kernel_policy_entries));
+        let groups = Vec::from_iter(open.flat_map(Membership::kernel_policy_entries));
+        let mut probes = Vec::new();
+        if local.clone().any(|it| it.selector.matches_probe_ports()) {
+            probes.extend(
+                groups
+                    .iter()
+                    .filter_map(KernelPolicyEntry::narrow_to_probes),
+            );
+        }
+        let entries = probes.into_iter().chain(local).chain(groups);
         TrafficPlan {
             closed: self.is_failing_closed(),
             exposed: self.is_failing_open(),

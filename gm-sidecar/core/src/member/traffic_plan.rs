@@ -3,7 +3,9 @@
 //! Firewall rules and routes are both derived from one [`TrafficPlan`], so they always agree about
 //! a flow. The plan contains no keys or cipher settings.
 
-use crate::spd::Selector;
+use crds::pod::HELLO_PORT;
+
+use crate::spd::{PROBE_PROTOCOL, Selector};
 
 /// The action of an entry in the merged access list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +40,21 @@ pub struct KernelPolicyEntry {
     pub origin: RuleOrigin,
     pub treatment: FlowAction,
     pub selector: Selector,
+}
+
+impl KernelPolicyEntry {
+    /// Returns the part of this entry that encrypts the probes between members. It goes before the
+    /// local bypass entries, so that no member can make its peers' probes fail.
+    pub(super) fn narrow_to_probes(&self) -> Option<Self> {
+        let protects = self.treatment != FlowAction::Plaintext;
+        let selector = Selector {
+            protocol: Some(PROBE_PROTOCOL),
+            destination_ports: HELLO_PORT..=HELLO_PORT,
+            ..self.selector.clone()
+        };
+        (protects && self.selector.is_between_members() && self.selector.matches_probe_ports())
+            .then_some(Self { selector, ..*self })
+    }
 }
 
 /// The merged policy of all groups of one member.

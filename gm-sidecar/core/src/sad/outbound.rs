@@ -25,7 +25,7 @@ use crate::ip::membership_report::is_membership_report;
 use crate::ip::segmentation::{Segments, complete_checksum};
 use crate::ip::virtio::{self, GsoType, VirtioHeader};
 use crate::ip::{mss, protocol};
-use crate::spd::{FlowCache, Verdict};
+use crate::spd::{FlowCache, Verdict, is_member_probe};
 
 /// Maximum length of an IP packet in bytes.
 const MAX_PACKET_LEN: usize = 65_535;
@@ -288,6 +288,11 @@ impl Outbound {
             flow.ports = (0, 0);
         }
         let hash = flow.hash();
+        // The sender of a probe chooses its outer source port with the hop limit.
+        let port_choice = match is_member_probe(&flow) {
+            true => header.hop_limit.into(),
+            false => (hash >> 32) as u32,
+        };
         let link = installed.link_mtu();
         let path = self.stats.paths.get(flow.destination, now);
         let outer_mtu = path.map_or(link, |path| path.min(link));
@@ -317,7 +322,7 @@ impl Outbound {
                 group_id: installed.group_id(group),
                 traffic_class: header.traffic_class,
                 hop_limit: header.hop_limit,
-                source_port_index: (hash >> 32) as u32 % self.source_ports,
+                source_port_index: port_choice % self.source_ports,
                 dont_fragment: header.dont_fragment || is_probe,
                 fragment_outer: false,
             },

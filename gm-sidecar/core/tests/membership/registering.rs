@@ -61,17 +61,14 @@ fn a_member_that_fails_open_is_exposed_until_a_key_server_admits_it() {
 }
 
 #[test]
-fn a_member_that_starts_open_closes_at_its_deadline_if_it_has_no_keys() {
+fn a_member_without_keys_fails_closed_once_it_is_no_longer_forced_open() {
     let mut world = World::new(1);
-    world.exact_timers = true;
-    world.member = world
-        .member
-        .with_fail_open_deadline(Some(world.now + seconds(5)));
+    world.member.set_forced_open(true);
     world.set_servers_up(false);
-    world.run_for(Duration::from_millis(4_900));
+    world.run_for(seconds(60));
     assert!(world.member.is_failing_open() && !world.member.is_failing_closed());
-    world.run_for(Duration::from_millis(200));
-    assert!(world.member.is_failing_closed());
+    world.member.set_forced_open(false);
+    assert!(world.member.take_changed_flag() && world.member.is_failing_closed());
 }
 
 // GET VPN row 30

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use crds::feed::{
-    Endpoint, FeedState, Frontend, MigrationStep, PortMapping, Response, SubscriptionSettings,
-    Update,
+    Endpoint, FeedState, Frontend, PortMapping, Response, SubscriptionSettings, Update,
 };
 use crds::services::{EndpointState, ServiceProtocol};
 use gm_core::feed::{DnatTable, GroupReplica, ReplicaChanges};
@@ -175,7 +174,7 @@ fn incremental_update_gives_the_same_table_as_a_full_resync() {
         }
     };
     let table_after = |responses: Vec<Response>| {
-        let mut replica = GroupReplica::new(&[], MigrationStep::Bidirectional);
+        let mut replica = GroupReplica::default();
         let mut table = DnatTable::default();
         for response in responses {
             let changes = replica

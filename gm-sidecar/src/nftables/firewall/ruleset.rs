@@ -21,9 +21,9 @@ use gm_core::spd::Selector;
 
 use super::rule_order::{Direction, access_list_in_match_order};
 use super::{
-    BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, UNMATCHED_SOURCE_NAME_PREFIX,
-    fragments, host_rules, icmp_errors, nat_forwarding, operator_connections, plaintext_sources,
-    service_guard,
+    BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, INBOUND_ONLY_CHAIN,
+    UNMATCHED_SOURCE_NAME_PREFIX, fragments, host_rules, icmp_errors, nat_forwarding,
+    operator_connections, plaintext_sources, service_guard,
 };
 use crate::netfilter::layout::{Hook, TableId};
 use crate::nftables::match_expressions::{
@@ -51,6 +51,9 @@ enum PolicyCheckStage {
 
 pub(in crate::nftables) fn render(rules: &Rules) -> String {
     let (mut text, mut outbound, mut inbound) = (String::new(), Vec::new(), Vec::new());
+    if rules.encrypts_nothing() {
+        let _ = writeln!(text, "chain {INBOUND_ONLY_CHAIN} {{\n}}");
+    }
     if service_guard::is_needed(rules) {
         text += &service_guard::render(rules);
         outbound.push(format!("jump {}", service_guard::CHAIN));

@@ -18,7 +18,8 @@ use crate::nftables::{Elements, Rules};
 pub(super) const CHAIN: &str = "untranslated";
 
 pub(super) fn is_needed(rules: &Rules) -> bool {
-    rules.has(TableId::Services) || !rules.pod.services.networks.is_empty()
+    (rules.has(TableId::Services) || !rules.pod.services.networks.is_empty())
+        && !rules.encrypts_nothing()
 }
 
 pub(in crate::nftables) fn diff_elements(
@@ -58,6 +59,10 @@ pub(super) fn render(rules: &Rules) -> String {
         let (name, (condition, key)) = (name_prefix(kind), render_lookup(kind));
         let _ = writeln!(text, "set {name}_targets {{ typeof {key}; }}");
         let _ = writeln!(lookups, "{condition}{key} @{name}_targets counter drop");
+        if condition.is_empty() {
+            // Match `Frontend::ALL_PORTS`.
+            let _ = writeln!(lookups, "{key} & 0 @{name}_targets counter drop");
+        }
         let _ = writeln!(forwarded, "{condition}{key} @{name}_targets goto refuse");
     }
     let encrypts = rules.plan.outbound_rules().any(|(encrypts, _)| encrypts)

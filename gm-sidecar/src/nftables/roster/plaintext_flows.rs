@@ -24,6 +24,8 @@ use crate::nftables::match_expressions::{
 
 /// Maximum number of elements in each flow set.
 const FLOW_SET_CAPACITY: usize = 512;
+/// The same for flows between members, each of which a migration checks against NetworkPolicies.
+const MIGRATING_FLOW_SET_CAPACITY: usize = 2048;
 
 /// Idle timeout of a recorded flow.
 pub(crate) const FLOW_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -42,16 +44,21 @@ pub(crate) fn chain_name(direction: FlowDirection, reason: ExposureReason) -> St
 
 pub(super) fn render_sets() -> String {
     let seconds = FLOW_TIMEOUT.as_secs();
-    let options = format!(
-        "size {FLOW_SET_CAPACITY}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;"
-    );
-    let mut text = format!("set overflow {{ type inet_proto; {options} }}\n");
+    let options =
+        |size| format!("size {size}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;");
+    let small = options(FLOW_SET_CAPACITY);
+    let mut text = format!("set overflow {{ type inet_proto; {small} }}\n");
     for (_, version) in FAMILIES {
         let _ = writeln!(
             text,
-            "set peers_{version} {{ type {version}_addr; {options} }}"
+            "set peers_{version} {{ type {version}_addr; {small} }}"
         );
-        for name in flow_categories().map(|(direction, reason)| chain_name(direction, reason)) {
+        for (direction, reason) in flow_categories() {
+            let name = chain_name(direction, reason);
+            let options = match reason {
+                Migrating => &options(MIGRATING_FLOW_SET_CAPACITY),
+                _ => &small,
+            };
             let _ = writeln!(
                 text,
                 "set {name}_{version} {{ type {version}_addr . inet_proto . inet_service; {options} }}"
@@ -78,12 +85,15 @@ pub(super) fn render_chains(rules: &Rules) -> String {
         let is_rejected = rules.pod.denies_outsiders && (direction, reason) == (Inbound, Outsider);
         let verdict = if is_rejected { "goto refuse" } else { "accept" };
         let _ = writeln!(text, "chain {name} {{");
+        // NetworkPolicies see the port before a service mesh redirects it to its proxy.
+        let before_redirect = ((direction, reason) == (Inbound, Migrating))
+            .then_some(("tcp", "ct original proto-dst"));
         for (ip, version) in FAMILIES {
-            for (protocols, port) in [
+            for (protocols, port) in before_redirect.into_iter().chain([
                 ("tcp", "th dport"),
                 ("{ udp, sctp }", "th dport"),
                 ("!= { tcp, udp, sctp }", "th dport & 0"),
-            ] {
+            ]) {
                 let _ = writeln!(
                     text,
                     "meta l4proto {protocols} \

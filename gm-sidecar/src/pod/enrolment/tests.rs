@@ -52,6 +52,7 @@ fn renews_rejected_certificate_only_after_minimum_age() {
 fn enrolment(home: &Path) -> Enrolment {
     let pod_env = PodEnvironment {
         was_running: false,
+        joins_inbound_only: false,
         is_resuming: false,
         name: "web-0".to_owned(),
         namespace: "wan".to_owned(),

@@ -19,7 +19,9 @@ use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
     CONDITION_SIGNING_KEY_READY, REASON_KEY_SERVER_MISMATCH,
 };
-use operator_core::migration::REASON_MIGRATING;
+use operator_core::migration::{REASON_HELD_BACK, REASON_MIGRATING, REASON_REHEARSAL_PASSED};
+use operator_core::opt_out::{CONDITION_PLAINTEXT_SENT, REASON_NAMESPACE_NOT_ENCRYPTING};
+use operator_core::plugin_policies::{REASON_IGNORED, REASON_NOT_ENFORCED};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -89,6 +91,15 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
         "`kubectl describe node` shows why the node is not ready",
     ),
     (REASON_POD_CUT_OFF, CUT_OFF_REMEDY),
+    (
+        REASON_HELD_BACK,
+        "fix the cause in the message; the migration then continues by itself",
+    ),
+    (REASON_NOT_ENFORCED, "see docs/how-to/network-policies.md"),
+    (
+        REASON_NAMESPACE_NOT_ENCRYPTING,
+        "see docs/how-to/several-namespaces.md",
+    ),
     (
         REASON_NO_PERMIT_RULE,
         "`kubectl edit securityassociation`: a Permit rule must have the network of these pods as `source` or `destination`; then `kubectl getvpn connectivity-test` shows that they are encrypted",
@@ -184,7 +195,14 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
             let remedy = format!("see docs/how-to/runbooks/{runbook}.md");
             recorder.add_warning(reason, message, &remedy);
         }
-        if is_problem && [CONDITION_SECURITY_REDUCED, CONDITION_PAUSED].contains(&type_) {
+        let may_be_intended = [
+            CONDITION_SECURITY_REDUCED,
+            CONDITION_PAUSED,
+            CONDITION_PLAINTEXT_SENT,
+        ]
+        .contains(&type_)
+            || [REASON_IGNORED, REASON_REHEARSAL_PASSED].contains(&reason);
+        if is_problem && may_be_intended {
             recorder.add(
                 Severity::Note,
                 reason,

@@ -4,7 +4,6 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 
 use super::report::Report;
 use super::state::ClusterState;
-use crate::cluster::diagnosis::Severity;
 
 /// Known CNI plugins, as pairs of display name and DaemonSet name substring.
 const CNI_PLUGINS: [(&str, &str); 11] = [
@@ -33,20 +32,6 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
         && state.has_node_label_or_annotation("flannel.alpha.coreos.com/backend-type")
     {
         names.push("Flannel");
-    }
-    if let Some(name) = names
-        .iter()
-        .find(|name| ["Cilium", "Calico"].contains(name))
-    {
-        let message = format!(
-            "members enforce only Kubernetes NetworkPolicies; {name}'s own policy resources see encrypted traffic as UDP port 4500"
-        );
-        report.finding_recorder("Cluster", "network").add(
-            Severity::Note,
-            "PluginPolicies",
-            &message,
-            "see docs/how-to/network-policies.md",
-        );
     }
     report.cluster.network_plugins = names;
     report.cluster.proxy_mode = detect_proxy_mode(state);

@@ -14,6 +14,8 @@ pub const NETWORK_CONFIG_MAPS: [&str; 4] = [
     "kube-proxy-config",
 ];
 
+const NODE_AGENT: &str = "getvpn-node-agent";
+
 #[derive(Debug, Default)]
 pub struct ClusterState {
     /// Version of the API server, such as `v1.34.1+k3s1`.
@@ -27,6 +29,8 @@ pub struct ClusterState {
     pub namespaces: Vec<Namespace>,
     pub quotas: Vec<ResourceQuota>,
     pub limit_ranges: Vec<LimitRange>,
+    /// The network plugin's policies that may select pods, by namespace.
+    pub plugin_policies: Vec<(String, String)>,
     /// The default Pod Security level, which applies to namespaces without a Pod Security label.
     pub default_pod_security: Option<&'static str>,
     /// Plural names of the resource types that the user lacks permission to list.
@@ -34,6 +38,29 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
+    /// Removes the DaemonSets and ConfigMaps that a tenant may have named like a network plugin's.
+    /// Only a privileged namespace can run pods on the host network.
+    pub fn remove_untrusted_objects(&mut self, operator_namespace: &str) {
+        let is_privileged = |set: &&DaemonSet| {
+            let pod = set.spec.as_ref().and_then(|it| it.template.spec.as_ref());
+            pod.is_some_and(|it| it.host_network == Some(true))
+                && set
+                    .status
+                    .as_ref()
+                    .is_some_and(|it| it.current_number_scheduled > 0)
+        };
+        let privileged = self.daemon_sets.iter().filter(is_privileged);
+        let mut trusted = Vec::from_iter(privileged.map(ResourceExt::namespace));
+        trusted.extend(["kube-system", operator_namespace].map(|it| Some(it.to_owned())));
+        self.daemon_sets
+            .retain(|it| match it.name_any().contains(NODE_AGENT) {
+                true => it.metadata.namespace.as_deref() == Some(operator_namespace),
+                false => trusted.contains(&it.metadata.namespace),
+            });
+        self.config_maps
+            .retain(|it| trusted.contains(&it.metadata.namespace));
+    }
+
     pub(super) fn has_list_permission(&self, resource: &str) -> bool {
         self.forbidden.iter().all(|name| name != resource)
     }
@@ -49,7 +76,7 @@ impl ClusterState {
     }
 
     pub(super) fn node_agent(&self) -> Option<&DaemonSet> {
-        self.find_daemon_set("getvpn-node-agent")
+        self.find_daemon_set(NODE_AGENT)
     }
 
     pub(super) fn config_map_value(&self, config_map: &str, key: &str) -> Option<&str> {

@@ -63,7 +63,7 @@ fn restricted_namespaces_need_node_agents_that_the_plugin_allows() {
     state.daemon_sets.push(daemon_set("cilium", "/opt/cni/bin"));
     expect(
         &state,
-        &["Warning PodSecurityForbids", "Note PluginPolicies"],
+        &["Warning PodSecurityForbids"],
         &json!({ "nodeAgent.enabled": "true" }),
     );
     let data = json!({ "cni-exclusive": "true", "mtu": "1280", "kube-proxy-replacement": "true" });
@@ -74,7 +74,6 @@ fn restricted_namespaces_need_node_agents_that_the_plugin_allows() {
             "Error PodSecurityForbids",
             "Warning SmallMTU",
             "Warning ExclusivePlugin",
-            "Note PluginPolicies",
         ],
         &json!({}),
     );
@@ -130,5 +129,27 @@ fn reports_meshes_quotas_and_the_proxy_mode() {
         "  --set nodeAgent.enabled=true\n",
     ] {
         assert!(text.contains(part), "{text}");
+    }
+}
+
+#[test]
+fn objects_that_a_tenant_can_create_are_ignored() {
+    for (namespace, is_running, is_trusted) in [
+        ("dev", false, false),
+        ("dev", true, true),
+        ("kube-system", false, true),
+    ] {
+        let mut state = cluster("v1.34.1", "containerd://1.7.0");
+        state.daemon_sets = parse(json!([{
+            "metadata": { "name": "cilium", "namespace": namespace },
+            "spec": { "template": { "spec": { "hostNetwork": true } } },
+            "status": { "currentNumberScheduled": u8::from(is_running) },
+        }]));
+        state.remove_untrusted_objects("getvpn-system");
+        assert_eq!(
+            check(&state).cluster.network_plugins == ["Cilium"],
+            is_trusted,
+            "{namespace}"
+        );
     }
 }

@@ -20,6 +20,7 @@ use super::ClusterSession;
 use super::logs::build_log_tail_params;
 use crate::cluster::diagnosis::{Finding, NamespaceSnapshot, Resource, diagnose, has_drops};
 use crate::cluster::error::{ClusterError, describe_api_error};
+use crate::cluster::installation::Installation;
 use crate::cluster::support_bundle::{
     OPERATOR_SELECTOR, SupportBundleWriter, getvpn_container_name,
 };
@@ -222,16 +223,8 @@ impl ClusterSession {
         Ok(resources)
     }
 
-    /// Lists the operator's pods in `namespace`, or in all namespaces if it is `None`.
-    async fn list_operator_pods(
-        &self,
-        namespace: Option<&str>,
-    ) -> Result<Vec<Value>, ClusterError> {
-        let connection = &self.connection;
-        let scoped = namespace.map_or_else(
-            || connection.with_all_namespaces(),
-            |it| connection.with_namespace(it),
-        );
+    async fn list_operator_pods(&self) -> Result<Vec<Value>, ClusterError> {
+        let scoped = Installation::find(&self.connection).await?.namespaced;
         let pods: Vec<Pod> = scoped
             .list(Some(OPERATOR_SELECTOR), "list the operator's pods")
             .await?;
@@ -242,17 +235,13 @@ impl ClusterSession {
         Ok(to_json_values(&pods))
     }
 
-    pub(super) async fn write_support_bundle(
-        &self,
-        path: &Path,
-        operator_namespace: Option<&str>,
-    ) -> Result<ExitCode, CommandError> {
+    pub(super) async fn write_support_bundle(&self, path: &Path) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
         let mut facts = self.collect_snapshots().await?;
         self.collect_later_reports(&mut facts).await;
         let findings = diagnose_all_namespaces(&facts);
         let events = connection.list::<Event>(None, "list Events").await?;
-        let operator = self.list_operator_pods(operator_namespace).await;
+        let operator = self.list_operator_pods().await;
         if let Err(error) = &operator {
             runtime::print_error!(
                 "note: the support bundle will not include the operator: {error}. Specify its namespace with --operator-namespace, or ask someone who may read pods there"

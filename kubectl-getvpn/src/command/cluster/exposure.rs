@@ -7,6 +7,7 @@ use crds::v1alpha1::{ExposureReason, ExposureStatus, FlowDirection, GroupMember}
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
+use operator_core::list_utils::sorted_unique;
 use serde_json::json;
 
 use super::ClusterSession;
@@ -48,6 +49,15 @@ impl ClusterSession {
             if !exceptions.is_empty() {
                 page += "\nTo allow these flows, add this to its `spec`:\n\n";
                 page += &render_structured(OutputFormat::Yaml, &exceptions);
+            }
+            let unselectable = rows
+                .iter()
+                .filter(|it| if_strict && it.is_unselectable_pod());
+            let unselectable = sorted_unique(unselectable.map(|it| it.peer.as_str())).join(", ");
+            if !unselectable.is_empty() {
+                page += &format!(
+                    "\nNo exception is proposed for {unselectable}, because the next pod may get such an address. Protect their namespaces, or select them by label in `bypassPods`.\n"
+                );
             }
             pages.push(page);
             let mut object = json!(status);

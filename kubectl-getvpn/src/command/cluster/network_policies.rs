@@ -3,17 +3,20 @@
 
 use std::process::ExitCode;
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember, NetworkPolicyMode};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, NetworkPolicyMode, SecurityAssociation};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 use operator_core::group_sharing::GroupKey;
 use operator_core::list_utils::sorted_unique;
-use operator_core::member_configuration::external_key_servers;
-use operator_core::network_policies::{VpnTrafficPolicyOptions, build_vpn_traffic_policy};
+use operator_core::network_policies::{
+    OperatorPods, VpnTrafficPolicyOptions, build_vpn_traffic_policy,
+};
 use operator_core::pod_selection::is_gateway;
 use serde_json::json;
 
 use super::ClusterSession;
+use crate::cluster::error::ClusterError;
+use crate::cluster::installation::Installation;
 use crate::cluster::table::render_structured;
 use crate::command::CommandError;
 
@@ -24,10 +27,32 @@ impl ClusterSession {
         let connection = &self.connection;
         let policies: Vec<NetworkPolicy> = connection.list(None, "list NetworkPolicies").await?;
         let members: Vec<GroupMember> = connection.list(None, "list GroupMembers").await?;
-        let groups: Vec<GetVpnGroup> = match connection.list(None, "list groups").await {
-            Err(error) if error.is_forbidden() => Vec::new(),
-            result => result?,
+        let (mut groups, mut associations) =
+            (Vec::<GetVpnGroup>::new(), Vec::<SecurityAssociation>::new());
+        for namespace in sorted_unique(members.iter().map(|it| GroupKey::from_member(it).namespace))
+        {
+            let namespaced = connection.with_namespace(namespace);
+            groups.extend(unless_forbidden(
+                namespaced.list(None, "list groups").await,
+            )?);
+            associations.extend(unless_forbidden(
+                namespaced.list(None, "list SecurityAssociations").await,
+            )?);
+        }
+        let (groups, associations) = (Vec::from_iter(&groups), Vec::from_iter(&associations));
+        let installation = Installation::find(connection).await?;
+        let operator = OperatorPods {
+            namespace: &installation.namespaced.namespace,
+            port: unless_forbidden(installation.read_flags().await)?
+                .unwrap_or_default()
+                .enrolment_port(),
         };
+        if installation.is_assumed {
+            runtime::print_error!(
+                "note: assuming that the operator is in namespace {}; --operator-namespace names another",
+                operator.namespace
+            );
+        }
         let mut companions = Vec::new();
         for policies in policies.chunk_by(|a, b| a.metadata.namespace == b.metadata.namespace) {
             let namespace = policies.first().and_then(ResourceExt::namespace);
@@ -35,7 +60,9 @@ impl ClusterSession {
                 .iter()
                 .filter(|it| it.metadata.namespace == namespace && !is_gateway(it))
                 .collect();
-            let (options, note) = build_network_policy_options(&members, &groups);
+            let mut options =
+                VpnTrafficPolicyOptions::new(operator, &members, &groups, &associations);
+            let note = exclude_members_that_do_not_enforce(&members, &mut options);
             let before = companions.len();
             companions.extend(
                 policies
@@ -60,29 +87,23 @@ impl ClusterSession {
     }
 }
 
-/// Builds the options for generating the NetworkPolicies that allow encrypted traffic. Also returns
-/// a warning if a GroupMember lacks `networkPolicies: Enforce`.
-fn build_network_policy_options(
+fn unless_forbidden<T: Default>(result: Result<T, ClusterError>) -> Result<T, ClusterError> {
+    match result {
+        Err(error) if error.is_forbidden() => Ok(T::default()),
+        result => result,
+    }
+}
+
+/// Returns a warning if a GroupMember lacks `networkPolicies: Enforce`.
+fn exclude_members_that_do_not_enforce(
     members: &[&GroupMember],
-    groups: &[GetVpnGroup],
-) -> (VpnTrafficPolicyOptions, Option<String>) {
-    let external = members.iter().filter_map(|member| {
-        let group = groups
-            .iter()
-            .find(|group| GroupKey::from_group(group) == GroupKey::from_member(member))?;
-        Some(external_key_servers(
-            group.spec.external_key_servers.as_ref()?,
-            &member.spec,
-        ))
-    });
+    options: &mut VpnTrafficPolicyOptions,
+) -> Option<String> {
     let ignoring = members
         .iter()
         .filter(|member| member.spec.network_policies != NetworkPolicyMode::Enforce);
-    let mut options = VpnTrafficPolicyOptions {
-        excluded_members: ignoring.map(|member| member.name_any()).collect(),
-        external_key_servers: sorted_unique(external.flatten()),
-    };
-    let note = match options.excluded_members.len() {
+    options.excluded_members = ignoring.map(|member| member.name_any()).collect();
+    match options.excluded_members.len() {
         count if count == members.len() => {
             options.excluded_members.clear();
             Some("no GroupMember has `networkPolicies: Enforce`; with these policies the network lets members exchange any encrypted packets, and the traffic inside them is not filtered".to_owned())
@@ -92,6 +113,5 @@ fn build_network_policy_options(
             "these GroupMembers lack `networkPolicies: Enforce`, so their pods stay isolated: {}",
             options.excluded_members.join(", ")
         )),
-    };
-    (options, note)
+    }
 }

@@ -10,9 +10,11 @@ use operator_core::labels::POD_SECURITY_ENFORCE_LABEL;
 use serde::de::DeserializeOwned;
 
 use super::ClusterSession;
+use crate::cluster::connection::list_valid;
 use crate::cluster::error::{ClusterError, is_forbidden};
+use crate::cluster::installation::{Installation, scan_plugin_policies};
 use crate::cluster::preflight::{self, ClusterState, NETWORK_CONFIG_MAPS};
-use crate::cluster::protect_preflight::get_namespace;
+use crate::cluster::protect_preflight::{describe_plugin_policies, get_namespace};
 use crate::cluster::table::render_structured;
 use crate::command::{CommandError, exit_code_for_checks};
 
@@ -54,7 +56,15 @@ impl ClusterSession {
                     .any(|prefix| name.starts_with(prefix))
             });
         }
-        Ok(ClusterState {
+        let mut policies = scan_plugin_policies(&self.connection).await?;
+        forbidden.append(&mut policies.unreadable);
+        let mut plugin_policies = Vec::new();
+        for namespace in &namespaces {
+            let found = describe_plugin_policies(&self.connection, &policies, namespace).await?;
+            plugin_policies.extend(found.map(|it| (namespace.name_any(), it)));
+        }
+        let mut state = ClusterState {
+            plugin_policies,
             version: version.git_version,
             nodes: self.list_cluster_wide("", &mut forbidden).await?,
             daemon_sets: self.list_cluster_wide("", &mut forbidden).await?,
@@ -66,7 +76,10 @@ impl ClusterSession {
             config_maps,
             namespaces,
             forbidden,
-        })
+        };
+        let installation = Installation::find(&self.connection).await?;
+        state.remove_untrusted_objects(&installation.namespaced.namespace);
+        Ok(state)
     }
 
     /// Lists objects across the cluster. If RBAC denies the request, adds the resource type to
@@ -79,12 +92,9 @@ impl ClusterSession {
     where
         K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
     {
-        let api = Api::<K>::all(self.connection.client.clone());
-        match api
-            .list(&ListParams::default().fields(field_selector))
-            .await
-        {
-            Ok(list) => Ok(list.items),
+        let api = Api::all(self.connection.client.clone());
+        match list_valid(api, &ListParams::default().fields(field_selector)).await {
+            Ok(list) => Ok(list),
             Err(error) if is_forbidden(&error) => {
                 forbidden.push(K::plural(&()).into_owned());
                 Ok(Vec::new())

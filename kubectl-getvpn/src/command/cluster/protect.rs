@@ -1,6 +1,7 @@
 //! The `protect` and `unprotect` commands, which turn encryption on and off for whole namespaces.
 //! Both are safe to rerun after a failure or a timeout.
 
+mod dry_run;
 mod nodes;
 mod progress;
 mod release;
@@ -19,7 +20,7 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::runs_member;
 use operator_core::labels;
-use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
+use operator_core::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, NamespaceProtection};
 use runtime::clock;
 use serde_json::{Value, json};
 
@@ -27,8 +28,8 @@ use super::ClusterSession;
 use crate::cli::ProtectArgs;
 use crate::cluster::connection::{Connection, NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
-use crate::cluster::protect_preflight;
-use crate::cluster::table::render_structured;
+use crate::cluster::protect_preflight::{self, ProtectRequest};
+use crate::cluster::table::array_items;
 use crate::command::{CommandError, exit_code_for_checks};
 use nodes::UnreadyNodes;
 use progress::{
@@ -39,51 +40,39 @@ use workloads::{remove_temporary_opt_outs, restart_workloads};
 
 impl ClusterSession {
     pub(super) async fn protect(&self, arguments: ProtectArgs) -> Result<ExitCode, CommandError> {
-        let ProtectArgs {
-            targets,
-            group,
-            placement,
-            hold_seconds,
-            dry_run,
-        } = arguments;
-        let connection = &self.connection;
-        for name in &targets.namespaces {
-            let namespace = protect_preflight::get_namespace(connection, name).await?;
-            if labels::is_released(&namespace.metadata) {
-                return Err(CommandError::usage_error(format!(
-                    "namespace `{name}` was released by `unprotect --now`; run `kubectl getvpn unprotect namespace {name}` to finish that first.\nNothing was changed."
-                )));
-            }
-        }
-        let mut plan = protect_preflight::resolve_protect_settings(
-            connection,
-            &targets.namespaces,
-            group,
-            placement,
-        )
-        .await?;
-        let namespaces = BTreeSet::from_iter(targets.namespaces);
+        let (connection, targets) = (&self.connection, &arguments.targets);
+        let request = ProtectRequest {
+            namespaces: &targets.namespaces,
+            group: arguments.group.clone(),
+            placement: arguments.placement,
+            ignores_plugin_policies: arguments.ignore_plugin_policies,
+            is_rehearsal: arguments.rehearse,
+            is_dry_run: arguments.dry_run,
+        };
+        let mut plan = protect_preflight::resolve_protect_settings(connection, request).await?;
+        let namespaces = BTreeSet::from_iter(targets.namespaces.iter().cloned());
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
         let [mut group, association] = plan.build_group_manifests(&namespaces, random);
-        let migration = hold_seconds.map(|seconds| json!({ "holdSeconds": seconds }));
-        if let Some(migration) = &migration {
-            group["spec"]["migration"] = migration.clone();
+        if let Some(existing) = &plan.existing {
+            group = json!(existing);
         }
-        if dry_run {
-            let mut items = if plan.existing.is_none() {
-                vec![group, association]
-            } else {
-                Vec::new()
-            };
-            items.extend(
-                namespaces
-                    .iter()
-                    .map(|it| plan.build_group_member_manifest(it)),
-            );
-            let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
-            try_print!("{}", render_structured(self.output, &list));
-            return Ok(ExitCode::SUCCESS);
+        apply_group_flags(&mut group["spec"], &arguments);
+        let build_member = |plan: &NamespaceProtection, namespace: &str| {
+            let mut member = plan.build_group_member_manifest(namespace);
+            if let Some(mode) = arguments.network_policies {
+                member["spec"]["networkPolicies"] = json!(mode);
+            }
+            if arguments.rehearse {
+                member["spec"]["rehearsal"] = json!(true);
+            }
+            member
+        };
+        if arguments.dry_run {
+            let members = namespaces.iter().map(|it| build_member(&plan, it));
+            return self
+                .print_manifests(&plan, [group, association], members.collect())
+                .await;
         }
         let deadline = clock::now() + targets.timeout;
         let (group_connection, name) = (
@@ -96,16 +85,16 @@ impl ClusterSession {
             // last.
             create_if_missing::<SecurityAssociation>(connection, &association).await?;
             create_if_missing::<GetVpnGroup>(connection, &group).await?;
-        } else if migration.is_some() {
-            let patch = json!({ "spec": { "migration": migration } });
-            merge_patch(
-                &group_connection.namespaced_api::<GetVpnGroup>(),
-                name,
-                patch,
-                "change the group's `migration`",
-            )
-            .await?;
         }
+        patch_group(&group_connection, name, |group| {
+            let (before, mut spec) = (json!(group.spec), json!(group.spec));
+            apply_group_flags(&mut spec, &arguments);
+            spec.as_object_mut()?
+                .retain(|key, value| before[key] != *value);
+            let version = json!({ "resourceVersion": group.metadata.resource_version });
+            (spec != json!({})).then(|| json!({ "metadata": version, "spec": spec }))
+        })
+        .await?;
         patch_group(&group_connection, name, |group| {
             plan.existing = Some(group.clone());
             plan.build_allow_namespaces_patch(&namespaces)
@@ -124,11 +113,8 @@ impl ClusterSession {
         for namespace in &namespaces {
             // Do this first, so that the migration waits for these pods.
             remove_temporary_opt_outs(&connection.with_namespace(namespace)).await?;
-            create_if_missing::<GroupMember>(
-                connection,
-                &plan.build_group_member_manifest(namespace),
-            )
-            .await?;
+            create_if_missing::<GroupMember>(connection, &build_member(&plan, namespace)).await?;
+            apply_member_flags(&connection.with_namespace(namespace), &arguments).await?;
             // Turn outbound encryption back on. An interrupted `unprotect` command can leave the
             // GroupMember with `direction: InboundOnly`.
             set_encryption_direction(
@@ -170,11 +156,57 @@ impl ClusterSession {
             })
             .await?;
         }
+        if arguments.rehearse {
+            done = done
+                && wait_for_migrations(connection, &namespaces, Goal::Rehearsed, deadline).await?;
+            try_println!(
+                "Nothing is encrypted. To continue, run this command without --rehearse; to leave, run `kubectl getvpn unprotect`."
+            );
+            return Ok(exit_code_for_checks(done));
+        }
         done =
             done && wait_for_migrations(connection, &namespaces, Goal::Encrypted, deadline).await?;
         done = done && summary::print_summary(connection, &plan.group, &namespaces).await?;
         Ok(exit_code_for_checks(done))
     }
+}
+
+fn apply_group_flags(spec: &mut Value, arguments: &ProtectArgs) {
+    if let Some(seconds) = arguments.hold_seconds {
+        spec["migration"]["holdSeconds"] = json!(seconds);
+    }
+    if arguments.ignore_plugin_policies {
+        let listed = array_items(&spec["ignorePluginPoliciesIn"]).filter_map(Value::as_str);
+        let all = listed.chain(arguments.targets.namespaces.iter().map(String::as_str));
+        spec["ignorePluginPoliciesIn"] = json!(BTreeSet::from_iter(all));
+    }
+}
+
+/// Updates a GroupMember that an earlier run has created.
+async fn apply_member_flags(
+    namespaced: &Connection,
+    arguments: &ProtectArgs,
+) -> Result<(), ClusterError> {
+    let mut patch = json!({ "spec": { "rehearsal": arguments.rehearse.then_some(true) } });
+    if let Some(mode) = arguments.network_policies {
+        patch["spec"]["networkPolicies"] = json!(mode);
+    }
+    let api = namespaced.namespaced_api::<GroupMember>();
+    let patched = api
+        .patch(
+            DEFAULT_GROUP_MEMBER_NAME,
+            &PatchParams::default(),
+            &Patch::Merge(patch),
+        )
+        .await;
+    let member = patched.map_err(ClusterError::wrap_api_error("change the GroupMember"))?;
+    // An older CRD silently drops the field.
+    if member.spec.rehearsal != arguments.rehearse {
+        return Err(ClusterError::Usage(
+            "--rehearse needs a newer operator; upgrade getvpn".to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 async fn set_encryption_direction(
@@ -243,9 +275,9 @@ async fn patch_group(
         {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             result => {
-                return result.map(Some).map_err(ClusterError::wrap_api_error(
-                    "change the group's `allowedNamespaces`",
-                ));
+                return result
+                    .map(Some)
+                    .map_err(ClusterError::wrap_api_error("change the group"));
             }
         }
     }

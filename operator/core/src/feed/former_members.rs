@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crds::feed::{FORMER_MEMBER_TIMEOUT, FeedState};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::group_member::pods::{is_active_and_has_ip, pod_ip_addresses, uses_host_network};
+use crate::group_member::pods::{is_finished, pod_ip_addresses, uses_host_network};
 use crate::labels;
 
 /// Time for which a new owner is announced. A member that was disconnected starts its own timer
@@ -22,24 +22,34 @@ const SANDBOX_CONDITION: &str = "PodReadyToStartContainers";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressOwner {
     pub uid: String,
+    pub namespace: String,
     pub node: String,
     pub addresses: Vec<IpAddr>,
     /// Unix time, in seconds, of the last start of the pod or one of its containers. If two Pod
     /// objects have the same address, the one that started earlier is stale.
     pub started_at: i64,
     pub has_opted_out: bool,
+    /// Whether the pod is being deleted. It may run for hours, or have released its addresses.
+    pub is_terminating: bool,
 }
 
 impl AddressOwner {
-    /// Returns `None` if the pod has no address of its own, or may have released it.
+    /// Returns `None` if the pod has no address of its own, or has released it.
     pub fn from_pod(pod: &Pod) -> Option<Self> {
-        if has_lost_sandbox(pod) || !is_active_and_has_ip(pod) || uses_host_network(pod) {
+        let addresses = pod_ip_addresses(pod);
+        if has_lost_sandbox(pod)
+            || is_finished(pod)
+            || addresses.is_empty()
+            || uses_host_network(pod)
+        {
             return None;
         }
         Some(Self {
             uid: pod.metadata.uid.clone()?,
             node: pod.spec.as_ref()?.node_name.clone()?,
-            addresses: pod_ip_addresses(pod),
+            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            addresses,
+            is_terminating: pod.metadata.deletion_timestamp.is_some(),
             started_at: last_start_time(pod),
             has_opted_out: labels::has_opted_out(&pod.metadata),
         })
@@ -116,7 +126,7 @@ impl FormerMembers {
         self.by_address.insert(address, member);
     }
 
-    /// Returns when the lists next change by themselves, or `None` if no new owner is awaited.
+    /// Returns when the lists next change by themselves.
     pub(super) fn next_change(&self) -> Option<Instant> {
         self.next_change
     }

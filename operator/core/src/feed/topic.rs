@@ -6,6 +6,7 @@
 mod contact;
 mod member_pods;
 mod reports;
+mod tenants;
 
 use std::borrow::Cow;
 use std::cell::LazyCell;
@@ -63,6 +64,7 @@ pub struct MembershipTopic {
     /// The group's member pods, by namespace.
     namespaces: BTreeMap<String, member_pods::NamespaceMemberPods>,
     former_members: FormerMembers,
+    tenants: tenants::Tenants,
     /// UIDs of the pods with unpublished changes to their addresses or migration step. The flag is
     /// `true` if the pod has a new address.
     changed: Vec<(String, bool)>,
@@ -134,6 +136,7 @@ impl MembershipTopic {
             pods: HashMap::new(),
             namespaces: BTreeMap::new(),
             former_members: FormerMembers::new(elected + POD_START_DELAY_AFTER_ELECTION),
+            tenants: tenants::Tenants::default(),
             changed: Vec::new(),
             joins: BTreeMap::new(),
             pending_address_acks: BTreeMap::new(),
@@ -238,14 +241,16 @@ impl MembershipTopic {
             members: members.collect(),
             ..FeedState::default()
         };
+        self.add_tenant_rules(&mut items, cluster, participants, now);
         self.former_members.fill(
             &mut items,
             cluster.address_owners(),
             cluster.elected_at,
             now,
         );
+        let published = self.publisher.published_state();
         let mut ports =
-            cluster.add_services(&mut items, self.publisher.published_state(), participants);
+            cluster.add_services(&mut items, published, participants, &self.tenants.locked);
         let host_ports = self.namespaces.values().flat_map(|it| &it.host_ports);
         ports.extend(host_ports.map(|(key, port)| (key.as_str(), Cow::Borrowed(port))));
         if self.namespaces.values().any(|it| it.has_migrating_pods) {
@@ -274,8 +279,7 @@ impl MembershipTopic {
         }
     }
 
-    /// Returns when [`Self::publish`] must be called even if the cluster is unchanged. While this
-    /// is `None`, changes to [`ClusterState::outsiders`] do not affect the group.
+    /// Returns when [`Self::publish`] must be called even if the cluster is unchanged.
     pub fn next_publish(&self) -> Option<Instant> {
         self.former_members.next_change()
     }

@@ -103,6 +103,7 @@ pub fn compute_status_with_conditions(
             let namespaces = inputs.members.namespaces.iter();
             namespaces.take(MAX_NAMESPACES_IN_STATUS).cloned().collect()
         }),
+        encrypted_namespaces: previous.encrypted_namespaces,
         admissions: Some(inputs.members.admissions.clone()),
         evicted: inputs.evicted.clone().or(previous.evicted),
         last_handled_rekey_request: inputs

@@ -17,6 +17,7 @@ use crate::conditions::{
 };
 use crate::group_member::status::CONDITION_REGISTERED;
 use crate::list_utils::sorted_unique;
+use crate::plugin_policies::REASON_NOT_ENFORCED;
 use crate::pod_selection::group_member_name;
 
 /// Returns the target migration step for the group's `direction`.
@@ -126,6 +127,14 @@ impl GroupMigrationInputs<'_> {
         let not_ready =
             describe_matching_members("GroupMembers are not registered", self.members, |it| {
                 !is_registered(it) && !is_released(it)
+            })
+            .or_else(|| {
+                let problem = "GroupMembers have the condition `PluginPolicies`";
+                describe_matching_members(problem, self.members, |member| {
+                    let mut conditions = member.status.iter().flat_map(|it| &it.conditions);
+                    self.status.step == MigrationStep::InboundOnly
+                        && conditions.any(|it| it.reason == REASON_NOT_ENFORCED)
+                })
             })
             .or_else(|| {
                 (registered.len() < 2).then(|| "fewer than two members are registered".to_owned())

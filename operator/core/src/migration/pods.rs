@@ -1,33 +1,38 @@
 //! Migrates a GroupMember's pods between plaintext and encryption. Applies to groups that encrypt
 //! with a `between: Members` rule.
 
+mod held_back;
+mod problems;
+mod readiness;
 mod release;
 mod silence;
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::feed::{MigrationProblem, TrafficReport};
+use crds::feed::TrafficReport;
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
     ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection, MigrationStatus,
-    OpenConnections, Outsiders,
+    Outsiders,
 };
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use super::{
-    MigrationBlockers, MigrationPlanner, format_problem_and_affected_objects, is_released, networks,
+    MigrationBlockers, MigrationPlanner, REHEARSAL_FAILED_PREFIX, REHEARSAL_PASSED_MESSAGE,
+    format_problem_and_affected_objects, is_released, networks,
 };
 use crate::feed::PodState;
-use crate::group_member::pods::{is_active_and_has_ip, is_finished_or_terminating};
+use crate::group_member::pods::is_active_and_has_ip;
 use crate::list_utils::sorted_unique;
+use problems::Findings;
 
 /// Number of connectivity checks that each pod must run before the migration advances. A pod probes
 /// its peers once per second.
 const MIN_PROBE_ROUNDS: u32 = 3;
-/// Number of seconds without a probe response after which a peer counts as failed.
-const PROBE_TIMEOUT_SECONDS: u32 = 8;
+/// Time in which every member reads and reports its flows, in seconds.
+const FLOW_REPORT_SECONDS: i32 = 10;
 /// Maximum age of a "new" pod, in seconds.
 ///
 /// Constant pod churn could block a migration step forever. The operator therefore stops waiting
@@ -87,14 +92,57 @@ pub struct MemberMigrationInputs<'a> {
     pub roster: &'a [PodState<'a>],
     /// Names of the nodes that are not ready.
     pub unready_nodes: &'a BTreeSet<String>,
+    /// The NetworkPolicies of the GroupMember's namespace.
+    pub network_policies: &'a [&'a NetworkPolicy],
+    /// A status message if encryption would bypass a policy of the network plugin.
+    pub plugin_policies: Option<&'a str>,
+    /// The GroupMember's `spec.rehearsal`.
+    pub is_rehearsal: bool,
+}
+
+/// The GroupMember's pods that the migration waits for.
+struct OwnPods<'a> {
+    uids: BTreeSet<&'a str>,
+    /// The states of those that are on the roster.
+    states: Vec<&'a PodState<'a>>,
 }
 
 impl MemberMigrationInputs<'_> {
-    pub fn find_blockers(&self) -> MigrationBlockers {
+    /// Moves the migration by at most one step and returns the new status.
+    pub fn advance(&self) -> MigrationStatus {
+        let (status, own) = (self.status, self.select_own_pods());
+        let findings = self.collect_findings(&own);
+        let mut blockers = self.find_blockers(&own, &findings);
+        if !self.is_overdue_for_other_namespaces(&findings) {
+            // Most problems go away by themselves, so wait a little for them first.
+            let problem = self.describe_other_namespaces(&findings);
+            match status.step < self.controller.goal.min(Bidirectional) {
+                true => blockers.not_ready = blockers.not_ready.or(problem),
+                false => blockers.not_applied = blockers.not_applied.or(problem),
+            }
+        }
+        let held_back = self.follow_held_back(&own, &findings);
+        if status.step == self.controller.goal {
+            blockers.not_applied =
+                (blockers.not_applied).or_else(|| held_back::describe(&held_back));
+        }
+        let mut next = self.controller.advance_migration(status, || blockers);
+        if next.step > InboundOnly {
+            next.held_back = held_back;
+            self.hold_back_new_namespaces(&mut next, &findings);
+        }
+        next.unstable_pods = match (status.step, next.step) {
+            (InboundOnly, InboundOptional) => self.list_unstable_pods(),
+            (_, InboundOptional) => status.unstable_pods.clone(),
+            _ => Vec::new(),
+        };
+        next
+    }
+
+    fn select_own_pods(&self) -> OwnPods<'_> {
         // Ignore newly created pods once the migration step is overdue. Otherwise constant pod
         // churn could block the migration forever.
-        let is_overdue =
-            self.controller.seconds_since_step_started(self.status) > 2 * NEW_POD_MAX_AGE_SECONDS;
+        let is_overdue = self.seconds_in_step() > 2 * NEW_POD_MAX_AGE_SECONDS;
         let is_new = |pod: &Pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
             created.is_some_and(|it| {
@@ -113,90 +161,99 @@ impl MemberMigrationInputs<'_> {
         let uids: BTreeSet<&str> = running
             .filter_map(|it| it.metadata.uid.as_deref())
             .collect();
-        let own_pods: Vec<&PodState<'_>> = self
-            .roster
-            .iter()
-            .filter(|it| uids.contains(it.uid))
-            .collect();
-        let problems = self.collect_connectivity_problems(&uids);
-        let describe_pairs = |description, matches: fn(&MigrationProblem) -> bool| {
-            format_problem_and_affected_objects(
-                description,
-                problems
-                    .iter()
-                    .filter(|(_, it)| matches(it))
-                    .map(|(pair, _)| pair.clone()),
-            )
-        };
-        let probes_lost = "encrypted packets (UDP port 4500 or ESP) do not pass";
-        let probe_blocker = || {
-            describe_pairs(probes_lost, |it| {
-                matches!(it, MigrationProblem::Unanswered(2..))
-            })
-            .or_else(|| {
-                let silent = own_pods.iter().filter(|it| it.is_silent());
-                format_problem_and_affected_objects(
-                    "members do not respond",
-                    silent.map(|it| self.display_name(it)),
-                )
-            })
-            .or_else(|| {
-                self.describe_pods_without_matching_report(
-                    "waiting for keys and probes",
-                    &own_pods,
-                    |it| it.probe_rounds >= MIN_PROBE_ROUNDS,
-                )
-            })
-            .or_else(|| {
-                describe_pairs("waiting for probes", |it| {
-                    matches!(it, MigrationProblem::Unanswered(_))
-                })
-            })
-        };
-        let not_ready = match self.status.step {
-            InboundOnly => {
-                let not_joined = self.not_joined.iter().map(|name| format!("`{name}`"));
-                let not_adopted = "open connections would break; close them, or set `migration.openConnections: Reset`";
-                // Wait a few seconds before the pods start to encrypt. The operator may not yet
-                // have seen every pod that has just joined the group.
-                let is_early = self.controller.seconds_since_step_started(self.status)
-                    < MIN_PROBE_ROUNDS.into();
-                let waits = self.controller.spec.open_connections == OpenConnections::Wait;
-                format_problem_and_affected_objects(
-                    "pods have no member yet (a sidecar needs a restart)",
-                    not_joined,
-                )
-                .or_else(|| self.describe_earlier_migration_in_progress())
-                .or_else(|| is_early.then(|| "waiting for the pods to join".to_owned()))
-                .or_else(probe_blocker)
-                .or_else(|| {
-                    describe_pairs(not_adopted, |it| {
-                        matches!(it, MigrationProblem::NotAdopted { .. })
-                    })
-                    .filter(|_| waits)
-                })
-            }
-            InboundOptional => probe_blocker().or_else(|| {
-                describe_pairs("packets are still unencrypted", |it| {
-                    *it == MigrationProblem::Unencrypted
-                })
-            }),
-            Bidirectional | Strict => self.find_strict_mode_blocker(&own_pods),
-        };
-        MigrationBlockers {
-            not_applied: self.describe_unconfirmed_migration_step(&own_pods, uids.len()),
-            not_ready,
-            failure: describe_pairs(probes_lost, |it| {
-                matches!(it, MigrationProblem::Unanswered(PROBE_TIMEOUT_SECONDS..))
-            })
-            .or_else(|| {
-                // The pods of a dead node become unready whether or not they encrypt.
-                self.describe_newly_unready_pods(self.pods.iter().copied().filter(|pod| {
-                    !self.is_on_unready_node(pod)
-                        && !find_state(pod).is_some_and(PodState::is_silent)
-                }))
-            }),
+        let states = self.roster.iter().filter(|it| uids.contains(it.uid));
+        OwnPods {
+            states: states.collect(),
+            uids,
         }
+    }
+
+    fn find_blockers(&self, own: &OwnPods<'_>, findings: &Findings<'_>) -> MigrationBlockers {
+        let not_ready = match self.status.step {
+            InboundOnly => self.find_blocker_before_encrypting(own, findings),
+            InboundOptional => (self.describe_breakage(&findings.own, InboundOptional))
+                .or_else(|| self.describe_pods_without_probes(own))
+                .or_else(|| findings.own.describe_pending_probes()),
+            Bidirectional | Strict => self.find_strict_mode_blocker(&own.states),
+        };
+        let plugin_policies = self
+            .plugin_policies
+            .filter(|_| self.status.step == InboundOnly && self.controller.goal > InboundOnly);
+        // Name what needs a decision even while the members are still starting.
+        let not_applied =
+            (self.describe_unconfirmed_step(own, findings)).map(|reason| match plugin_policies {
+                Some(policies) => format!("{policies}; {reason}"),
+                None => reason,
+            });
+        MigrationBlockers {
+            not_applied,
+            not_ready,
+            failure: (findings.own.describe_failure())
+                .or_else(|| self.describe_newly_unready_pods()),
+        }
+    }
+
+    /// Evaluates the rehearsal, which is the step `InboundOnly`.
+    fn find_blocker_before_encrypting(
+        &self,
+        own: &OwnPods<'_>,
+        findings: &Findings<'_>,
+    ) -> Option<String> {
+        let not_joined = format_problem_and_affected_objects(
+            "pods have no member yet (a sidecar needs a restart)",
+            self.not_joined.iter().map(|name| format!("`{name}`")),
+        );
+        // The operator may not yet have seen every pod that has just joined the group.
+        let is_early = self.seconds_in_step() < MIN_PROBE_ROUNDS.into();
+        let starting = not_joined
+            .or_else(|| is_early.then(|| "waiting for the pods to join".to_owned()))
+            .or_else(|| self.describe_pods_without_probes(own));
+        let duration = self.controller.spec.hold_seconds.max(FLOW_REPORT_SECONDS);
+        let reports = own.states.iter().filter_map(|it| it.report);
+        let observed = reports.map(|(it, _)| i64::from(it.observed_seconds)).max();
+        let is_short = observed.is_some_and(|it| it.min(self.seconds_in_step()) < duration.into());
+        let watching = (is_short && (findings.has_network_policies || self.is_rehearsal))
+            .then(|| format!("watching the unencrypted traffic for {duration} s"));
+        let plugin_policies = self.plugin_policies.map(str::to_owned);
+        let breakage = self.describe_breakage(&findings.own, InboundOnly);
+        if !self.is_rehearsal {
+            return plugin_policies
+                .or_else(|| self.describe_earlier_migration_in_progress())
+                .or(breakage)
+                .or(starting)
+                .or_else(|| findings.own.describe_pending_probes())
+                .or(watching);
+        }
+        let all = [
+            plugin_policies,
+            breakage,
+            self.describe_other_namespaces(findings),
+        ];
+        let failures = Vec::from_iter(all.into_iter().flatten());
+        Some(
+            starting
+                .or(watching)
+                .unwrap_or_else(|| match failures.is_empty() {
+                    true => REHEARSAL_PASSED_MESSAGE.to_owned(),
+                    false => format!("{REHEARSAL_FAILED_PREFIX}{}", failures.join("; ")),
+                }),
+        )
+    }
+
+    fn describe_pods_without_probes(&self, own: &OwnPods<'_>) -> Option<String> {
+        let silent = own.states.iter().filter(|it| it.is_silent());
+        let silent = silent.map(|it| self.display_name(it));
+        format_problem_and_affected_objects("members do not respond", silent).or_else(|| {
+            self.describe_pods_without_matching_report(
+                "waiting for keys and probes",
+                &own.states,
+                |it| it.probe_rounds >= MIN_PROBE_ROUNDS,
+            )
+        })
+    }
+
+    fn seconds_in_step(&self) -> i64 {
+        self.controller.seconds_since_step_started(self.status)
     }
 
     fn namespace(&self) -> &str {
@@ -238,31 +295,28 @@ impl MemberMigrationInputs<'_> {
         )
     }
 
-    fn describe_unconfirmed_migration_step(
+    fn describe_unconfirmed_step(
         &self,
-        own_pods: &[&PodState<'_>],
-        expected: usize,
+        own: &OwnPods<'_>,
+        findings: &Findings<'_>,
     ) -> Option<String> {
-        let (step, description) = (self.status.step, "members have not confirmed the step");
-        if own_pods.len() < expected || own_pods.iter().any(|it| it.step != step.min(Bidirectional))
+        let step = self.status.step;
+        if own.states.len() < own.uids.len()
+            || own
+                .states
+                .iter()
+                .any(|it| it.step != step.min(Bidirectional))
         {
             return Some("the migration step has not been published to the members yet".to_owned());
         }
-        if step == Strict {
-            return self.describe_pods_without_matching_report(description, own_pods, |it| {
-                it.denies_outsiders
-            });
+        match step {
+            Strict => self.describe_pods_without_matching_report(
+                problems::UNCONFIRMED,
+                &own.states,
+                |it| it.denies_outsiders,
+            ),
+            _ => findings.own.describe_unconfirmed(),
         }
-        // Find the members that have not acknowledged the update that announced this migration
-        // step. Skip pods that joined later, because their initial state already included the step.
-        let sequence = own_pods.iter().map(|it| it.step_since).max()?;
-        let lagging = self.roster.iter().filter(|it| {
-            it.addresses_since <= sequence
-                && it.applied < sequence
-                && !it.is_terminating
-                && !self.is_skipped(it)
-        });
-        format_problem_and_affected_objects(description, lagging.map(|it| self.display_name(it)))
     }
 
     /// Lists the GroupMembers that are still migrating towards encryption, as
@@ -290,84 +344,6 @@ impl MemberMigrationInputs<'_> {
             .min()?;
         (first < self.controller.spec.wave(self.namespace()))
             .then(|| format!("wave {first} is not complete"))
-    }
-
-    /// Collects the connectivity problems between this GroupMember's pods (the UIDs in `own_pods`)
-    /// and other members. Ignores peers that will still send plaintext after the next migration
-    /// step.
-    fn collect_connectivity_problems(
-        &self,
-        own_pods: &BTreeSet<&str>,
-    ) -> Vec<(String, MigrationProblem)> {
-        let wave = self.controller.spec.wave(self.namespace());
-        let concurrent = self
-            .members_migrating_to_encryption()
-            .filter(|(_, other, it)| {
-                self.status.step == InboundOnly && *other == wave && it.failure.is_none()
-            });
-        let concurrent: BTreeSet<&str> = concurrent.map(|(namespace, ..)| namespace).collect();
-        let relevant = self.roster.iter().filter(|it| {
-            let encrypts = own_pods.contains(it.uid)
-                || it.step > InboundOnly
-                || concurrent.contains(it.namespace);
-            encrypts && !it.is_terminating && it.report.is_some() && !self.is_skipped(it)
-        });
-        let by_address: HashMap<&IpAddr, _> = relevant
-            .clone()
-            .flat_map(|pod| pod.addresses.iter().map(move |it| (it, pod)))
-            .collect();
-        let mut found = Vec::new();
-        for pod in relevant.filter(|it| !it.is_silent()) {
-            for (address, problem) in pod.report.iter().flat_map(|(it, _)| &it.problems) {
-                let Some(peer) = by_address.get(address) else {
-                    continue;
-                };
-                // Pods probe their peers to test encrypted connectivity, and failed probes can roll
-                // back a migration. Unrelated pods must not be able to cause a rollback, so count
-                // only the probe failures that this GroupMember's pods report.
-                let pair = match problem {
-                    MigrationProblem::NotAdopted { port, service }
-                        if own_pods.contains(pod.uid) || own_pods.contains(peer.uid) =>
-                    {
-                        format!("{} port {port} to {service}", self.display_name(pod))
-                    }
-                    _ if own_pods.contains(pod.uid) => {
-                        format!(
-                            "{} with {}",
-                            self.display_name(pod),
-                            self.display_name(peer)
-                        )
-                    }
-                    _ => continue,
-                };
-                found.push((pair, silence::discount_silence(*problem, peer)));
-            }
-        }
-        sorted_unique(found)
-    }
-
-    fn describe_newly_unready_pods<'p>(
-        &self,
-        pods: impl Iterator<Item = &'p Pod>,
-    ) -> Option<String> {
-        let since = Some(&self.status.since_time);
-        let lost = pods.filter(|pod| {
-            let Some(status) = pod
-                .status
-                .as_ref()
-                .filter(|it| it.start_time.as_ref() < since && !is_finished_or_terminating(pod))
-            else {
-                return false;
-            };
-            let ready = status
-                .conditions
-                .iter()
-                .flatten()
-                .find(|it| it.type_ == "Ready");
-            ready.is_some_and(|it| it.status == "False" && it.last_transition_time.as_ref() > since)
-        });
-        let names = lost.filter_map(|it| Some(format!("`{}`", it.metadata.name.as_ref()?)));
-        format_problem_and_affected_objects("pods are no longer ready", sorted_unique(names))
     }
 
     /// Returns why it is not yet safe to block connections from non-members (`outsiders: Deny`), or

@@ -1,16 +1,17 @@
 //! Converts Services into the format of the feed, the update stream that the operator sends to
 //! members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::feed::{Frontend, PortMapping};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
+use super::budget::{MAX_FRONTENDS, find_services_over_budget};
 use super::{
     DnatCandidateService, cluster_ips_of_service, endpoint_addresses, group_slices_by_service,
-    parse_service,
+    parse_protocol, parse_service, port_number,
 };
 use crate::fingerprint;
 
@@ -20,13 +21,15 @@ use crate::fingerprint;
 pub struct StreamedService {
     /// Whether members may have to perform this Service's DNAT in place of kube-proxy. See
     /// [`super::find_services_for_dnat`].
-    pub(crate) is_candidate: bool,
+    pub is_candidate: bool,
     /// Whether member pods in the Service's namespace are current or potential endpoints.
     pub(crate) targets_members: bool,
     pub(crate) cluster_addresses: Vec<IpAddr>,
     /// The addresses of all endpoints, ready or not.
     pub(crate) endpoints: Vec<IpAddr>,
     pub(crate) ports: BTreeMap<String, PortMapping>,
+    /// The Service's name if it exceeds the namespace's budget. `ports` then blocks its addresses.
+    pub over_budget: Option<String>,
 }
 
 /// Prepares a namespace's Services for streaming to members. `candidates` is the result of
@@ -37,10 +40,13 @@ pub fn build_streamed_services(
     candidates: &[DnatCandidateService],
 ) -> Vec<StreamedService> {
     let by_service = group_slices_by_service(slices);
+    let over_budget = find_services_over_budget(services, &by_service);
+    let mut blockable = MAX_FRONTENDS;
     let convert = |service: &&Service| {
-        let slices = by_service.get(service.metadata.name.as_deref()?);
-        let slices = slices.map(Vec::as_slice).unwrap_or_default();
-        let parsed = parse_service(service, slices, false)?;
+        let name = service.metadata.name.as_deref()?;
+        let slices = by_service.get(name).map(Vec::as_slice).unwrap_or_default();
+        let is_over_budget = over_budget.contains(name);
+        let parsed = parse_service(service, slices, false, is_over_budget)?;
         let index = candidates.binary_search_by_key(&&parsed.name, |it| &it.name);
         let listed = index.ok().and_then(|index| candidates.get(index));
         let cluster_addresses = cluster_ips_of_service(service);
@@ -73,15 +79,58 @@ pub fn build_streamed_services(
                 },
             )
         });
+        let mut ports: BTreeMap<_, _> = ports.collect();
+        if is_over_budget {
+            let key = fingerprint::hash_hex(&(&service.metadata.uid, &parsed.name));
+            ports.insert(key, build_blocking_port(service, &parsed, &mut blockable));
+        }
         Some(StreamedService {
+            over_budget: is_over_budget.then(|| name.to_owned()),
             is_candidate: listed.is_some(),
             targets_members: listed.is_some_and(|it| it.targets_members),
             endpoints: endpoint_addresses(slices),
-            ports: ports.collect(),
+            ports,
             cluster_addresses,
         })
     };
     services.iter().filter_map(convert).collect()
+}
+
+/// Builds a port without endpoints that covers all of the Service. `blockable` limits its external
+/// IPs, which are the only addresses that the cluster does not limit.
+fn build_blocking_port(
+    service: &Service,
+    parsed: &DnatCandidateService,
+    blockable: &mut usize,
+) -> PortMapping {
+    let (mut protocols, mut frontends) = (BTreeSet::new(), BTreeSet::new());
+    for port in service.spec.iter().flat_map(|it| &it.ports).flatten() {
+        if let Some(protocol) = parse_protocol(port.protocol.as_deref()) {
+            protocols.insert(protocol);
+            let node_port = port.node_port.and_then(port_number);
+            frontends.extend(node_port.map(|it| Frontend::new(protocol, None, it)));
+        }
+    }
+    let mut external = BTreeSet::from_iter(&parsed.external_addresses);
+    for address in cluster_ips_of_service(service) {
+        external.remove(&address);
+    }
+    for address in &parsed.addresses {
+        let is_external = external.contains(address);
+        match blockable.checked_sub(protocols.len()) {
+            _ if !is_external => {}
+            Some(left) => *blockable = left,
+            None => continue,
+        }
+        frontends.extend(protocols.iter().map(|protocol| Frontend {
+            namespace: service.metadata.namespace.clone().filter(|_| is_external),
+            ..Frontend::new(*protocol, Some(*address), Frontend::ALL_PORTS)
+        }));
+    }
+    PortMapping {
+        frontends,
+        ..PortMapping::default()
+    }
 }
 
 pub(crate) fn with_optional_frontends(mut port: PortMapping) -> PortMapping {

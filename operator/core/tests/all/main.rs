@@ -17,6 +17,7 @@ mod member_status;
 mod migration;
 mod namespace;
 mod network_policies;
+mod plugin_policies;
 mod policy;
 mod protection;
 mod rollout;

@@ -1,18 +1,22 @@
 //! Tests migration steps against a real feed with simulated members.
 
 mod dead_members;
+mod tenants;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{Flow, JoinRequest, MigrationProblem, Request, TrafficReport};
+use crds::feed::{
+    FeedState, Flow, JoinRequest, MigrationProblem, Request, Response, TrafficReport,
+};
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
     ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection, MigrationStatus,
     OpenConnections, Outsiders,
 };
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::conditions::time_from_millis;
 use operator_core::feed::{
@@ -20,6 +24,7 @@ use operator_core::feed::{
 };
 use operator_core::labels::RETRY_REQUESTED_AT_ANNOTATION;
 use operator_core::migration::{MigrationPlanner, build_migration_conditions, is_released, pods};
+use operator_core::opt_out::locked_namespaces;
 use serde_json::json;
 
 use crate::support::{group, load, member};
@@ -32,7 +37,8 @@ fn address(index: usize) -> IpAddr {
     format!("10.1.0.{index}").parse().expect("an address")
 }
 
-/// Two namespaces, each with a GroupMember, a pod and a node of the same name.
+/// Two namespaces, each with a GroupMember, a pod and a node of the same name. Unless a test says
+/// otherwise, the members cannot hold back single namespaces, like those of earlier releases.
 struct Simulation {
     group: GetVpnGroup,
     members: [GroupMember; 2],
@@ -40,6 +46,10 @@ struct Simulation {
     /// Each member's report. `None` simulates a member that has stopped following the feed.
     reports: [Option<TrafficReport>; 2],
     unready_nodes: BTreeSet<String>,
+    network_policies: Vec<NetworkPolicy>,
+    plugin_policies: Option<&'static str>,
+    /// The feed as members have it.
+    feed: FeedState,
     topic: Option<MembershipTopic>,
     started: Instant,
     seconds: u64,
@@ -76,6 +86,9 @@ impl Simulation {
             pods,
             reports,
             unready_nodes: BTreeSet::new(),
+            network_policies: Vec::new(),
+            plugin_policies: None,
+            feed: FeedState::default(),
             topic: None,
             started: Instant::now(),
             seconds: 0,
@@ -139,11 +152,14 @@ impl Simulation {
                 .map(|it| it.pod_states(now))
                 .unwrap_or_default(),
             unready_nodes: &self.unready_nodes,
+            network_policies: &Vec::from_iter(&self.network_policies),
+            plugin_policies: self.plugin_policies,
+            is_rehearsal: member.spec.rehearsal,
         };
         if is_released(member) {
             return inputs.follow_release();
         }
-        planner.advance_migration(status, || inputs.find_blockers())
+        inputs.advance()
     }
 
     fn run_feed(&mut self, now: Instant) {
@@ -167,8 +183,10 @@ impl Simulation {
                 key,
                 NamespaceState {
                     pods: vec![pod],
-                    revision: None,
-                    services: Vec::new(),
+                    held_back: (self.status(index).held_back.iter())
+                        .map(|it| ("all".to_owned(), it.clone()))
+                        .collect(),
+                    ..NamespaceState::default()
                 },
             )
         });
@@ -192,6 +210,7 @@ impl Simulation {
             }
             topic
         });
+        topic.set_locked_namespaces(locked_namespaces(&self.group));
         topic.publish(
             &ClusterState {
                 namespaces: namespaces.into(),
@@ -200,6 +219,13 @@ impl Simulation {
             &[].into(),
             now,
         );
+        for (_, message) in topic.poll(now).into_iter().filter(|(id, _)| *id == 0) {
+            match serde_json::from_slice(&message).expect("a response") {
+                Response::Snapshot(state) => self.feed = state,
+                Response::Update(update) => self.feed.apply(&update),
+                _ => {}
+            }
+        }
         for (id, report) in (0..).zip(&self.reports) {
             for request in report
                 .iter()

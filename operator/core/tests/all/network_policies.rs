@@ -3,16 +3,19 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crds::member_config::network_policies::{Allowed, NetworkPolicies};
+use crds::feed::FlowDirection;
+use crds::member_config::network_policies::NetworkPolicies;
 use crds::services::ServiceProtocol;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use operator_core::network_policies::{
-    Labels, NetworkPolicyPodInfo, VpnTrafficPolicyOptions, build_vpn_traffic_policy,
-    compute_allowed_traffic, depends_on_namespace,
+    IpBlocks, Labels, NetworkPolicyPodInfo, OperatorPods, VpnTrafficPolicyOptions,
+    build_vpn_traffic_policy, compute_allowed_traffic, depends_on_namespace,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
+
+use crate::support::{association, group, load, member, permit};
 
 #[derive(Deserialize)]
 struct Matrix {
@@ -51,24 +54,13 @@ fn policy(name: &str, spec: &Value) -> NetworkPolicy {
     serde_json::from_value(policy).expect("a policy")
 }
 
-/// Returns whether one direction's `rules` allow a connection with `peer`.
-fn allows_connection(
-    rules: Option<&Vec<Allowed>>,
-    peer: IpAddr,
-    protocol: ServiceProtocol,
-    port: u16,
-) -> bool {
-    let matches = |allowed: &Allowed| {
-        let within = |networks: &[ipnet::IpNet]| networks.iter().any(|it| it.contains(&peer));
-        let peer_matches = allowed.networks.is_empty() || within(&allowed.networks);
-        let ports = allowed.ports.is_empty()
-            || allowed.ports.iter().any(|ports| {
-                let range = ports.ports.as_ref();
-                ports.protocol == protocol && range.is_none_or(|ports| ports.0.contains(&port))
-            });
-        peer_matches && !within(&allowed.except) && ports
-    };
-    rules.is_none_or(|rules| rules.iter().any(matches))
+fn resolve<'a>(
+    local: NetworkPolicyPodInfo<'_>,
+    policies: impl IntoIterator<Item = &'a NetworkPolicy>,
+    members: &[NetworkPolicyPodInfo<'_>],
+) -> NetworkPolicies {
+    compute_allowed_traffic(local, policies, members, IpBlocks::AllAddresses)
+        .expect("small policies")
 }
 
 #[test]
@@ -108,8 +100,8 @@ fn resolved_policies_match_expected_connectivity() {
                 .any(|it| depends_on_namespace(member.pod, it, "shop", namespace))
             {
                 assert_eq!(
-                    compute_allowed_traffic(*member, &policies, &[]),
-                    compute_allowed_traffic(*member, &policies, &members),
+                    resolve(*member, &policies, &[]),
+                    resolve(*member, &policies, &members),
                     "{}",
                     case.name
                 );
@@ -121,10 +113,7 @@ fn resolved_policies_match_expected_connectivity() {
             .map(|((name, _, [address]), member)| {
                 (
                     name.as_str(),
-                    (
-                        *address,
-                        compute_allowed_traffic(*member, &policies, &members),
-                    ),
+                    (*address, resolve(*member, &policies, &members)),
                 )
             })
             .collect();
@@ -146,36 +135,130 @@ fn resolved_policies_match_expected_connectivity() {
             };
             let port = port.parse().expect("a port");
             let ((from, sender), (to, receiver)) = (endpoint(from), endpoint(to));
-            allows_connection(sender.egress.as_ref(), to, protocol, port)
-                && allows_connection(receiver.ingress.as_ref(), from, protocol, port)
+            sender.allows(FlowDirection::Outbound, to, protocol.number(), port)
+                && receiver.allows(FlowDirection::Inbound, from, protocol.number(), port)
         });
         let passing: String = passing.map(|(letter, _)| *letter).collect();
         assert_eq!(passing, case.passes, "{}", case.name);
     }
 }
 
+/// Returns the options for the GroupMember in `manifests`.
+fn options(manifests: &str) -> VpnTrafficPolicyOptions {
+    let objects = load(manifests);
+    VpnTrafficPolicyOptions::new(
+        OperatorPods {
+            namespace: "system",
+            port: 10251,
+        },
+        &Vec::from_iter(&objects.members),
+        &Vec::from_iter(&objects.groups),
+        &Vec::from_iter(&objects.security_associations),
+    )
+}
+
+fn group_with_rule(rule: &str) -> String {
+    let allowed = "  allowedNamespaces: { from: Selector, names: [data] }\n";
+    group("g", 1, allowed) + &association("a", "g", 1, &[rule], "") + &member("m", "g", "")
+}
+
+const BETWEEN_MEMBERS: &str = "name: r, action: Permit, between: Members";
+
 #[test]
-fn companion_policy_allows_esp_without_isolating_more_pods() {
+fn companion_policy_opens_only_getvpns_ports_in_known_namespaces() {
     let spec = json!({ "podSelector": { "matchLabels": { "app": "db" } }, "egress": [{}] });
-    let companion =
-        build_vpn_traffic_policy(&policy("db", &spec), &VpnTrafficPolicyOptions::default())
-            .expect("a companion policy");
-    let companion = serde_json::to_value(companion).expect("JSON");
+    let options = options(&group_with_rule(BETWEEN_MEMBERS));
+    let companion = build_vpn_traffic_policy(&policy("db", &spec), &options).expect("a policy");
+    assert_eq!(build_vpn_traffic_policy(&companion, &options), None);
+    let companion = json!(companion);
     assert_eq!(companion["metadata"]["name"], "getvpn-db");
     let spec = &companion["spec"];
     let pods = json!({ "matchLabels": { "app": "db", "getvpn.dev/role": "member" } });
     assert_eq!(spec["podSelector"], pods);
     assert_eq!(spec["policyTypes"], json!(["Ingress", "Egress"]));
-    let esp = json!([{ "protocol": "UDP", "port": 4500 }]);
-    let rekeys = json!({ "protocol": "UDP", "port": 10848 });
-    assert_eq!(spec["ingress"], json!([{ "ports": [esp[0], rekeys] }]));
-    assert_eq!(spec["egress"][0], json!({ "ports": esp }));
-    let companion = serde_json::from_value(companion).expect("a policy");
-    assert_eq!(
-        build_vpn_traffic_policy(&companion, &VpnTrafficPolicyOptions::default()),
-        None,
-        "a companion policy gets no companion"
-    );
+    let items = |list: &serde_json::Value| list.as_array().expect("a list").clone();
+    for (side, peers) in [("ingress", "from"), ("egress", "to")] {
+        for rule in items(&spec[side]) {
+            assert!(
+                items(&rule["ports"])
+                    .iter()
+                    .all(|it| it["port"].is_number()),
+                "{rule}"
+            );
+            for peer in items(&rule[peers]) {
+                assert!(
+                    peer["namespaceSelector"]
+                        .to_string()
+                        .contains("metadata.name"),
+                    "{rule}"
+                );
+            }
+        }
+    }
+    assert!(spec["egress"][0]["to"].to_string().contains("\"data\""));
+}
+
+#[test]
+fn companion_policy_admits_esp_from_anywhere_if_hosts_may_be_members() {
+    let rule = &permit("r", "10.0.0.0/8");
+    let companion =
+        build_vpn_traffic_policy(&policy("db", &json!({})), &options(&group_with_rule(rule)));
+    let esp = json!({ "ports": [{ "protocol": "UDP", "port": 4500 }] });
+    assert_eq!(json!(companion)["spec"]["ingress"][0], esp);
+}
+
+/// Resolves `policy` for one of two pods, which have the addresses 10.0.0.1 and 10.0.0.2.
+fn resolve_egress(policy: &NetworkPolicy, ip_blocks: IpBlocks<'_>) -> Option<NetworkPolicies> {
+    let labels = json!({ "getvpn.dev/role": "member" });
+    let pod = json!({ "metadata": { "namespace": "data", "labels": labels } });
+    let pod = &serde_json::from_value(pod).expect("a pod");
+    let namespace = &Labels::from([("kubernetes.io/metadata.name".to_owned(), "data".to_owned())]);
+    let addresses = [1, 2].map(|last| [IpAddr::from([10, 0, 0, last])]);
+    let members = addresses.each_ref().map(|addresses| NetworkPolicyPodInfo {
+        pod,
+        addresses,
+        namespace,
+    });
+    compute_allowed_traffic(members[0], [policy], &members, ip_blocks).ok()
+}
+
+#[test]
+fn companion_policy_allows_nothing_inside_esp() {
+    let deny = policy("deny", &json!({ "policyTypes": ["Egress"] }));
+    let companion = build_vpn_traffic_policy(&deny, &options(&group_with_rule(BETWEEN_MEMBERS)));
+    let allowed = resolve_egress(&companion.expect("a policy"), IpBlocks::AllAddresses);
+    assert_eq!(allowed.expect("rules").egress, Some(Vec::new()));
+}
+
+#[test]
+fn ip_block_matches_no_member_on_cilium() {
+    let (member, host) = (IpAddr::from([10, 0, 0, 2]), IpAddr::from([192, 0, 2, 1]));
+    let spec = json!({ "egress": [{ "to": [{ "ipBlock": { "cidr": "0.0.0.0/0" } }] }] });
+    for (ip_blocks, expected) in [
+        (IpBlocks::AllAddresses, [true, true]),
+        (IpBlocks::ExceptMembers(&[member]), [false, true]),
+        (IpBlocks::Nothing, [false, false]),
+    ] {
+        let allowed = resolve_egress(&policy("p", &spec), ip_blocks).expect("rules");
+        assert_eq!(
+            [member, host].map(|it| allowed.allows(FlowDirection::Outbound, it, 6, 80)),
+            expected
+        );
+    }
+}
+
+#[test]
+fn policies_beyond_the_budget_are_refused() {
+    for (size, fits) in [(100, true), (200, false)] {
+        let to = (0..size).map(|it| json!({ "ipBlock": { "cidr": format!("192.0.2.{it}/32") } }));
+        let ports = (1..=size).map(|it| json!({ "port": it }));
+        let rule = json!({ "to": Vec::from_iter(to), "ports": Vec::from_iter(ports) });
+        let allowed = resolve_egress(
+            &policy("p", &json!({ "egress": [rule] })),
+            IpBlocks::AllAddresses,
+        );
+        assert_eq!(allowed.is_some(), fits);
+    }
 }
 
 #[test]
@@ -196,8 +279,8 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
     });
     let admitted = |peer| {
         let spec = json!({ "podSelector": {}, "ingress": [{ "from": [peer] }] });
-        let ingress = compute_allowed_traffic(members[0], [&policy("p", &spec)], &members).ingress;
-        addresses.map(|[from]| allows_connection(ingress.as_ref(), from, ServiceProtocol::Tcp, 80))
+        let allowed = resolve(members[0], [&policy("p", &spec)], &members);
+        addresses.map(|[from]| allowed.allows(FlowDirection::Inbound, from, 6, 80))
     };
     let web = json!({ "matchLabels": { "app": "web" } });
     assert_eq!(admitted(json!({ "podSelector": web })), [true, false]);
@@ -214,17 +297,20 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
 
 #[test]
 fn companion_policy_excludes_members_and_admits_external_key_servers() {
-    let options = VpnTrafficPolicyOptions {
-        excluded_members: vec!["db".to_owned()],
-        external_key_servers: vec![([192, 0, 2, 1], 848).into()],
-    };
+    let external = group(
+        "g",
+        1,
+        "  externalKeyServers: { protocol: GDOI, addresses: [192.0.2.1] }\n  authentication: { mode: PreSharedKey, preSharedKeySecretRef: { name: psk } }\n",
+    );
+    let mut options = options(&(external + &member("m", "g", "")));
+    options.excluded_members = vec!["db".to_owned()];
     let deny = policy("deny", &json!({ "policyTypes": ["Ingress", "Egress"] }));
     let spec = &json!(build_vpn_traffic_policy(&deny, &options))["spec"];
     let excluded = json!([{ "key": "member.getvpn.dev/db", "operator": "DoesNotExist" }]);
     assert_eq!(spec["podSelector"]["matchExpressions"], excluded);
     assert_eq!(spec["ingress"][0]["ports"][2]["port"], 848);
     assert_eq!(
-        spec["egress"][3]["to"][0]["ipBlock"]["cidr"],
+        spec["egress"][1]["to"][0]["ipBlock"]["cidr"],
         "192.0.2.1/32"
     );
 }

@@ -1,5 +1,6 @@
 //! Tests which Services a member translates, and to which endpoints.
 
+mod budget;
 mod stale_feed;
 
 use std::collections::BTreeMap;
@@ -140,7 +141,10 @@ fn translates_service_whose_endpoint_or_selector_targets_members() {
     let unrelated = service("d", selector);
     let without_selector = service("e", json!({ "selector": {} }));
     let slices = [
-        slice("a", json!([{ "addresses": ["10.244.0.9", "10.244.0.3"] }])),
+        slice(
+            "a",
+            json!([{ "addresses": ["10.244.0.9"] }, { "addresses": ["10.244.0.3"] }]),
+        ),
         slice("d", json!([{ "addresses": ["10.244.0.9"] }])),
         slice("e", json!([{ "addresses": ["10.244.0.9"] }])),
     ];
@@ -460,8 +464,8 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
             "shop".to_owned(),
             NamespaceState {
                 pods: vec![pod],
-                revision: None,
                 services,
+                ..NamespaceState::default()
             },
         )]
         .into(),
@@ -527,7 +531,7 @@ fn service_that_lost_its_last_member_is_translated_until_an_outsider_serves_it()
         let namespace = NamespaceState {
             pods: Vec::from_iter(pod),
             services: build_streamed_services(&[&service("web", json!({}))], &[&endpoints], &[]),
-            revision: None,
+            ..NamespaceState::default()
         };
         let cluster = ClusterState {
             namespaces: [("shop".to_owned(), namespace)].into(),

@@ -4,12 +4,15 @@
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::status::{GroupStatusInputs, compute_status_with_conditions};
 use operator_core::migration::{MigrationPlanner, networks};
+use operator_core::opt_out::next_encrypted_namespaces;
+use runtime::lock;
 
-use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::member_lists::RegisteredMembersByName;
 use crate::cache::sharing;
+use crate::context::Context;
 use crate::status::now;
 
 fn create_migration_planner<'a>(
@@ -38,16 +41,16 @@ pub(super) fn current_migration_status(
 /// Builds the group's status, including its next migration status. `current` is the migration
 /// status before this update.
 pub(super) fn build_group_status(
-    cache: &ClusterCache,
+    context: &Context,
     inputs: &GroupStatusInputs<'_>,
     current: Option<&MigrationStatus>,
     rows: Option<&RegisteredMembersByName>,
 ) -> GetVpnGroupStatus {
-    let group = inputs.group;
+    let (group, cache) = (inputs.group, &context.cache);
     let (mut migration, mut conditions) = (None, Vec::new());
+    let members = sharing::members_in_allowed_namespaces(cache, group);
+    let members = &members.iter().map(AsRef::as_ref).collect::<Vec<_>>();
     if let Some((planner, status)) = create_migration_planner(group, &inputs.now).zip(current) {
-        let members = sharing::members_in_allowed_namespaces(cache, group);
-        let members = &members.iter().map(AsRef::as_ref).collect::<Vec<_>>();
         let observed = networks::GroupMigrationInputs {
             controller: planner,
             status,
@@ -62,8 +65,17 @@ pub(super) fn build_group_status(
         let next = migration.insert(planner.advance_migration(status, || observed.find_blockers()));
         conditions = networks::build_group_conditions(next, members);
     }
+    if let Some(topic) = lock(&context.topics).get(&GroupKey::from_group(group).to_string()) {
+        conditions.extend(topic.unencrypted_namespaces().build_conditions());
+    }
+    let is_allowed = |name: &str| {
+        let exists =
+            (cache.namespaces.as_ref()).is_none_or(|it| it.get_cluster_scoped(name).is_some());
+        exists && sharing::allows_namespace(cache, group, name)
+    };
     GetVpnGroupStatus {
         migration,
+        encrypted_namespaces: next_encrypted_namespaces(group, members, is_allowed),
         ..compute_status_with_conditions(inputs, conditions)
     }
 }

@@ -2,12 +2,14 @@
 //! the unencrypted flows.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crds::policy::{Action, GroupPolicy, Rule};
 use crds::v1alpha1::{
     ExposureStatus, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep, Outsiders,
 };
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
 use operator_core::feed::is_node_ready;
@@ -16,6 +18,7 @@ use operator_core::group_member::status::CONDITION_INJECTION_ALLOWED;
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::migration::{self, MigrationPlanner, pods};
+use operator_core::plugin_policies::{NamespacePods, REASON_NOT_ENFORCED};
 use runtime::{clock, lock};
 
 use crate::cache::sharing;
@@ -23,6 +26,9 @@ use crate::cache::unwatched_pods;
 use crate::context::Context;
 use crate::error::Error;
 use crate::status::now;
+
+/// Maximum age of the plugin policies on which the decision to encrypt rests.
+const MAX_PLUGIN_POLICY_AGE: Duration = Duration::from_secs(2);
 
 /// A GroupMember that passed validation against its group.
 pub(super) struct AcceptedMember<'a> {
@@ -61,12 +67,54 @@ impl AcceptedMember<'_> {
         self.policy.rules().any(Rule::is_between_members)
     }
 
+    /// Builds the condition that names the plugin policies that encryption bypasses. `others` are
+    /// the namespace's pods without a member.
+    pub(super) async fn check_plugin_policies(
+        &self,
+        others: &[ObjectMeta],
+    ) -> Result<Option<ConditionUpdate>, Error> {
+        let (cache, member) = (&self.context.cache, self.member);
+        let selector = member.spec.pod_selector.as_ref();
+        if selector.is_none() && self.pods.is_empty() {
+            return Ok(None);
+        }
+        let may_begin = self.group.spec.migration.is_some()
+            && pods::target_step(self.group, member) > MigrationStep::InboundOnly
+            && member
+                .migration()
+                .is_none_or(|it| it.step == MigrationStep::InboundOnly);
+        let policies = match cache.plugin_policies.latest() {
+            _ if may_begin => cache.plugin_policies.get(MAX_PLUGIN_POLICY_AGE).await?,
+            latest => latest.unwrap_or_default(),
+        };
+        let name = member.namespace().unwrap_or_default();
+        let namespace = cache
+            .namespaces
+            .as_ref()
+            .and_then(|it| it.get_cluster_scoped(&name));
+        let selected = others.iter().map(labels::get_all);
+        let selected = selected.filter(|labels| selector.is_some_and(|it| it.matches(labels)));
+        let pods = NamespacePods {
+            name: &name,
+            labels: namespace.as_ref().map(|it| it.labels()),
+            pods: self
+                .pods
+                .iter()
+                .map(|it| it.labels())
+                .chain(selected)
+                .collect(),
+        };
+        Ok(policies.build_condition(self.group, &pods))
+    }
+
     /// Computes the GroupMember's next migration status.
     ///
     /// `unjoined_pods` lists the pods that match the selector but have not joined the group.
+    /// `plugin_policies` is the result of [`Self::check_plugin_policies`].
     pub(super) async fn compute_migration_status(
         &self,
         unjoined_pods: &[String],
+        plugin_policies: Option<&ConditionUpdate>,
     ) -> Result<Option<MigrationStatus>, Error> {
         let Self {
             context,
@@ -119,12 +167,16 @@ impl AcceptedMember<'_> {
             goal: pods::target_step(group, member),
             now: &now(),
         };
+        let plugin_policies = plugin_policies.filter(|it| it.reason == REASON_NOT_ENFORCED);
         let Some(status) = member.migration() else {
             // A gradual migration starts with all pods sending plaintext. Skip the migration if any
             // pod already encrypts. That happens when a GroupMember is recreated.
             let has_members = self.pods.iter().any(|it| is_active_and_has_ip(it));
+            let must_wait = member.spec.rehearsal || plugin_policies.is_some();
             return Ok(Some(planner.initial_status(
-                is_released || (!not_joined.is_empty() && !has_members),
+                is_released
+                    || (!not_joined.is_empty() && !has_members)
+                    || (must_wait && !(has_members && self.has_encrypted())),
             )));
         };
         if !is_released
@@ -133,40 +185,67 @@ impl AcceptedMember<'_> {
         {
             return Ok(Some(status.clone()));
         }
-        Ok(Some(if is_released {
-            self.observe(planner, status, &not_joined, |it| it.follow_release())
-        } else {
-            planner.advance_migration(status, || {
-                self.observe(planner, status, &not_joined, |it| it.find_blockers())
-            })
-        }))
-    }
-
-    /// Collects the state of the group's members and passes it to `evaluate`.
-    fn observe<T>(
-        &self,
-        planner: MigrationPlanner<'_>,
-        status: &MigrationStatus,
-        not_joined: &[String],
-        evaluate: impl FnOnce(&pods::MemberMigrationInputs<'_>) -> T,
-    ) -> T {
-        let (context, group) = (self.context, self.group);
+        if !is_released && planner.is_idle(status) {
+            return Ok(Some(status.clone()));
+        }
         let members = sharing::members_in_allowed_namespaces(&context.cache, group);
+        let policies =
+            (context.cache.network_policies).in_namespace(&member.namespace().unwrap_or_default());
         let unready_nodes = list_unready_nodes(context);
         let topics = lock(&context.topics);
         let topic = topics.get(&GroupKey::from_group(group).to_string());
-        evaluate(&pods::MemberMigrationInputs {
+        let inputs = pods::MemberMigrationInputs {
             controller: planner,
             status,
             group,
             members: &members.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
             pods: self.pods,
-            not_joined,
+            not_joined: &not_joined,
             roster: &topic
                 .map(|it| it.pod_states(clock::now()))
                 .unwrap_or_default(),
             unready_nodes: &unready_nodes,
-        })
+            network_policies: &policies.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
+            plugin_policies: plugin_policies.map(|it| it.message.as_str()),
+            is_rehearsal: member.spec.rehearsal,
+        };
+        Ok(Some(match is_released {
+            true => inputs.follow_release(),
+            false => inputs.advance(),
+        }))
+    }
+
+    /// Returns whether the group has seen pods of this namespace encrypt, or keeps no such record.
+    fn has_encrypted(&self) -> bool {
+        let admissions = self
+            .group
+            .status
+            .as_ref()
+            .and_then(|it| it.admissions.as_ref());
+        let namespace = self.member.metadata.namespace.as_ref();
+        admissions.is_none_or(|all| all.iter().any(|it| Some(&it.namespace) == namespace))
+    }
+
+    /// Builds the conditions that name the namespaces with which the pods cannot encrypt.
+    pub(super) fn build_peer_conditions(&self) -> Vec<ConditionUpdate> {
+        let topics = lock(&self.context.topics);
+        let Some(topic) = topics.get(&GroupKey::from_group(self.group).to_string()) else {
+            return Vec::new();
+        };
+        let states = self
+            .pods
+            .iter()
+            .filter_map(|pod| topic.pod_state(pod.metadata.uid.as_ref()?, clock::now()));
+        let encrypting = states.filter(|it| it.step > MigrationStep::InboundOnly);
+        let reports = Vec::from_iter(encrypting.filter_map(|it| Some(it.report?.0)));
+        if reports.is_empty() {
+            return Vec::new();
+        }
+        let namespace = self.member.namespace().unwrap_or_default();
+        topic
+            .unencrypted_peer_namespaces(&namespace, &reports)
+            .build_conditions()
+            .collect()
     }
 
     pub(super) fn build_migration_conditions(

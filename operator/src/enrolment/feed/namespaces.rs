@@ -1,17 +1,19 @@
 //! Converts each namespace's cached pods and Services into the records that the operator streams to
 //! members.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::admissions::NamespaceAdmissions;
 use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod};
-use operator_core::services::build_streamed_services;
+use operator_core::group_sharing::GroupKey;
+use operator_core::services::{StreamedService, build_streamed_services, describe_budget};
 
 use crate::cache::validation_cache::ValidatedNamespace;
 use crate::context::Context;
 use crate::enrolment::member_config;
+use crate::messages::BUDGET_EXCEEDED;
 
 /// A converter from Kubernetes Pods to [`PublishedMemberPod`] records. It reuses the previous
 /// record if a pod and its namespace's settings are unchanged.
@@ -19,6 +21,8 @@ use crate::enrolment::member_config;
 pub(super) struct NamespaceStateBuilder {
     sources: HashMap<String, (Arc<ValidatedNamespace>, Vec<Arc<Pod>>)>,
     revision: u64,
+    /// The Services that exceed their namespace's budget and have had their Event, by namespace.
+    over_budget: HashMap<String, BTreeSet<String>>,
 }
 
 impl NamespaceStateBuilder {
@@ -72,6 +76,12 @@ impl NamespaceStateBuilder {
             &slices,
             &member_config::list_dnat_service_candidates(context, &name),
         );
+        self.report_services_over_budget(context, &name, &services);
+        let held_back = validated.borrow_owner().members.iter().flat_map(|member| {
+            let all = member.migration().into_iter().flat_map(|it| &it.held_back);
+            all.map(|it| (GroupKey::from_member(member).to_string(), it.clone()))
+        });
+        let held_back = held_back.collect();
         if !pods.is_empty() || !services.is_empty() {
             self.revision += 1;
             let revision = Some(self.revision);
@@ -81,9 +91,35 @@ impl NamespaceStateBuilder {
                 NamespaceState {
                     pods,
                     services,
+                    held_back,
                     revision,
                 },
             );
+        }
+    }
+
+    fn report_services_over_budget(
+        &mut self,
+        context: &Context,
+        namespace: &str,
+        services: &[StreamedService],
+    ) {
+        let reported = self.over_budget.remove(namespace).unwrap_or_default();
+        let affected = services.iter().filter(|it| it.is_candidate);
+        let names = BTreeSet::from_iter(affected.filter_map(|it| it.over_budget.clone()));
+        for service in names
+            .difference(&reported)
+            .filter_map(|it| context.cache.services.get(namespace, it))
+        {
+            let events = context.events.clone();
+            tokio::spawn(async move {
+                events
+                    .log_and_publish(&*service, &BUDGET_EXCEEDED, "Publish", &describe_budget())
+                    .await;
+            });
+        }
+        if !names.is_empty() {
+            self.over_budget.insert(namespace.to_owned(), names);
         }
     }
 }

@@ -104,7 +104,10 @@ async fn agent_removes_only_the_members_of_pods_that_opted_out() {
     ];
     server.remove(&format!("{CORE_API_PATH}/pods/force-deleted"));
     put("replaced", opt_out());
-    let running = json!(RunningPods { pods: pods.clone() });
+    let running = json!(RunningPods {
+        pods: pods.clone(),
+        ..RunningPods::default()
+    });
     let (_, changes) = post(&server, "agent", CHANGES, running).await;
     let changes: Changes = serde_json::from_value(changes).expect("changes");
     assert_eq!(changes.leave, pods[..2]);

@@ -14,7 +14,7 @@ async fn initial_list_wakes_all_waiters() {
         &[None],
         |_| Vec::new(),
         &mut tasks,
-        |_| {
+        |_, _| {
             let start_receiver = start_receiver
                 .lock()
                 .expect("one thread")
@@ -53,7 +53,7 @@ async fn forbidden_namespace_is_unsynced_and_does_not_block_readiness() {
         &scopes,
         |_| Vec::new(),
         &mut tasks,
-        |scope| {
+        |scope, _| {
             let end = if scope == Some("here") {
                 Ok(Event::InitDone)
             } else {
@@ -114,7 +114,7 @@ async fn index_tracks_updates_deletions_and_relists() {
     ];
     let mut tasks = JoinSet::new();
     let keys = |it: &ConfigMap| Vec::from_iter(it.metadata.uid.clone().map(IndexKey::Node));
-    let objects = spawn_reflectors(&[None], keys, &mut tasks, |_| {
+    let objects = spawn_reflectors(&[None], keys, &mut tasks, |_, _| {
         stream::iter(events.clone().map(Ok))
     });
     tasks.join_all().await;

@@ -4,20 +4,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crds::v1alpha1::{GroupMember, MemberPlacement};
+use crds::text::to_single_line;
+use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberPlacement};
 use kube::ResourceExt;
 use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_STALLED};
 use operator_core::group_member::pods::{is_finished_or_terminating, is_leaving, runs_member};
 use operator_core::group_member::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
+use operator_core::group_sharing::GroupKey;
+use operator_core::migration::{REASON_REHEARSAL_FAILED, REASON_REHEARSAL_PASSED};
 use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
+use operator_core::opt_out::is_locked;
 use runtime::clock;
 use serde_json::{Value, json};
 
-use super::nodes::UnreadyNodes;
-use super::workloads::{format_pod_recreation_hint, list_eligible_pods};
+use super::nodes::{UnreadyNodes, node_name};
+use super::workloads::{describe_pod_recreation, is_stuck_without_network, list_eligible_pods};
 use crate::cluster::addresses::replace_ips_with_pod_names;
 use crate::cluster::connection::{Connection, NamespacedResource};
-use crate::cluster::diagnosis_context::fetch_operator_objects;
+use crate::cluster::diagnosis_context::{fetch_latest_event_message, fetch_operator_objects};
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::{array_items, format_json_value};
 use crate::command::CommandError;
@@ -62,10 +66,12 @@ pub(super) async fn wait_until_or_advise(
     Ok(true)
 }
 
-/// The direction of a migration.
+/// The end of a migration.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Goal {
     Encrypted,
+    /// The verdict of a rehearsal.
+    Rehearsed,
     Plaintext,
 }
 
@@ -77,6 +83,18 @@ pub(super) async fn is_operator_missing(namespaced: &Connection) -> Result<bool,
     // A Lease outlasts its holder, so it cannot show that an operator runs.
     let has_no_pod = operators.pods.as_ref().is_some_and(Vec::is_empty);
     Ok(has_no_pod || operators.check(&namespaced.namespace, now).is_some())
+}
+
+/// Returns a message if the other namespaces would drop the plaintext of the GroupMember's pods.
+/// Returns `None` if the group cannot be read.
+pub(super) async fn describe_lock(connection: &Connection, member: &GroupMember) -> Option<String> {
+    let (key, namespace) = (GroupKey::from_member(member), member.namespace()?);
+    let groups = connection
+        .with_namespace(key.namespace)
+        .namespaced_api::<GetVpnGroup>();
+    is_locked(&groups.get(key.name).await.ok()?, &namespace).then(|| {
+        format!("GetVpnGroup `{key}` denies opting out, so other namespaces drop the plaintext of `{namespace}`; add it to the group's `spec.optOut.except`")
+    })
 }
 
 /// Returns the reason if the GroupMember's group is missing or refuses it. The operator runs no
@@ -97,6 +115,7 @@ pub(super) async fn wait_for_migrations(
 ) -> Result<bool, CommandError> {
     let mut pending: BTreeMap<&String, Value> =
         namespaces.iter().map(|it| (it, Value::Null)).collect();
+    let mut has_succeeded = true;
     let mut next_reminder = clock::now() + PROGRESS_MESSAGE_INTERVAL;
     while !pending.is_empty() {
         let now = clock::now();
@@ -118,7 +137,19 @@ pub(super) async fn wait_for_migrations(
                 try_println!("{subject}: done");
                 continue;
             };
-            if migration["lastHandledRetry"].is_string() {
+            let has_reason =
+                |reason: &str| array_items(&status["conditions"]).any(|it| it["reason"] == reason);
+            if goal == Goal::Rehearsed
+                && (has_reason(REASON_REHEARSAL_PASSED) || has_reason(REASON_REHEARSAL_FAILED))
+            {
+                let verdict = migration["waitingFor"].as_str().unwrap_or_default();
+                try_println!(
+                    "namespace {namespace}: {}",
+                    replace_ips_with_pod_names(connection, verdict).await
+                );
+                has_succeeded &= has_reason(REASON_REHEARSAL_PASSED);
+                continue;
+            } else if migration["lastHandledRetry"].is_string() {
                 runtime::print_error!(
                     "{subject}: {}",
                     replace_ips_with_pod_names(connection, &state).await
@@ -134,7 +165,8 @@ pub(super) async fn wait_for_migrations(
                     "{subject}: timed out: {}. {outlook}",
                     replace_ips_with_pod_names(connection, &state).await
                 );
-                return Ok(false);
+                has_succeeded = false;
+                continue;
             } else if migration["step"] != printed {
                 try_println!("{subject}: {}", format_json_value(&migration["step"]));
             } else if now >= next_reminder {
@@ -150,7 +182,7 @@ pub(super) async fn wait_for_migrations(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(true)
+    Ok(has_succeeded)
 }
 
 /// Fetches an object's status. Returns JSON `null` if the status is stale, meaning that
@@ -194,7 +226,9 @@ pub(super) async fn check_all_pods_registered(
         list_eligible_pods(connection).await?,
         fetch_current_status::<GroupMember>(connection, DEFAULT_GROUP_MEMBER_NAME).await?,
     );
-    let stranded = pods.extract_if(.., |it| unready_nodes.has_pod(it));
+    let stranded = pods.extract_if(.., |it| {
+        unready_nodes.has_pod(it) || is_stuck_without_network(it)
+    });
     let stranded: Vec<String> = stranded.map(|it| it.name_any()).collect();
     // The count of registered pods may include stranded ones, and so hide a pod without keys.
     let has_keyless_pod = !stranded.is_empty()
@@ -220,9 +254,34 @@ pub(super) async fn check_all_pods_registered(
     if outsider.is_none() && registered >= total && !has_keyless_pod {
         return Ok(Ok(()));
     }
-    let hint = outsider
-        .filter(|it| placement == MemberPlacement::Sidecar || is_finished_or_terminating(it))
-        .map(format_pod_recreation_hint)
-        .unwrap_or_default();
-    Ok(Err(format!("{registered} of {total} pods have keys{hint}")))
+    let unhealthy = array_items(&status["unhealthy"])
+        .filter_map(|it| it["podName"].as_str().zip(it["reason"].as_str()))
+        .find(|(name, _)| pods.iter().any(|it| it.name_any() == *name));
+    let reason = match (outsider, unhealthy) {
+        (Some(pod), _) if is_finished_or_terminating(pod) => {
+            format!("`{}` is terminating", pod.name_any())
+        }
+        (_, Some((name, reason))) => describe_unhealthy_pod(connection, name, reason).await,
+        (Some(pod), _) if placement == MemberPlacement::Sidecar => {
+            describe_pod_recreation(connection, pod).await
+        }
+        (Some(pod), _) => format!(
+            "`{}` joins once node `{}` has a ready agent",
+            pod.name_any(),
+            node_name(pod)
+        ),
+        (None, None) => "waiting for the operator to update the status".to_owned(),
+    };
+    Ok(Err(format!(
+        "{registered} of {total} pods have keys; {reason}"
+    )))
+}
+
+async fn describe_unhealthy_pod(connection: &Connection, name: &str, reason: &str) -> String {
+    let warnings = format!("involvedObject.kind=Pod,involvedObject.name={name},type=Warning");
+    let cause = fetch_latest_event_message(connection, &warnings).await;
+    format!(
+        "waiting for `{name}`: {}",
+        to_single_line(cause.as_deref().unwrap_or(reason))
+    )
 }

@@ -23,9 +23,10 @@ use runtime::clock;
 use serde_json::json;
 
 use super::ClusterSession;
+use super::progress::describe_lock;
 use super::workloads::list_eligible_pods;
 use crate::cli::NamespaceArgs;
-use crate::cluster::connection::Connection;
+use crate::cluster::connection::{Connection, list_valid};
 use crate::cluster::error::ClusterError;
 use crate::cluster::protect_preflight::get_namespace;
 use crate::command::{CommandError, exit_code_for_checks};
@@ -50,6 +51,12 @@ impl ClusterSession {
         let others = find_other_namespaces(connection, &targets).await?;
         let names = Vec::from_iter(names);
         try_println!("{}", describe_cost(&names, others.as_deref()));
+
+        for member in targets.iter().flat_map(|it| &it.members) {
+            if let Some(lock) = describe_lock(connection, member).await {
+                try_println!("  {lock}.");
+            }
+        }
 
         let releases = targets.iter().map(async |Target { namespaced, .. }| {
             let release = record_release(namespaced).await?;
@@ -98,11 +105,9 @@ impl Target {
 
 /// Lists GroupMembers. There are none if their CRD has been deleted.
 async fn list_group_members(connection: &Connection) -> Result<Vec<GroupMember>, ClusterError> {
-    match (connection.api_for_listing().list(&ListParams::default())).await {
+    match list_valid(connection.api_for_listing(), &ListParams::default()).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
-        listed => Ok(listed
-            .map_err(ClusterError::wrap_api_error("list GroupMembers"))?
-            .items),
+        listed => listed.map_err(ClusterError::wrap_api_error("list GroupMembers")),
     }
 }
 

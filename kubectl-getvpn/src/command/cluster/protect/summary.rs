@@ -11,7 +11,7 @@ use operator_core::migration::pods::target_step;
 use operator_core::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, GroupName};
 
 use super::nodes::{UnreadyNodes, node_name};
-use super::workloads::reason_for_leaving_out;
+use super::workloads::{is_stuck_without_network, reason_for_leaving_out};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::command::CommandError;
@@ -58,6 +58,7 @@ fn summarize(
             None if unready_nodes.has_pod(pod) => {
                 &format!("its node `{}` is not ready", node_name(pod))
             }
+            None if is_stuck_without_network(pod) => "it has no network yet",
             None if is_leaving(pod) => "it is leaving the group",
             None if runs_member(pod) => {
                 has_members = true;

@@ -11,7 +11,9 @@ use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{is_leaving, runs_member, uses_node_agent};
+use operator_core::group_member::pods::{
+    is_finished_or_terminating, is_leaving, runs_member, uses_node_agent,
+};
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::migration::is_released;
@@ -24,11 +26,11 @@ use serde_json::{Value, json};
 
 use super::nodes::{UnreadyNodes, format_pods_by_node};
 use super::progress::{
-    Goal, find_rejection, is_operator_missing, wait_for_migrations, wait_until,
+    Goal, describe_lock, find_rejection, is_operator_missing, wait_for_migrations, wait_until,
     wait_until_or_advise,
 };
 use super::workloads::{
-    format_pod_recreation_hint, list_eligible_pods, list_temporary_opt_outs, opt_out_temporarily,
+    describe_pod_recreation, list_eligible_pods, list_temporary_opt_outs, opt_out_temporarily,
     remove_temporary_opt_outs, restart_workloads,
 };
 use super::{ClusterSession, label_namespace, patch_group, set_encryption_direction};
@@ -72,6 +74,17 @@ impl ClusterSession {
                 )));
             }
             try_println!("namespace {namespace}: nothing to undo");
+        }
+        for member in remaining
+            .iter()
+            .filter(|it| !it.is_released)
+            .flat_map(|it| &it.member)
+        {
+            if let Some(lock) = describe_lock(connection, member).await {
+                return Err(CommandError::usage_error(format!(
+                    "{lock}.\nNothing was changed."
+                )));
+            }
         }
         let first = remaining.iter().find(|it| it.has_pods_to_remove());
         let warn_if_operator_is_missing = async || {
@@ -254,13 +267,20 @@ impl RemainingWork {
             stranded = pods
                 .extract_if(.., |it| !uses_node_agent(it) && nodes.has_pod(it))
                 .collect();
-            Ok(pods.first().map_or(Ok(()), |first| {
-                Err(format!(
-                    "{} pods are still members{}",
-                    pods.len(),
-                    format_pod_recreation_hint(first)
-                ))
-            }))
+            let Some(first) = pods.first() else {
+                return Ok(Ok(()));
+            };
+            let reason = if is_finished_or_terminating(first) {
+                format!("`{}` is terminating", first.name_any())
+            } else if uses_node_agent(first) {
+                format!("waiting for the operator to remove `{}`", first.name_any())
+            } else {
+                describe_pod_recreation(namespaced, first).await
+            };
+            Ok(Err(format!(
+                "{} pods are still members; {reason}",
+                pods.len()
+            )))
         };
         let subject = format!("pods of {namespace}");
         let advice = "Delete the pods that their workloads do not replace, or release them with `--now`; this command is safe to rerun";

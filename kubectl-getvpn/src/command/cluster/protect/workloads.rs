@@ -8,8 +8,8 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, ResourceExt};
 use operator_core::group_member::pods::{
-    is_finished, is_finished_or_terminating, owning_workload, runs_member, uses_host_network,
-    uses_node_agent,
+    is_finished, is_finished_or_terminating, owning_workload, pod_ip_addresses, runs_member,
+    uses_host_network,
 };
 use operator_core::injection::build_group_leave_patch;
 use operator_core::labels;
@@ -26,6 +26,9 @@ const RESTARTED_AT_ANNOTATION: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// The annotation of a pod whose opt-out label was set by `unprotect`.
 const OPTED_OUT_BY_ANNOTATION: &str = "getvpn.dev/opted-out-by";
+
+/// Time within which a new pod is expected to get its address, in seconds.
+const NETWORK_TIMEOUT_SECONDS: i64 = 30;
 
 /// Maximum number of pods of a namespace that are changed at the same time.
 pub(super) const MAX_CONCURRENT_PODS: usize = 32;
@@ -135,23 +138,57 @@ pub(super) fn restartable_workload(pod: &Pod) -> Option<(&str, &str)> {
         .filter(|(kind, _)| ["Deployment", "StatefulSet", "DaemonSet"].contains(kind))
 }
 
-pub(super) fn format_pod_recreation_hint(pod: &Pod) -> String {
-    if is_finished_or_terminating(pod) {
-        return format!("; `{}` is terminating", pod.name_any());
-    }
-    let kinds = ["ReplicaSet", "StatefulSet", "DaemonSet"];
-    if uses_node_agent(pod)
-        || pod
-            .owner_references()
-            .iter()
-            .any(|it| kinds.contains(&it.kind.as_str()))
-    {
-        return String::new();
-    }
-    format!(
-        "; no workload restarts `{}`, so recreate the pod manually if this persists",
-        pod.name_any()
-    )
+/// Returns whether a pod has had no address for so long that something else holds it up, such as
+/// the scheduler or a volume.
+pub(super) fn is_stuck_without_network(pod: &Pod) -> bool {
+    let created = pod
+        .metadata
+        .creation_timestamp
+        .as_ref()
+        .map(|it| it.0.as_second());
+    let now = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
+    pod_ip_addresses(pod).is_empty() && created.is_some_and(|it| now - it > NETWORK_TIMEOUT_SECONDS)
+}
+
+/// Says how a pod that must be recreated will be.
+pub(super) async fn describe_pod_recreation(connection: &Connection, pod: &Pod) -> String {
+    let name = pod.name_any();
+    let Some((kind, workload)) = restartable_workload(pod) else {
+        return format!(
+            "no workload restarts `{name}`, so recreate the pod manually if this persists"
+        );
+    };
+    let remedy = find_rollout_obstacle(connection, kind, workload)
+        .await
+        .unwrap_or_else(|| {
+            let (kind, namespace) = (kind.to_lowercase(), &connection.namespace);
+            format!("`kubectl -n {namespace} rollout status {kind}/{workload}` shows its progress")
+        });
+    format!("{kind} `{workload}` must replace `{name}`; {remedy}")
+}
+
+/// Returns why a workload does not replace its pods by itself, with the remedy.
+async fn find_rollout_obstacle(connection: &Connection, kind: &str, name: &str) -> Option<String> {
+    let workload = workload_api(connection, kind).get(name).await.ok()?;
+    let (spec, strategy) = (
+        &workload.data["spec"],
+        &workload.data["spec"]["updateStrategy"],
+    );
+    let obstacle = if strategy["type"] == "OnDelete" {
+        "its `updateStrategy` is `OnDelete`, so delete its pods one at a time"
+    } else if spec["paused"] == true {
+        "it is paused, so resume its rollout"
+    } else if strategy["rollingUpdate"]["partition"].as_u64() > Some(0) {
+        "its `partition` holds pods back, so set that to 0"
+    } else {
+        return None;
+    };
+    Some(obstacle.to_owned())
+}
+
+fn workload_api(connection: &Connection, kind: &str) -> Api<DynamicObject> {
+    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", kind));
+    Api::namespaced_with(connection.client.clone(), &connection.namespace, &resource)
 }
 
 /// Restarts each Deployment, StatefulSet and DaemonSet if `needs_restart` returns true for any of
@@ -179,10 +216,15 @@ pub(super) async fn restart_workload(
 ) -> Result<(), CommandError> {
     let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
     let patch = json!({ "spec": { "template": { "metadata": { "annotations": { RESTARTED_AT_ANNOTATION: now.to_string() } } } } });
-    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", kind));
-    let api: Api<DynamicObject> =
-        Api::namespaced_with(connection.client.clone(), &connection.namespace, &resource);
-    merge_patch(&api, name, patch, "restart a workload").await?;
-    try_println!("{kind} {}/{name}: restarted", connection.namespace);
+    merge_patch(
+        &workload_api(connection, kind),
+        name,
+        patch,
+        "restart a workload",
+    )
+    .await?;
+    let outcome = find_rollout_obstacle(connection, kind, name).await;
+    let outcome = outcome.as_deref().unwrap_or("restarted");
+    try_println!("{kind} {}/{name}: {outcome}", connection.namespace);
     Ok(())
 }

@@ -17,7 +17,7 @@ use crate::feed::{ClusterState, PublishedMemberPod};
 #[derive(Debug, Default)]
 pub(super) struct NamespaceMemberPods {
     revision: Option<u64>,
-    uids: BTreeSet<String>,
+    pub(super) uids: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) host_ports: Vec<(String, PortMapping)>,
     /// Whether any pod in the namespace is still migrating to encryption, and so accepts plaintext

@@ -58,6 +58,8 @@ impl MembershipTopic {
             || self.joins.contains_key(&(id, uid.clone()));
         if !has_joined
             || report.flows.len().max(report.problems.len()) > TrafficReport::MAX_LIST_LEN
+            || (report.denied_flows.len()).max(report.plaintext_senders.len())
+                > TrafficReport::MAX_SAMPLES
         {
             return;
         }

@@ -1,0 +1,86 @@
+//! Prints everything that `protect` would create or change, as manifests for Git.
+
+use std::process::ExitCode;
+
+use crds::v1alpha1::{MemberPlacement, SecurityAssociation};
+use operator_core::namespace_protection::{
+    NamespaceProtection, build_namespace_manifest, export_for_git,
+    is_created_by_namespace_protection,
+};
+use serde_json::{Value, json};
+
+use crate::cli::OutputFormat;
+use crate::cluster::protect_preflight::get_namespace;
+use crate::cluster::resources::get_group;
+use crate::cluster::table::render_structured;
+use crate::command::CommandError;
+use crate::command::cluster::ClusterSession;
+
+impl ClusterSession {
+    /// `group` is the desired group. `association` applies only if that group is new.
+    pub(super) async fn print_manifests(
+        &self,
+        plan: &NamespaceProtection,
+        [group, association]: [Value; 2],
+        members: Vec<Value>,
+    ) -> Result<ExitCode, CommandError> {
+        let mut items = Vec::new();
+        // Scripts that read the JSON expect only getvpn's own resources.
+        if self.output.is_table() || self.output == OutputFormat::Yaml {
+            for name in members
+                .iter()
+                .filter_map(|it| it["metadata"]["namespace"].as_str())
+            {
+                items.push(build_namespace_manifest(
+                    &get_namespace(&self.connection, name).await?.metadata,
+                ));
+            }
+        } else {
+            runtime::print_error!(
+                "note: the namespaces also need the label `getvpn.dev/injection=enabled`; the YAML output includes it"
+            );
+        }
+        let shared = match plan.existing {
+            None => vec![group, association],
+            Some(_) => self.list_changed_objects(plan, group).await?,
+        };
+        items.extend(shared.iter().map(export_for_git).chain(members));
+        if plan.placement == MemberPlacement::Sidecar {
+            runtime::print_error!("note: running pods get their sidecars when you restart them");
+        }
+        let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
+        try_print!("{}", render_structured(self.output, &list));
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns the `desired` group and its SecurityAssociations, unless someone else maintains the
+    /// group and it needs no change.
+    async fn list_changed_objects(
+        &self,
+        plan: &NamespaceProtection,
+        desired: Value,
+    ) -> Result<Vec<Value>, CommandError> {
+        let (namespaced, name) = (
+            self.connection.with_namespace(&plan.group.namespace),
+            &plan.group.name,
+        );
+        let current = get_group(&namespaced, name).await?;
+        if is_created_by_namespace_protection(&current.metadata) {
+            runtime::print_error!(
+                "note: once this is applied, getvpn no longer changes `allowedNamespaces` of group {}",
+                plan.group
+            );
+        } else if json!(current.spec) == desired["spec"] {
+            return Ok(Vec::new());
+        }
+        let associations: Vec<SecurityAssociation> =
+            namespaced.list(None, "list SecurityAssociations").await?;
+        let own = associations
+            .iter()
+            .filter(|it| it.spec.group_ref.name == *name);
+        Ok([desired]
+            .into_iter()
+            .chain(own.map(|it| json!(it)))
+            .collect())
+    }
+}

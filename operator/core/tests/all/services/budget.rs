@@ -1,0 +1,40 @@
+//! Tests that one large Service affects only itself.
+
+use crds::feed::{FeedState, Frontend};
+use operator_core::services::ServiceCatalog;
+
+use super::*;
+
+#[test]
+fn a_service_beyond_the_budget_is_blocked_and_the_others_stay() {
+    let ports = Vec::from_iter((1..=700).map(|it| json!({ "name": format!("p{it}"), "port": it })));
+    let external = Vec::from_iter((0..700).map(|it| format!("198.18.{}.{}", it / 250, it % 250)));
+    let wide = json!({ "clusterIPs": ["10.96.0.8"], "externalIPs": external, "ports": ports });
+    let services = [service("a-wide", wide), service("web", json!({}))];
+    let slices = ["a-wide", "web"].map(|name| {
+        let mut slice = slice(name, json!([{ "addresses": ["10.244.0.3", "10.244.0.4"] }]));
+        slice.metadata.namespace = Some("shop".to_owned());
+        slice
+    });
+    let mut feed = FeedState {
+        members: [address("10.244.0.3"), address("10.244.0.4")].into(),
+        ..FeedState::default()
+    };
+    feed.apply(&ServiceCatalog::new(&services, &slices, &[].into()).refresh(&feed));
+    let mut ports = Vec::from_iter(feed.ports.values());
+    ports.sort_by_key(|it| it.frontends.len());
+    let [web, wide] = ports[..] else {
+        panic!("{} ports", ports.len())
+    };
+    assert_eq!(
+        web.endpoints.len(),
+        1,
+        "only an endpoint's first address counts"
+    );
+    assert!(wide.endpoints.is_empty() && wide.frontends.len() == 701);
+    assert!(
+        wide.frontends
+            .iter()
+            .all(|it| it.port == Frontend::ALL_PORTS)
+    );
+}
