@@ -46,7 +46,7 @@ impl PluginPolicyCache {
         let requested_at = clock::now();
         let mut scanned_at = self.scanned_at.lock().await;
         if let Some((latest, at)) = self.latest().zip(*scanned_at)
-            && requested_at.saturating_duration_since(at) < max_age
+            && requested_at.saturating_duration_since(at) <= max_age
         {
             return Ok(latest);
         }

@@ -170,13 +170,7 @@ pub(super) async fn reconcile(
     let (migration, plugin_policies) = match &accepted {
         Some(accepted) => {
             let others = unwatched.as_ref().map_or(&[][..], |it| &it.active);
-            let found = accepted.check_plugin_policies(others).await?;
-            (
-                accepted
-                    .compute_migration_status(&without_sidecar, found.as_ref())
-                    .await?,
-                found,
-            )
+            accepted.plan_migration(others, &without_sidecar).await?
         }
         None => (object.migration().cloned(), None),
     };

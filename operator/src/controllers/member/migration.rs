@@ -2,6 +2,7 @@
 //! the unencrypted flows.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crds::policy::{Action, GroupPolicy, Rule};
@@ -18,7 +19,7 @@ use operator_core::group_member::status::CONDITION_INJECTION_ALLOWED;
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::migration::{self, MigrationPlanner, pods};
-use operator_core::plugin_policies::{NamespacePods, REASON_NOT_ENFORCED};
+use operator_core::plugin_policies::{NamespacePods, PluginPolicies, REASON_NOT_ENFORCED};
 use runtime::{clock, lock};
 
 use crate::cache::sharing;
@@ -27,7 +28,7 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::status::now;
 
-/// Maximum age of the plugin policies on which the decision to encrypt rests.
+/// Maximum age of the plugin policies that a waiting migration reports.
 const MAX_PLUGIN_POLICY_AGE: Duration = Duration::from_secs(2);
 
 /// A GroupMember that passed validation against its group.
@@ -67,26 +68,50 @@ impl AcceptedMember<'_> {
         self.policy.rules().any(Rule::is_between_members)
     }
 
-    /// Builds the condition that names the plugin policies that encryption bypasses. `others` are
-    /// the namespace's pods without a member.
-    pub(super) async fn check_plugin_policies(
+    /// Returns the next migration status, and the condition that names the plugin policies that
+    /// encryption bypasses.
+    ///
+    /// `others` are the namespace's pods without a member. `unjoined_pods` names those that match
+    /// the selector.
+    pub(super) async fn plan_migration(
         &self,
         others: &[ObjectMeta],
-    ) -> Result<Option<ConditionUpdate>, Error> {
-        let (cache, member) = (&self.context.cache, self.member);
-        let selector = member.spec.pod_selector.as_ref();
-        if selector.is_none() && self.pods.is_empty() {
-            return Ok(None);
-        }
+        unjoined_pods: &[String],
+    ) -> Result<(Option<MigrationStatus>, Option<ConditionUpdate>), Error> {
+        let plan = async |policies: Arc<PluginPolicies>| {
+            let found = self.check_plugin_policies(&policies, others);
+            let status = self.compute_migration_status(unjoined_pods, found.as_ref());
+            Ok::<_, Error>((status.await?, found))
+        };
+        let (cache, member) = (&self.context.cache.plugin_policies, self.member);
         let may_begin = self.group.spec.migration.is_some()
+            && (member.spec.pod_selector.is_some() || !self.pods.is_empty())
             && pods::target_step(self.group, member) > MigrationStep::InboundOnly
             && member
                 .migration()
                 .is_none_or(|it| it.step == MigrationStep::InboundOnly);
-        let policies = match cache.plugin_policies.latest() {
-            _ if may_begin => cache.plugin_policies.get(MAX_PLUGIN_POLICY_AGE).await?,
-            latest => latest.unwrap_or_default(),
-        };
+        if !may_begin {
+            return plan(cache.latest().unwrap_or_default()).await;
+        }
+        match plan(cache.get(MAX_PLUGIN_POLICY_AGE).await?).await? {
+            // A policy may have been created together with the request to encrypt.
+            (Some(next), _) if next.step > MigrationStep::InboundOnly => {
+                plan(cache.get(Duration::ZERO).await?).await
+            }
+            waiting => Ok(waiting),
+        }
+    }
+
+    fn check_plugin_policies(
+        &self,
+        policies: &PluginPolicies,
+        others: &[ObjectMeta],
+    ) -> Option<ConditionUpdate> {
+        let (cache, member) = (&self.context.cache, self.member);
+        let selector = member.spec.pod_selector.as_ref();
+        if selector.is_none() && self.pods.is_empty() {
+            return None;
+        }
         let name = member.namespace().unwrap_or_default();
         let namespace = cache
             .namespaces
@@ -104,14 +129,10 @@ impl AcceptedMember<'_> {
                 .chain(selected)
                 .collect(),
         };
-        Ok(policies.build_condition(self.group, &pods))
+        policies.build_condition(self.group, &pods)
     }
 
-    /// Computes the GroupMember's next migration status.
-    ///
-    /// `unjoined_pods` lists the pods that match the selector but have not joined the group.
-    /// `plugin_policies` is the result of [`Self::check_plugin_policies`].
-    pub(super) async fn compute_migration_status(
+    async fn compute_migration_status(
         &self,
         unjoined_pods: &[String],
         plugin_policies: Option<&ConditionUpdate>,
