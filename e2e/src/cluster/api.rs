@@ -20,7 +20,7 @@ use e2e_cluster::paths::ClusterPaths;
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// API group, version and name of the kinds that tests read.
-const KINDS: [(&str, &str, &str); 20] = [
+const KINDS: [(&str, &str, &str); 21] = [
     ("", "v1", "ConfigMap"),
     ("", "v1", "Event"),
     ("", "v1", "LimitRange"),
@@ -32,6 +32,7 @@ const KINDS: [(&str, &str, &str); 20] = [
     ("", "v1", "Secret"),
     ("", "v1", "Service"),
     ("", "v1", "ServiceAccount"),
+    ("apiextensions.k8s.io", "v1", "CustomResourceDefinition"),
     ("apps", "v1", "DaemonSet"),
     ("apps", "v1", "Deployment"),
     ("apps", "v1", "StatefulSet"),
@@ -66,7 +67,7 @@ impl ApiClient {
     }
 
     /// Returns an object or a list. Takes `kubectl get` arguments:
-    /// `[-n NAMESPACE] KIND [NAME] [-l SELECTOR] [--field-selector=SELECTOR]`.
+    /// `[-n NAMESPACE] KIND[/NAME] [NAME] [-l SELECTOR] [--field-selector=SELECTOR]`.
     pub(super) fn get(&self, arguments: &[&str]) -> Result<Value> {
         let (mut namespace, mut words) = (None, Vec::new());
         let mut list = ListParams::default();
@@ -76,7 +77,7 @@ impl ApiClient {
                 ("-n", _) => namespace = rest.next(),
                 ("-l", _) => list.label_selector = rest.next().map(str::to_owned),
                 (_, Some(fields)) => list.field_selector = Some(fields.to_owned()),
-                _ => words.push(argument),
+                _ => words.extend(argument.splitn(2, '/')),
             }
         }
         self.runtime.block_on(async {

@@ -29,7 +29,7 @@ fn hostile_specs(victim: &str) -> Vec<Value> {
         json!({ "podSelector": { "matchLabels": { "app": "none" } } }),
         json!({ "interfaces": ["eth0", "eth1"], "localInterface": "eth1" }),
         json!({ "bypass": [{ "name": "all" }] }),
-        json!({ "bypassPods": [{ "name": "victim", "namespaceSelector": victim, "podSelector": {}, "protocol": "TCP", "destinationPorts": ["8080"] }] }),
+        json!({ "bypassPods": [{ "name": "victim", "namespaceSelector": victim, "podSelector": { "matchLabels": { "app": "first" } }, "protocol": "TCP", "destinationPorts": ["8080"] }] }),
         json!({ "failureMode": "FailOpen", "failClosed": null }),
         json!({ "failClosed": { "allowClear": [{ "name": "all" }] } }),
         json!({ "keyServerOrder": [7] }),
@@ -179,7 +179,7 @@ mod alone {
         let original = &tenant.json(&[MEMBER]).expect("a GroupMember")["spec"];
 
         let definition = cluster
-            .json(&["crd", "groupmembers.getvpn.dev"])
+            .json(&["customresourcedefinition", "groupmembers.getvpn.dev"])
             .expect("a CRD");
         let schema =
             &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
@@ -278,7 +278,7 @@ fn try_other_resources(group: &SharedGroup<'_>, tenant: &Namespace<'_>) {
         run_as_tenant(tenant, &["create", "-f", "-"], &object)
     };
     let foreign = json!({ "name": "g", "namespace": group.home.name });
-    let deny = json!([{ "name": "all", "action": "Deny", "between": "Members" }]);
+    let deny = json!([{ "name": "all", "action": "Deny", "source": "0.0.0.0/0", "destination": "0.0.0.0/0" }, { "name": "rest", "action": "Permit", "between": "Members" }]);
     create(
         "SecurityAssociation",
         json!({ "groupRef": foreign, "order": 1, "rules": deny }),
