@@ -779,9 +779,12 @@ spec:
                 type: object
               rehearsal:
                 description: |-
-                  If true, a migration that has not begun to encrypt stays at `InboundOnly`, and the
+                  If `Enabled`, a migration that has not begun to encrypt stays at `InboundOnly`, and the
                   `Migrated` condition reports what encryption would break.
-                type: boolean
+                enum:
+                - Disabled
+                - Enabled
+                type: string
               sidecar:
                 default:
                   logLevel: Info

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::is_default;
+pub use crate::member_config::network_policies::FlowDirection;
 
 /// A pod's report to the operator. It lists the pod's unencrypted flows, and any problems that
 /// prevent turning encryption on or off.
@@ -102,16 +103,6 @@ pub enum MigrationProblem {
         /// The Service address that the client connected to.
         service: SocketAddr,
     },
-}
-
-/// Whether a connection is inbound or outbound, from the member's point of view.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
-pub enum FlowDirection {
-    /// The peer opened the connection.
-    Inbound,
-    /// The member opened the connection.
-    Outbound,
 }
 
 /// The reason why a flow is not encrypted.

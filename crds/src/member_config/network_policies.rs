@@ -11,7 +11,6 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Ports;
-use crate::feed::FlowDirection;
 use crate::services::ServiceProtocol;
 
 /// Allow rules for new connections. Packets of established connections always pass.
@@ -24,6 +23,16 @@ pub struct NetworkPolicies {
     /// Rules for outbound connections; absent if no policy restricts egress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Vec<Allowed>>,
+}
+
+/// Whether a connection is inbound or outbound, from the member's point of view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
+pub enum FlowDirection {
+    /// The peer opened the connection.
+    Inbound,
+    /// The member opened the connection.
+    Outbound,
 }
 
 impl NetworkPolicies {

@@ -116,10 +116,10 @@ pub struct GroupMemberSpec {
     /// this field in steps.
     #[serde(default)]
     pub direction: MemberDirection,
-    /// If true, a migration that has not begun to encrypt stays at `InboundOnly`, and the
+    /// If `Enabled`, a migration that has not begun to encrypt stays at `InboundOnly`, and the
     /// `Migrated` condition reports what encryption would break.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub rehearsal: bool,
+    pub rehearsal: Rehearsal,
     /// Whether pods accept inbound connections from non-members. `Allow`: pods accept them
     /// unencrypted. `Deny`: pods reject them, provided that the group has a `between: Members`
     /// rule. This field never restricts outbound connections, or traffic that is exempt from
@@ -163,6 +163,16 @@ pub enum MemberPlacement {
     Sidecar,
     /// The node agent runs the member outside the pod.
     Node,
+}
+
+/// Whether a migration stops before it encrypts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum Rehearsal {
+    /// The migration continues once it has found no problem.
+    #[default]
+    Disabled,
+    /// The migration stays at `InboundOnly`.
+    Enabled,
 }
 
 /// Whether a member enforces NetworkPolicies.

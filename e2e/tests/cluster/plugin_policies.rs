@@ -266,7 +266,7 @@ mod alone {
             MEMBER,
             "--type=merge",
             "-p",
-            r#"{"spec":{"rehearsal":false}}"#,
+            r#"{"spec":{"rehearsal":"Disabled"}}"#,
         ];
         namespace.kubectl(&patch).expect("patched");
         wait_for_condition(namespace, MEMBER, "Migrated", "InboundOnly: these policies");

@@ -39,7 +39,7 @@ fn hostile_specs(victim: &str) -> Vec<Value> {
         json!({ "placement": "Sidecar" }),
         json!({ "sidecar": { "logLevel": "Trace" } }),
         json!({ "direction": "InboundOptional" }),
-        json!({ "direction": "InboundOnly", "rehearsal": true }),
+        json!({ "direction": "InboundOnly", "rehearsal": "Enabled" }),
     ]
 }
 

@@ -30,12 +30,15 @@ fn source_root() -> PathBuf {
 /// Adds the names in the first column of a page's tables to `interface`. An option is prefixed with
 /// its command.
 fn add_names(interface: &mut Interface, kind: &str, page: &str) {
-    let mut prefix = String::new();
+    let (mut prefix, mut global) = (String::new(), Vec::new());
     for line in page.lines() {
         if kind == "option" && line.starts_with('#') && line.ends_with('`') {
             let command = line.trim_matches(['#', ' ', '`']);
             interface.add(format!("command {command}"));
             prefix = format!("{command}: ");
+            for name in &global {
+                interface.add(format!("{prefix}{kind} {name}"));
+            }
         }
         let Some((cell, _)) = line.strip_prefix("| `").and_then(|row| row.split_once('`')) else {
             continue;
@@ -46,6 +49,8 @@ fn add_names(interface: &mut Interface, kind: &str, page: &str) {
             .filter(|word| kind != "option" || word.starts_with('-'))
         {
             interface.add(format!("{prefix}{kind} {name}"));
+            // The plugin's own options apply to all its commands.
+            global.extend((prefix == "kubectl-getvpn: ").then_some(name));
         }
     }
 }

@@ -5,6 +5,7 @@
 //! counts.
 
 mod calico;
+mod label;
 mod scan;
 mod subject;
 

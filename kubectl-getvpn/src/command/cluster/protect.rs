@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use crds::v1alpha1::{
-    GetVpnGroup, GroupMember, MemberDirection, MemberPlacement, SecurityAssociation,
+    GetVpnGroup, GroupMember, MemberDirection, MemberPlacement, Rehearsal, SecurityAssociation,
 };
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Patch, PatchParams};
@@ -64,7 +64,7 @@ impl ClusterSession {
                 member["spec"]["networkPolicies"] = json!(mode);
             }
             if arguments.rehearse {
-                member["spec"]["rehearsal"] = json!(true);
+                member["spec"]["rehearsal"] = json!(Rehearsal::Enabled);
             }
             member
         };
@@ -187,7 +187,8 @@ async fn apply_member_flags(
     namespaced: &Connection,
     arguments: &ProtectArgs,
 ) -> Result<(), ClusterError> {
-    let mut patch = json!({ "spec": { "rehearsal": arguments.rehearse.then_some(true) } });
+    let mut patch =
+        json!({ "spec": { "rehearsal": arguments.rehearse.then_some(Rehearsal::Enabled) } });
     if let Some(mode) = arguments.network_policies {
         patch["spec"]["networkPolicies"] = json!(mode);
     }
@@ -201,7 +202,7 @@ async fn apply_member_flags(
         .await;
     let member = patched.map_err(ClusterError::wrap_api_error("change the GroupMember"))?;
     // An older CRD silently drops the field.
-    if member.spec.rehearsal != arguments.rehearse {
+    if arguments.rehearse && member.spec.rehearsal != Rehearsal::Enabled {
         return Err(ClusterError::Usage(
             "--rehearse needs a newer operator; upgrade getvpn".to_owned(),
         ));

@@ -96,7 +96,7 @@ pub struct MemberMigrationInputs<'a> {
     pub network_policies: &'a [&'a NetworkPolicy],
     /// A status message if encryption would bypass a policy of the network plugin.
     pub plugin_policies: Option<&'a str>,
-    /// The GroupMember's `spec.rehearsal`.
+    /// Whether the GroupMember's `spec.rehearsal` is `Enabled`.
     pub is_rehearsal: bool,
 }
 

@@ -1,6 +1,6 @@
 //! Evaluates Calico's selector language, such as `app == 'web' && !has(canary)`.
 
-use super::subject::Label;
+use super::label::Label;
 
 const MAX_DEPTH: usize = 32;
 

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::label::Label;
 use super::{NamespacePods, calico};
 use crate::labels::Labels;
 
@@ -47,31 +48,6 @@ pub(super) fn parse(group: &str, policy: &Value) -> Vec<Subject> {
                 pods: text("selector"),
                 namespaces: text("namespaceSelector"),
             }]
-        }
-    }
-}
-
-/// The value of a label, as far as it is known.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Label<'a> {
-    Value(&'a str),
-    Absent,
-    Unknown,
-}
-
-impl<'a> Label<'a> {
-    fn find(labels: Option<&'a Labels>, key: &str) -> Self {
-        labels.map_or(Self::Unknown, |it| {
-            it.get(key).map_or(Self::Absent, |it| Self::Value(it))
-        })
-    }
-
-    /// Returns whether the label exists and passes `test`, or `None` if that is unknown.
-    pub(super) fn satisfies(self, test: impl Fn(&str) -> bool) -> Option<bool> {
-        match self {
-            Self::Value(value) => Some(test(value)),
-            Self::Absent => Some(false),
-            Self::Unknown => None,
         }
     }
 }

@@ -154,7 +154,7 @@ impl Simulation {
             unready_nodes: &self.unready_nodes,
             network_policies: &Vec::from_iter(&self.network_policies),
             plugin_policies: self.plugin_policies,
-            is_rehearsal: member.spec.rehearsal,
+            is_rehearsal: member.spec.rehearsal == crds::v1alpha1::Rehearsal::Enabled,
         };
         if is_released(member) {
             return inputs.follow_release();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crds::policy::{Action, GroupPolicy, Rule};
 use crds::v1alpha1::{
-    ExposureStatus, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep, Outsiders,
+    ExposureStatus, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep, Outsiders, Rehearsal,
 };
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -188,12 +188,13 @@ impl AcceptedMember<'_> {
             goal: pods::target_step(group, member),
             now: &now(),
         };
+        let is_rehearsal = member.spec.rehearsal == Rehearsal::Enabled;
         let plugin_policies = plugin_policies.filter(|it| it.reason == REASON_NOT_ENFORCED);
         let Some(status) = member.migration() else {
             // A gradual migration starts with all pods sending plaintext. Skip the migration if any
             // pod already encrypts. That happens when a GroupMember is recreated.
             let has_members = self.pods.iter().any(|it| is_active_and_has_ip(it));
-            let must_wait = member.spec.rehearsal || plugin_policies.is_some();
+            let must_wait = is_rehearsal || plugin_policies.is_some();
             return Ok(Some(planner.initial_status(
                 is_released
                     || (!not_joined.is_empty() && !has_members)
@@ -228,7 +229,7 @@ impl AcceptedMember<'_> {
             unready_nodes: &unready_nodes,
             network_policies: &policies.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
             plugin_policies: plugin_policies.map(|it| it.message.as_str()),
-            is_rehearsal: member.spec.rehearsal,
+            is_rehearsal,
         };
         Ok(Some(match is_released {
             true => inputs.follow_release(),

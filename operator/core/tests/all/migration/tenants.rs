@@ -1,6 +1,6 @@
 //! Tests rehearsals, and what one namespace can do to the migration of another.
 
-use crds::v1alpha1::{OptOut, OptOutMode};
+use crds::v1alpha1::{OptOut, OptOutMode, Rehearsal};
 use operator_core::opt_out::next_encrypted_namespaces;
 
 use super::*;
@@ -168,7 +168,7 @@ fn a_rehearsal_gives_a_verdict_and_encrypts_nothing() {
     let mut sim = simulation();
     sim.members
         .iter_mut()
-        .for_each(|it| it.spec.rehearsal = true);
+        .for_each(|it| it.spec.rehearsal = Rehearsal::Enabled);
     assert_eq!(
         (sim.run(5), sim.reason(WEB)),
         ([InboundOnly; 2], "Migrating")
