@@ -155,6 +155,7 @@ fn create_group(cluster: &Cluster) -> Namespace<'_> {
     items.retain(|it| it["kind"] != "GroupMember");
     let placement = json!({ "nodeSelector": { "kubernetes.io/hostname": NODES[0] } });
     items[0]["spec"]["keyServers"] = json!({ "replicas": 1, "placement": placement });
+    items[0]["metadata"]["labels"]["app.kubernetes.io/created-by"] = json!("getvpn-protect");
     items[0]["spec"]["migration"] = json!({ "holdSeconds": 1 });
     items[0]["spec"]["allowedNamespaces"]["placement"] = json!("Sidecar");
     namespace.apply(&list.to_string()).expect("applied");

@@ -158,6 +158,8 @@ impl Application<'_> {
                 load.add_reconnecting_client(from, to.service);
             }
         }
+        let web = &self.tiers[0].pods;
+        load.add_persistent_client(&web[0].0, web[1].1, false);
         load.add_persistent_client(&self.home.pods[0].0, self.tiers[0].service, false);
         load.add_reconnecting_client(&self.home.pods[0].0, self.tiers[0].service);
         load
@@ -281,37 +283,40 @@ impl Application<'_> {
 
     /// Migrates in two waves while dropping the ESP packets of a pod in the second wave.
     ///
-    /// Drops before the step must delay the migration. Drops during the hold period must roll it
-    /// back.
+    /// Drops before the step must delay the migration. Drops during the hold period must roll back
+    /// the traffic with the namespace concerned, or everything if that is the pod's own.
     fn migrate_in_waves(&self, load: &Load) {
         let configure = |migration: Value| {
             self.home
                 .patch("getvpngroup", "all", &json!({ "migration": migration }))
         };
-        let block = || {
-            NodeFilter::new(
-                self.cluster,
-                "e2e_no_esp",
-                &[self.tiers[0].pods[0].1.ip()],
-                "udp dport 4500",
-            )
+        let source = self.tiers[0].pods[0].1.ip();
+        let block = |destination: &str| {
+            let condition = format!("{destination} udp dport 4500");
+            NodeFilter::new(self.cluster, "e2e_no_esp", &[source], &condition)
         };
-        let pair = format!("`pod-0` with `{}/pod-1`", TIERS[1]);
+        let pair = "`pod-0` with `pod-1`";
         configure(json!({ "waves": [{ "namespaces": TIERS[1..] }] }));
-        let blocked = block();
+        let blocked = block("");
         std::thread::scope(|scope| {
             let protect = scope.spawn(|| self.protect("5"));
-            self.wait_for_step(0, "InboundOnly", "Waiting", &pair);
+            self.wait_for_step(0, "InboundOnly", "Waiting", pair);
             self.wait_for_step(1, "Bidirectional", "Complete", "");
             load.check("held before the step");
             configure(json!({ "holdSeconds": 3600 }));
             drop(blocked);
             self.wait_for_step(0, "InboundOptional", "Waiting", "watching");
-            let _blocked = block();
-            self.wait_for_step(0, "InboundOnly", "RolledBack", &pair);
+            let header = if source.is_ipv4() { "ip" } else { "ip6" };
+            let blocked = block(&format!("{header} daddr {}", self.tiers[1].pods[1].1.ip()));
+            let held_back = format!("`{}` is held back at InboundOnly", TIERS[1]);
+            self.wait_for_step(0, "InboundOptional", "Waiting", &held_back);
+            load.check("rolled back with one namespace");
+            drop(blocked);
+            let _blocked = block("");
+            self.wait_for_step(0, "InboundOnly", "RolledBack", pair);
             load.check("rolled back");
             let (code, error) = protect.join().expect("no panic");
-            assert!(code == 3 && error.contains(&pair), "{error}");
+            assert!(code == 3 && error.contains(pair), "{error}");
         });
         self.wait_for_step(1, "Bidirectional", "Complete", "");
         configure(json!({ "holdSeconds": 1 }));

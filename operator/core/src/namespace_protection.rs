@@ -115,8 +115,12 @@ impl NamespaceProtection {
             if self.managed_namespaces().is_none()
                 && !group_sharing::allows_namespace(existing, name, labels::get_all(namespace))
             {
+                let remedy = match gitops::is_exported(&existing.metadata) {
+                    true => "commit and apply what `protect --dry-run` prints for it",
+                    false => "ask its owner to add it to `spec.allowedNamespaces`",
+                };
                 problems.push(format!(
-                    "GetVpnGroup `{group}` does not allow namespace `{name}`; ask its owner to add it to `spec.allowedNamespaces`"
+                    "GetVpnGroup `{group}` does not allow namespace `{name}`; {remedy}"
                 ));
             }
             if has_sidecars && group_sharing::requires_node_agent(existing, name) {

@@ -28,6 +28,8 @@ use crate::group_member::pods::is_active_and_has_ip;
 use crate::list_utils::sorted_unique;
 use problems::Findings;
 
+/// Maximum length of `waitingFor` and `failure`. The API server refuses a longer one.
+const MAX_MESSAGE_LEN: usize = 8192;
 /// Number of connectivity checks that each pod must run before the migration advances. A pod probes
 /// its peers once per second.
 const MIN_PROBE_ROUNDS: u32 = 3;
@@ -130,12 +132,22 @@ impl MemberMigrationInputs<'_> {
         if next.step > InboundOnly {
             next.held_back = held_back;
             self.hold_back_new_namespaces(&mut next, &findings);
+            let held_back = held_back::describe(&next.held_back);
+            if let (Some(reason), Some(held_back)) = (&mut next.waiting_for, held_back)
+                && next.step < self.controller.goal
+                && reason != super::PAUSED_MESSAGE
+            {
+                *reason = format!("{reason}; {held_back}");
+            }
         }
         next.unstable_pods = match (status.step, next.step) {
             (InboundOnly, InboundOptional) => self.list_unstable_pods(),
             (_, InboundOptional) => status.unstable_pods.clone(),
             _ => Vec::new(),
         };
+        for message in next.waiting_for.iter_mut().chain(&mut next.failure) {
+            message.truncate(message.floor_char_boundary(MAX_MESSAGE_LEN));
+        }
         next
     }
 

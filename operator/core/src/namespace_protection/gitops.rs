@@ -17,6 +17,10 @@ const RUNTIME_ANNOTATIONS: [&str; 3] = [
     labels::RETRY_REQUESTED_AT_ANNOTATION,
 ];
 
+pub(super) fn is_exported(group: &ObjectMeta) -> bool {
+    labels::get(group, CREATED_BY_LABEL.0) == Some(EXPORTED)
+}
+
 /// Returns the manifest of a group or SecurityAssociation, without what the cluster has added.
 pub fn export_for_git(object: &Value) -> Value {
     let mut metadata = object["metadata"].as_object().cloned().unwrap_or_default();

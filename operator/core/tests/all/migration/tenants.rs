@@ -101,9 +101,20 @@ fn a_blocked_namespace_is_held_back_alone_and_catches_up() {
 #[test]
 fn a_failure_with_another_namespace_rolls_back_only_that_traffic() {
     let mut sim = simulation();
+    sim.group
+        .spec
+        .migration
+        .get_or_insert_default()
+        .hold_seconds = 30;
     assert_eq!(sim.run(8), [InboundOptional; 2]);
     sim.set_blocked(true);
-    assert_eq!(sim.trace(40), [InboundOptional, InboundOnly]);
+    assert_eq!(sim.trace(15), [InboundOptional, InboundOnly]);
+    let message = sim.message(WEB);
+    assert!(
+        message.starts_with("InboundOptional: watching") && message.contains("`db` is held back"),
+        "{message}"
+    );
+    assert_eq!(sim.trace(25), [InboundOnly]);
     assert_eq!(sim.run(1), [Bidirectional; 2]);
 }
 
@@ -141,6 +152,15 @@ fn a_connection_that_a_member_would_drop_is_never_encrypted() {
         messages[1].ends_with("(ingress rules of namespace `db`)"),
         "{messages:?}"
     );
+}
+
+#[test]
+fn a_long_reason_fits_the_status() {
+    let mut sim = simulation();
+    sim.plugin_policies = Some("é".repeat(5000).leak());
+    sim.run(9);
+    let reason = sim.status(WEB).waiting_for.as_ref();
+    assert_eq!(reason.map(String::len), Some(8192));
 }
 
 #[test]
