@@ -23,6 +23,7 @@ mod name_conflicts;
 mod namespaces;
 mod network_policies;
 mod node_failures;
+mod node_filter;
 mod node_members;
 mod outages;
 mod outsiders;

@@ -12,7 +12,8 @@ use testbed::namespace::run_in;
 
 use crate::command_line::Plugin;
 use crate::load;
-use crate::shared_group::{EchoPod, NodeFilter, SharedGroup, TIMEOUT, wait_for_condition};
+use crate::node_filter::NodeFilter;
+use crate::shared_group::{EchoPod, SharedGroup, TIMEOUT, wait_for_condition};
 
 const MEMBER: &str = "groupmember/protected";
 const PORTS: [u16; 2] = [load::PORT, 9090];
@@ -124,7 +125,7 @@ fn enforce<'a>(cluster: &'a Cluster, pods: &[EchoPod], allowed: &[Connection]) -
             pods[from].address, pods[to].address
         )
     });
-    NodeFilter::new(cluster, &rules.collect::<String>())
+    NodeFilter::new(cluster, "e2e_plugin", &rules.collect::<String>())
 }
 
 mod alone {

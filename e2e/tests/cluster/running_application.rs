@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::NODES;
 use crate::command_line::Plugin;
 use crate::load::{self, Load, PORT};
+use crate::node_filter::NodeFilter;
 
 const TIMEOUT: Duration = Duration::from_secs(200);
 /// Namespaces of the application tiers. The pods of each tier call the pods of the next tier.
@@ -82,45 +83,6 @@ impl<'a> Tier<'a> {
         self.namespace
             .kubectl(&["patch", kind, name, "--type=merge", "-p", &patch])
             .expect("patched");
-    }
-}
-
-/// A guard for an nftables rule that drops matching forwarded packets on all nodes. Dropping the
-/// guard removes the rule.
-struct NodeFilter<'a>(&'a Cluster, &'static str);
-
-impl<'a> NodeFilter<'a> {
-    fn new(cluster: &'a Cluster, table: &'static str, sources: &[IpAddr], condition: &str) -> Self {
-        let header = if sources[0].is_ipv4() { "ip" } else { "ip6" };
-        let sources = sources
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(", ");
-        let chain = format!(
-            "type filter hook forward priority 0; {header} saddr {{ {sources} }} {condition} drop;"
-        );
-        for node in *NODES {
-            processes::run(
-                cluster
-                    .command_on_machine(node, "nft")
-                    .arg(format!("table inet {table} {{ chain c {{ {chain} }}; }}")),
-            )
-            .expect("added");
-        }
-        Self(cluster, table)
-    }
-}
-
-impl Drop for NodeFilter<'_> {
-    fn drop(&mut self) {
-        for node in *NODES {
-            drop(processes::run(
-                self.0
-                    .command_on_machine(node, "nft")
-                    .args(["delete", "table", "inet", self.1]),
-            ));
-        }
     }
 }
 
@@ -293,7 +255,7 @@ impl Application<'_> {
         let source = self.tiers[0].pods[0].1.ip();
         let block = |destination: &str| {
             let condition = format!("{destination} udp dport 4500");
-            NodeFilter::new(self.cluster, "e2e_no_esp", &[source], &condition)
+            NodeFilter::drop_from(self.cluster, "e2e_no_esp", &[source], &condition)
         };
         let pair = "`pod-0` with `pod-1`";
         configure(json!({ "waves": [{ "namespaces": TIERS[1..] }] }));
@@ -349,7 +311,7 @@ fn open_connections_survive_protect_strict_mode_unprotect_and_a_rollback() {
         tiers,
     };
     // Drop packets with an invalid conntrack state, as kube-proxy does in iptables mode.
-    let _strict = NodeFilter::new(
+    let _strict = NodeFilter::drop_from(
         &cluster,
         "e2e_no_invalid",
         &app.addresses(),

@@ -151,34 +151,3 @@ pub(crate) fn wait_for_condition(namespace: &Namespace<'_>, object: &str, kind: 
     );
     found.expect("the condition");
 }
-
-/// An nftables table that filters what the nodes forward, as a network plugin does.
-pub(crate) struct NodeFilter<'a>(&'a Cluster);
-
-impl<'a> NodeFilter<'a> {
-    pub(crate) fn new(cluster: &'a Cluster, rules: &str) -> Self {
-        let filter = Self(cluster);
-        filter.run(&format!(
-            "table inet e2e_plugin {{\ncounter seen {{}}\nchain c {{\ntype filter hook forward priority -5\n{rules}\n}}\n}}"
-        ));
-        filter
-    }
-
-    fn run(&self, command: &str) -> [String; 2] {
-        NODES.map(|node| {
-            processes::run(self.0.command_on_machine(node, "nft").arg(command)).expect(command)
-        })
-    }
-
-    /// Returns whether any packet has matched a rule with `counter name seen`.
-    pub(crate) fn has_seen_packets(&self) -> bool {
-        let counters = self.run("list counter inet e2e_plugin seen");
-        counters.iter().any(|it| !it.contains("packets 0 "))
-    }
-}
-
-impl Drop for NodeFilter<'_> {
-    fn drop(&mut self) {
-        self.run("delete table inet e2e_plugin");
-    }
-}

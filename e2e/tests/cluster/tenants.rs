@@ -8,9 +8,8 @@ use serde_json::{Value, json};
 
 use crate::NODES;
 use crate::load::Load;
-use crate::shared_group::{
-    EchoPod, NodeFilter, SharedGroup, TIMEOUT, pod_manifest, wait_for_condition,
-};
+use crate::node_filter::NodeFilter;
+use crate::shared_group::{EchoPod, SharedGroup, TIMEOUT, pod_manifest, wait_for_condition};
 
 const MEMBER: &str = "groupmember/protected";
 
@@ -135,6 +134,7 @@ fn count_plaintext<'a>(
     let (sources, destinations) = (list(sources), list(destinations));
     NodeFilter::new(
         cluster,
+        "e2e_plaintext",
         &format!(
             "udp dport 4500 accept\nip saddr {{ {sources} }} ip daddr {{ {destinations} }} counter name seen"
         ),
