@@ -38,3 +38,23 @@ fn a_service_beyond_the_budget_is_blocked_and_the_others_stay() {
             .all(|it| it.port == Frontend::ALL_PORTS)
     );
 }
+
+#[test]
+fn each_limit_of_the_budget_applies_by_itself() {
+    for (ports, endpoints, fits) in [(20_000, 5, true), (20_001, 1, false), (1000, 101, false)] {
+        let ports = (1..=ports).map(|it| json!({ "name": format!("p{it}"), "port": it }));
+        let spec = json!({ "clusterIPs": ["10.96.0.8"], "ports": Vec::from_iter(ports) });
+        let endpoints =
+            (1..=endpoints).map(|it| json!({ "addresses": [format!("10.244.0.{it}")] }));
+        let mut slice = slice("large", endpoints.collect());
+        slice.metadata.namespace = Some("shop".to_owned());
+        let mut feed = FeedState {
+            members: [address("10.244.0.1")].into(),
+            ..FeedState::default()
+        };
+        let large = service("large", spec);
+        feed.apply(&ServiceCatalog::new(&[large], &[slice], &[].into()).refresh(&feed));
+        let mut frontends = feed.ports.values().flat_map(|it| &it.frontends);
+        assert_eq!(frontends.all(|it| it.port != Frontend::ALL_PORTS), fits);
+    }
+}
