@@ -14,7 +14,7 @@ use operator_core::fingerprint;
 use operator_core::group_member::pods::{
     is_finished, owning_workload, pod_ip_addresses, uses_host_network,
 };
-use operator_core::labels::Labels;
+use operator_core::labels::{Labels, NAMESPACE_NAME_LABEL};
 use operator_core::node_context::node_source_addresses;
 use operator_core::services::cluster_ips_of_service;
 use serde::Serialize;
@@ -262,8 +262,7 @@ pub fn build_bypass_entries(rows: &[UnencryptedFlowRow]) -> BTreeMap<&'static st
     for row in rows.iter().filter(|it| !it.is_unselectable_pod()) {
         let (list, peer_entries) = match &row.selector {
             Some((namespace, labels)) if row.protocol().is_some() => {
-                let namespace =
-                    json!({ "matchLabels": { "kubernetes.io/metadata.name": namespace } });
+                let namespace = json!({ "matchLabels": { NAMESPACE_NAME_LABEL: namespace } });
                 (
                     "bypassPods",
                     vec![

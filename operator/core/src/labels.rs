@@ -28,6 +28,8 @@ pub const MEMBERSHIP_LABEL_PREFIX: &str = "member.getvpn.dev/";
 /// webhook sets the label so that the operator can count such pods.
 pub const ROLE_UNINJECTABLE: &str = "outsider";
 
+/// The label that Kubernetes sets to the name of each namespace.
+pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 /// Namespace label that enables sidecar injection when set to [`INJECTION_ENABLED`].
 pub const NAMESPACE_INJECTION_LABEL: &str = "getvpn.dev/injection";
 

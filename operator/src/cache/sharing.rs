@@ -6,12 +6,9 @@ use std::sync::Arc;
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use kube::ResourceExt;
 use operator_core::group_sharing::{self, GroupKey};
-use operator_core::labels::Labels;
+use operator_core::labels::{Labels, NAMESPACE_NAME_LABEL};
 
 use crate::cache::cluster_cache::ClusterCache;
-
-/// The label that Kubernetes sets to the name of each namespace.
-const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// Returns the labels of a namespace. If `watchNamespaces` is set, the operator cannot read
 /// Namespace objects and returns only `kubernetes.io/metadata.name`.

@@ -45,7 +45,7 @@ pub fn export_for_git(object: &Value) -> Value {
 /// Argo CD and Flux from deleting the namespace together with the file.
 pub fn build_namespace_manifest(namespace: &ObjectMeta) -> Value {
     let mut all = labels::get_all(namespace).clone();
-    all.remove("kubernetes.io/metadata.name");
+    all.remove(labels::NAMESPACE_NAME_LABEL);
     if !labels::is_injection_enabled(&all) {
         all.extend(labels::from_pairs(&[(
             labels::NAMESPACE_INJECTION_LABEL,

@@ -27,8 +27,6 @@ const GENERATED_POLICY_NAME_PREFIX: &str = "getvpn-";
 const GETVPN_APP_NAME_LABEL: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
 /// The NAT-T port, which carries UDP-encapsulated ESP (RFC 3948) and rekeys.
 const NAT_T_PORT: u16 = 4500;
-/// The label that Kubernetes sets to the name of each namespace.
-const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// Where the operator serves enrolment.
 #[derive(Clone, Copy, Debug)]
@@ -134,7 +132,7 @@ fn select_members(group: &GetVpnGroup) -> impl Iterator<Item = NetworkPolicyPeer
         .chain(allowed.names.into_iter().flatten());
     let by_name = LabelSelector {
         match_expressions: Some(vec![LabelSelectorRequirement {
-            key: NAMESPACE_NAME_LABEL.to_owned(),
+            key: labels::NAMESPACE_NAME_LABEL.to_owned(),
             operator: "In".to_owned(),
             values: Some(crate::list_utils::sorted_unique(names)),
         }]),
@@ -310,7 +308,7 @@ fn select_pods(namespaces: LabelSelector, pods: Labels) -> NetworkPolicyPeer {
 }
 
 fn select_namespace(name: &str) -> LabelSelector {
-    build_label_selector(labels::from_pairs(&[(NAMESPACE_NAME_LABEL, name)]))
+    build_label_selector(labels::from_pairs(&[(labels::NAMESPACE_NAME_LABEL, name)]))
 }
 
 /// Returns a selector that matches objects with all of `labels`.

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::label::Label;
 use super::{NamespacePods, calico};
-use crate::labels::Labels;
+use crate::labels::{Labels, NAMESPACE_NAME_LABEL};
 
 pub(super) const CILIUM: &str = "cilium.io";
 
@@ -61,9 +61,7 @@ pub(super) struct Target<'a> {
 impl Target<'_> {
     fn namespace_label(&self, key: &str) -> Label<'_> {
         match key {
-            "kubernetes.io/metadata.name" | "projectcalico.org/name" => {
-                Label::Value(self.namespace.name)
-            }
+            NAMESPACE_NAME_LABEL | "projectcalico.org/name" => Label::Value(self.namespace.name),
             _ => Label::find(self.namespace.labels, key),
         }
     }

@@ -68,6 +68,10 @@ impl AcceptedMember<'_> {
         self.policy.rules().any(Rule::is_between_members)
     }
 
+    fn is_for_pods(&self) -> bool {
+        self.member.spec.pod_selector.is_some() || !self.pods.is_empty()
+    }
+
     /// Returns the next migration status, and the condition that names the plugin policies that
     /// encryption bypasses.
     ///
@@ -85,7 +89,7 @@ impl AcceptedMember<'_> {
         };
         let (cache, member) = (&self.context.cache.plugin_policies, self.member);
         let may_begin = self.group.spec.migration.is_some()
-            && (member.spec.pod_selector.is_some() || !self.pods.is_empty())
+            && self.is_for_pods()
             && pods::target_step(self.group, member) > MigrationStep::InboundOnly
             && member
                 .migration()
@@ -109,7 +113,7 @@ impl AcceptedMember<'_> {
     ) -> Option<ConditionUpdate> {
         let (cache, member) = (&self.context.cache, self.member);
         let selector = member.spec.pod_selector.as_ref();
-        if selector.is_none() && self.pods.is_empty() {
+        if !self.is_for_pods() {
             return None;
         }
         let name = member.namespace().unwrap_or_default();
@@ -145,12 +149,11 @@ impl AcceptedMember<'_> {
         } = *self;
         let has_only_networks = !self.has_member_to_member_rule()
             && self.policy.rules().any(|it| it.action == Action::Permit);
-        let is_for_pods = member.spec.pod_selector.is_some() || !self.pods.is_empty();
         let Some(spec) = group
             .spec
             .migration
             .as_ref()
-            .filter(|_| is_for_pods && !has_only_networks)
+            .filter(|_| self.is_for_pods() && !has_only_networks)
         else {
             return Ok(None);
         };

@@ -26,7 +26,7 @@ pub(super) fn build(inputs: &KeyServerInputs) -> NetworkPolicy {
         pod_selector: Some(meta::key_server_pod_selector(inputs)),
         ..NetworkPolicyPeer::default()
     };
-    let namespace = [("kubernetes.io/metadata.name", &*inputs.operator_namespace)];
+    let namespace = [(labels::NAMESPACE_NAME_LABEL, &*inputs.operator_namespace)];
     let operator = NetworkPolicyPeer {
         namespace_selector: Some(build_label_selector(labels::from_pairs(&namespace))),
         ..NetworkPolicyPeer::default()
