@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use e2e_cluster::addresses::{IpFamilies, PodNetwork};
 use e2e_cluster::binaries::Versions;
 use e2e_cluster::flavor::ClusterFlavor;
 use e2e_cluster::machine::Machine;
-use e2e_cluster::network::PodNetwork;
 use e2e_cluster::paths::ClusterPaths;
 use e2e_cluster::record::ProcessTable;
 use e2e_cluster::up::UpOptions;
@@ -77,7 +77,7 @@ impl TempCluster {
 }
 
 /// Options that select the cluster's flavor, pod network and versions.
-#[derive(clap::Args)]
+#[derive(Default, clap::Args)]
 pub(crate) struct ClusterArgs {
     /// Kind of cluster to imitate: `plain`, `cloud` (long node names, zones, a point-to-point link
     /// per pod), `hardened` (`cloud` plus Pod Security `restricted` and quotas) or `production`
@@ -92,6 +92,10 @@ pub(crate) struct ClusterArgs {
     /// most CNI plugins, arbitrary with Cilium); varies by node if omitted
     #[arg(long, requires = "pod_network", value_parser = clap::value_parser!(u8).range(1..=254))]
     pod_gateway: Option<u8>,
+    /// IP versions of nodes, pods and Services: `ipv4`, `dual` or `ipv6`; defaults to the running
+    /// cluster's, or `ipv4`
+    #[arg(long, value_name = "FAMILIES")]
+    ip_families: Option<IpFamilies>,
     /// Run the oldest supported versions of Kubernetes and Helm; needs micromamba
     #[arg(long)]
     oldest: bool,
@@ -213,7 +217,7 @@ pub(crate) fn run(action: &Action) -> Result<()> {
     }
 }
 
-fn bring_up(paths: &ClusterPaths, nodes: u8, kind: &ClusterArgs) -> Result<()> {
+pub(crate) fn start(paths: &ClusterPaths, nodes: u8, kind: &ClusterArgs) -> Result<()> {
     // Fall back to the default path if a rebuild has replaced the running executable.
     let xtask_exe = std::env::current_exe().ok().filter(|file| file.is_file());
     let xtask_exe = xtask_exe.unwrap_or_else(|| crate::workspace::xtask().get_program().into());
@@ -221,6 +225,7 @@ fn bring_up(paths: &ClusterPaths, nodes: u8, kind: &ClusterArgs) -> Result<()> {
         nodes,
         pods: kind.network(),
         flavor: kind.like,
+        families: kind.ip_families,
         versions: if kind.oldest {
             Versions::Oldest
         } else {
@@ -229,7 +234,11 @@ fn bring_up(paths: &ClusterPaths, nodes: u8, kind: &ClusterArgs) -> Result<()> {
         socket_lb: kind.socket_lb,
         helper_command: vec![xtask_exe, "cluster".into()],
     };
-    up::up(paths, &options)?;
+    up::up(paths, &options)
+}
+
+fn bring_up(paths: &ClusterPaths, nodes: u8, kind: &ClusterArgs) -> Result<()> {
+    start(paths, nodes, kind)?;
     println!(
         "\nThe cluster is running. To use it in this shell:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl get pods --all-namespaces\n\nStop it with `cargo xtask cluster down`."
     );

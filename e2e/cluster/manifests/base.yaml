@@ -148,7 +148,7 @@ metadata:
     k8s-app: kube-dns
     kubernetes.io/name: CoreDNS
 spec:
-  clusterIP: 10.96.0.10
+  clusterIP: DNS_SERVICE_IP
   selector:
     k8s-app: kube-dns
   ports:

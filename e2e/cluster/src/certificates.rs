@@ -1,6 +1,7 @@
 //! Generates the cluster's CAs, certificates and kubeconfigs with OpenSSL.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
@@ -8,15 +9,17 @@ use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 
 use crate::files;
-use crate::network::{API_SERVICE_IP, CONTROL_PLANE_IP, Node};
 use crate::paths::ClusterPaths;
+use crate::topology::ClusterTopology;
 use processes::run;
 
 /// Certificate validity in days, longer than the lifetime of any test cluster.
 const VALIDITY_DAYS: &str = "365";
 
-/// Generates all keys, certificates and kubeconfigs for a cluster with the given nodes.
-pub(crate) fn generate(paths: &ClusterPaths, nodes: &[Node]) -> Result<()> {
+/// Generates all keys, certificates and kubeconfigs for a cluster.
+pub(crate) fn generate(paths: &ClusterPaths, topology: ClusterTopology) -> Result<()> {
+    let (nodes, service_ip) = (topology.nodes(), topology.families.api_service_ip());
+    let control_ip = topology.families.control_plane_ips()[0];
     let keys = paths.pki_dir();
     files::create_dir_all(&keys)?;
     // Use a minimal configuration, because OpenSSL's default adds CA extensions to every
@@ -31,7 +34,7 @@ pub(crate) fn generate(paths: &ClusterPaths, nodes: &[Node]) -> Result<()> {
         .args(["-out", "service-account.key"]))?;
 
     let names = format!(
-        "DNS:kubernetes,DNS:kubernetes.default,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local,DNS:localhost,IP:{API_SERVICE_IP},IP:{CONTROL_PLANE_IP},IP:127.0.0.1"
+        "DNS:kubernetes,DNS:kubernetes.default,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local,DNS:localhost,IP:{service_ip},IP:{control_ip},IP:127.0.0.1"
     );
     ca.issue("apiserver", "/CN=kube-apiserver", Some(&names))?;
     for (file, name) in [
@@ -45,14 +48,15 @@ pub(crate) fn generate(paths: &ClusterPaths, nodes: &[Node]) -> Result<()> {
         ca.issue(component, &format!("/CN=system:{component}"), None)?;
     }
     front_proxy.issue("front-proxy-client", "/CN=front-proxy-client", None)?;
-    for Node { name, address, .. } in nodes {
+    for node in &nodes {
+        let (name, address) = (&node.name, node.primary().address);
         let subject = format!("/O=system:nodes/CN=system:node:{name}");
         ca.issue(name, &subject, None)?;
         let names = format!("DNS:{name},IP:{address}");
         ca.issue(&format!("{name}-server"), &subject, Some(&names))?;
     }
 
-    let internal_url = format!("https://{CONTROL_PLANE_IP}:6443");
+    let internal_url = format!("https://{}", SocketAddr::new(control_ip, 6443));
     let kubelets = nodes.iter().map(|node| node.name.as_str());
     for user in components.into_iter().chain(kubelets).chain(["admin"]) {
         let file = keys.join(format!("{user}.kubeconfig"));

@@ -7,12 +7,8 @@ use anyhow::Result;
 
 use crate::component::Component;
 use crate::files;
-use crate::flavor::ClusterFlavor;
-use crate::network::{CONTROL_PLANE_IP, PodNetwork, SERVICE_CIDR};
 use crate::paths::ClusterPaths;
-
-/// Name of the machine that runs the control plane.
-pub(crate) const MACHINE_NAME: &str = "control";
+use crate::topology::{CONTROL_MACHINE, ClusterTopology};
 
 /// Audit policy that logs API requests without their bodies, so that tests can check which RBAC
 /// rules are used.
@@ -30,7 +26,7 @@ rules:
 /// Name of the file that [`ADMISSION_CONFIG`] is written to.
 const ADMISSION_FILE: &str = "admission.yaml";
 
-/// Admission configuration for [`ClusterFlavor::Hardened`]. Enforces Pod Security `restricted` in
+/// Admission configuration for hardened clusters. Enforces Pod Security `restricted` in
 /// namespaces that set no level.
 const ADMISSION_CONFIG: &str = "apiVersion: apiserver.config.k8s.io/v1
 kind: AdmissionConfiguration
@@ -53,19 +49,18 @@ pub(crate) fn write_config_files(paths: &ClusterPaths) -> Result<()> {
 pub(crate) fn components(
     paths: &ClusterPaths,
     bin_dir: &Path,
-    pods: PodNetwork,
-    flavor: ClusterFlavor,
+    topology: ClusterTopology,
 ) -> Vec<Component> {
     vec![
         etcd(),
-        api_server(paths, bin_dir, flavor),
-        controller_manager(paths, bin_dir, pods),
+        api_server(paths, bin_dir, topology),
+        controller_manager(paths, bin_dir, topology),
         api_client_component(paths, bin_dir, "kube-scheduler"),
     ]
 }
 
 fn etcd() -> Component {
-    Component::new(MACHINE_NAME, "etcd", "/usr/bin/etcd".into())
+    Component::new(CONTROL_MACHINE, "etcd", "/usr/bin/etcd".into())
         .option("--name", "control")
         .option("--data-dir", "/var/lib/etcd")
         .option("--listen-client-urls", "http://127.0.0.1:2379")
@@ -80,23 +75,29 @@ fn etcd() -> Component {
         .with_ready_url("http://127.0.0.1:2379/health", Duration::from_secs(30))
 }
 
-fn api_server(paths: &ClusterPaths, bin_dir: &Path, flavor: ClusterFlavor) -> Component {
+fn api_server(paths: &ClusterPaths, bin_dir: &Path, topology: ClusterTopology) -> Component {
     let key = |name: &str| paths.pki_dir().join(name);
     let issuer = "https://kubernetes.default.svc.cluster.local";
     let mut server = Component::new(
-        MACHINE_NAME,
+        CONTROL_MACHINE,
         "kube-apiserver",
         bin_dir.join("kube-apiserver"),
     );
-    if flavor.is_hardened() {
+    if topology.like.is_hardened() {
         let file = paths.state.join(ADMISSION_FILE);
         server = server.file_option("--admission-control-config-file", file);
     }
     server
         .option("--etcd-servers", "http://127.0.0.1:2379")
-        .option("--advertise-address", &CONTROL_PLANE_IP.to_string())
+        .option(
+            "--advertise-address",
+            &topology.families.control_plane_ips()[0].to_string(),
+        )
         .option("--secure-port", "6443")
-        .option("--service-cluster-ip-range", SERVICE_CIDR)
+        .option(
+            "--service-cluster-ip-range",
+            &topology.families.service_cidrs(),
+        )
         .file_option("--client-ca-file", key("ca.crt"))
         .file_option("--tls-cert-file", key("apiserver.crt"))
         .file_option("--tls-private-key-file", key("apiserver.key"))
@@ -144,12 +145,19 @@ fn api_server(paths: &ClusterPaths, bin_dir: &Path, flavor: ClusterFlavor) -> Co
         )
 }
 
-fn controller_manager(paths: &ClusterPaths, bin_dir: &Path, pods: PodNetwork) -> Component {
+fn controller_manager(
+    paths: &ClusterPaths,
+    bin_dir: &Path,
+    topology: ClusterTopology,
+) -> Component {
     let key = |name: &str| paths.pki_dir().join(name);
     api_client_component(paths, bin_dir, "kube-controller-manager")
         .option("--cluster-name", &paths.name())
-        .option("--cluster-cidr", &pods.to_string())
-        .option("--service-cluster-ip-range", SERVICE_CIDR)
+        .option("--cluster-cidr", &topology.pods.cidrs(topology.families))
+        .option(
+            "--service-cluster-ip-range",
+            &topology.families.service_cidrs(),
+        )
         .option("--allocate-node-cidrs", "false")
         .file_option("--cluster-signing-cert-file", key("ca.crt"))
         .file_option("--cluster-signing-key-file", key("ca.key"))
@@ -165,7 +173,7 @@ fn controller_manager(paths: &ClusterPaths, bin_dir: &Path, pods: PodNetwork) ->
 /// Returns a component that connects to the API server with the kubeconfig named after it.
 fn api_client_component(paths: &ClusterPaths, bin_dir: &Path, name: &'static str) -> Component {
     let kubeconfig = || paths.pki_dir().join(format!("{name}.kubeconfig"));
-    Component::new(MACHINE_NAME, name, bin_dir.join(name))
+    Component::new(CONTROL_MACHINE, name, bin_dir.join(name))
         .file_option("--kubeconfig", kubeconfig())
         .file_option("--authentication-kubeconfig", kubeconfig())
         .file_option("--authorization-kubeconfig", kubeconfig())

@@ -6,10 +6,10 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 
 use anyhow::{Context, Result};
 
-use crate::control_plane;
 use crate::machine::Machine;
 use crate::paths::ClusterPaths;
 use crate::record::ProcessTable;
+use crate::topology::CONTROL_MACHINE;
 
 /// Name of the port forwarder's process record and log file.
 pub(crate) const PROCESS_NAME: &str = "forward";
@@ -17,7 +17,7 @@ pub(crate) const PROCESS_NAME: &str = "forward";
 /// Forwards connections to the API server until the process is killed.
 pub fn serve(paths: &ClusterPaths) -> Result<()> {
     let records = ProcessTable::read(&paths.state)?;
-    let control = Machine::find(&records, control_plane::MACHINE_NAME)
+    let control = Machine::find(&records, CONTROL_MACHINE)
         .context("the control plane machine is not running")?;
     let listener = TcpListener::bind(("127.0.0.1", paths.port))
         .with_context(|| format!("port {} of 127.0.0.1 is in use", paths.port))?;

@@ -5,11 +5,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::addresses::{IpFamilies, Node};
 use crate::component::Component;
 use crate::conda::Packages;
 use crate::files;
 use crate::lock::FileLock;
-use crate::network::{Node, SERVICE_CIDR};
 use crate::paths::ClusterPaths;
 use crate::source_build::{configure_go, find_go};
 
@@ -62,5 +62,8 @@ pub(crate) fn component(paths: &ClusterPaths, node: &Node) -> Result<Component> 
     Ok(Component::new(&node.name, NAME, bin_dir(paths)?.join(NAME))
         .file_option("--kubeconfig", paths.pki_dir().join("admin.kubeconfig"))
         .option("--hostname-override", &node.name)
-        .option("--service-cluster-ip-range", SERVICE_CIDR))
+        .option(
+            "--service-cluster-ip-range",
+            &IpFamilies::Ipv4.service_cidrs(),
+        ))
 }

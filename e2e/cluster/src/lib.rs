@@ -11,6 +11,7 @@ mod component;
 /// Chart values required on the test cluster, formatted as one `helm --set` argument.
 pub const CHART_VALUES: &str = "global.imagesOnNodes=true,nodeAgent.enabled=true,nodeAgent.networkConfigurations=/var/lib/cni/net.d,nodeAgent.networkPlugins=/var/lib/cni/bin";
 
+pub mod addresses;
 pub mod binaries;
 pub mod conda;
 mod control_plane;

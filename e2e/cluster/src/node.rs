@@ -8,14 +8,16 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
+use crate::addresses::Node;
 use crate::component::Component;
 use crate::crun;
 use crate::files;
 use crate::flavor::ClusterFlavor;
 use crate::host::{CNI_PLUGIN_DIR, node_cgroup};
-use crate::network::{DNS_SERVICE_IP, Node, OVERLAY_MTU, PodNetwork};
+use crate::network::OVERLAY_MTU;
 use crate::paths::ClusterPaths;
 use crate::standard_images::PAUSE_IMAGE;
+use crate::topology::ClusterTopology;
 
 /// Path of containerd's socket inside a node.
 pub(crate) const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
@@ -24,8 +26,7 @@ pub(crate) const CONTAINERD_SOCKET: &str = "/run/containerd/containerd.sock";
 pub(crate) fn write_config_files(
     paths: &ClusterPaths,
     node: &Node,
-    pods: PodNetwork,
-    flavor: ClusterFlavor,
+    topology: ClusterTopology,
 ) -> Result<()> {
     let directory = config_dir(paths, node);
     // `lib/cni` appears as `/var/lib/cni` inside the machine.
@@ -45,10 +46,13 @@ pub(crate) fn write_config_files(
     }
     files::write(&directory.join("containerd.toml"), containerd_config(paths))?;
     let write = |file: PathBuf, settings: Value| files::write(&file, format!("{settings:#}"));
-    write(networks.join("10-pods.conflist"), cni_config(node, flavor))?;
-    let kubelet = kubelet_config(paths, node);
+    write(
+        networks.join("10-pods.conflist"),
+        cni_config(node, topology.like),
+    )?;
+    let kubelet = kubelet_config(paths, node, topology);
     write(directory.join("kubelet.yaml"), kubelet)?;
-    let proxy = kube_proxy_config(paths, node, pods, flavor);
+    let proxy = kube_proxy_config(paths, node, topology);
     write(directory.join("kube-proxy.yaml"), proxy)
 }
 
@@ -56,6 +60,7 @@ pub(crate) fn write_config_files(
 pub(crate) fn components(paths: &ClusterPaths, bin_dir: &Path, node: &Node) -> Vec<Component> {
     let directory = config_dir(paths, node);
     let kubeconfig = paths.pki_dir().join(format!("{}.kubeconfig", node.name));
+    let addresses = Vec::from_iter(node.subnets.iter().map(|it| it.address.to_string()));
     vec![
         Component::new(&node.name, "containerd", "/usr/bin/containerd".into())
             .file_option("--config", directory.join("containerd.toml"))
@@ -66,7 +71,7 @@ pub(crate) fn components(paths: &ClusterPaths, bin_dir: &Path, node: &Node) -> V
             .file_option("--config", directory.join("kubelet.yaml"))
             .file_option("--kubeconfig", kubeconfig)
             .option("--hostname-override", &node.name)
-            .option("--node-ip", &node.address.to_string())
+            .option("--node-ip", &addresses.join(","))
             .with_ready_url("http://127.0.0.1:10248/healthz", Duration::from_secs(30))
             // The kubelet may exit at first, because containerd listens before it has recovered its
             // containers.
@@ -114,7 +119,10 @@ disabled_plugins = ["io.containerd.snapshotter.v1.btrfs", "io.containerd.snapsho
 /// subnet, and no NAT.
 fn cni_config(node: &Node, flavor: ClusterFlavor) -> Value {
     let mut plugin = if flavor.is_cloud() {
-        json!({"type": "ptp", "ipam": {"routes": [{"dst": "0.0.0.0/0"}]}})
+        let routes = node.subnets.iter().map(
+            |subnet| json!({"dst": if subnet.address.is_ipv4() { "0.0.0.0/0" } else { "::/0" }}),
+        );
+        json!({"type": "ptp", "ipam": {"routes": Value::from_iter(routes)}})
     } else {
         json!({
             "type": "bridge",
@@ -128,16 +136,19 @@ fn cni_config(node: &Node, flavor: ClusterFlavor) -> Value {
     }
     plugin["ipMasq"] = json!(false);
     plugin["ipam"]["type"] = json!("host-local");
-    plugin["ipam"]["ranges"] = json!([[{"subnet": node.pod_cidr, "gateway": node.gateway}]]);
+    let ranges = node.subnets.iter();
+    plugin["ipam"]["ranges"] = ranges
+        .map(|it| json!([{"subnet": it.pod_cidr, "gateway": it.gateway}]))
+        .collect();
     json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin] })
 }
 
-fn kubelet_config(paths: &ClusterPaths, node: &Node) -> Value {
+fn kubelet_config(paths: &ClusterPaths, node: &Node, topology: ClusterTopology) -> Value {
     let key = |name: &str| paths.pki_dir().join(name);
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
-        "address": node.address,
+        "address": node.primary().address,
         "authentication": {
             "anonymous": {"enabled": false},
             "webhook": {"enabled": true},
@@ -146,7 +157,7 @@ fn kubelet_config(paths: &ClusterPaths, node: &Node) -> Value {
         "authorization": {"mode": "Webhook"},
         "cgroupDriver": "cgroupfs",
         "cgroupRoot": node_cgroup(paths, &node.name),
-        "clusterDNS": [DNS_SERVICE_IP],
+        "clusterDNS": [topology.families.dns_service_ip()],
         "clusterDomain": "cluster.local",
         "containerRuntimeEndpoint": format!("unix://{CONTAINERD_SOCKET}"),
         // Disable disk-pressure eviction, so that a developer's full disk does not evict test pods.
@@ -167,17 +178,12 @@ fn kubelet_config(paths: &ClusterPaths, node: &Node) -> Value {
     })
 }
 
-fn kube_proxy_config(
-    paths: &ClusterPaths,
-    node: &Node,
-    pods: PodNetwork,
-    flavor: ClusterFlavor,
-) -> Value {
+fn kube_proxy_config(paths: &ClusterPaths, node: &Node, topology: ClusterTopology) -> Value {
     json!({
         "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
         "kind": "KubeProxyConfiguration",
-        "mode": if flavor == ClusterFlavor::Production { "iptables" } else { "nftables" },
-        "clusterCIDR": pods.to_string(),
+        "mode": if topology.like == ClusterFlavor::Production { "iptables" } else { "nftables" },
+        "clusterCIDR": topology.pods.cidrs(topology.families),
         "hostnameOverride": node.name,
         "clientConnection": {
             "kubeconfig": paths.pki_dir().join("kube-proxy.kubeconfig"),

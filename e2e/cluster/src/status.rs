@@ -33,7 +33,7 @@ pub fn status(paths: &ClusterPaths) -> Result<Option<(String, bool)>> {
     for name in [forward::PROCESS_NAME, volumes::PROCESS_NAME] {
         row("(outside)", name, records.find(name, None))?;
     }
-    for component in topology.components(paths)? {
+    for component in crate::up::components(paths, topology)? {
         let process = records.find(component.name, Some(&component.machine));
         row(&component.machine, component.name, process)?;
     }

@@ -3,12 +3,13 @@
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
+use crate::addresses::{IpFamilies, Node, PodNetwork};
 use crate::binaries::Versions;
-use crate::component::Component;
 use crate::flavor::ClusterFlavor;
-use crate::network::{Node, PodNetwork};
 use crate::paths::ClusterPaths;
-use crate::{control_plane, kube_router, node};
+
+/// Name of the machine that runs the control plane.
+pub const CONTROL_MACHINE: &str = "control";
 
 /// Settings that a cluster was created with, such as its node count and pod network.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +24,8 @@ pub struct ClusterTopology {
     pub like: ClusterFlavor,
     #[serde(default)]
     pub versions: Versions,
+    #[serde(default)]
+    pub families: IpFamilies,
 }
 
 impl ClusterTopology {
@@ -32,28 +35,18 @@ impl ClusterTopology {
     }
 
     pub fn nodes(self) -> Vec<Node> {
-        (1..=self.nodes)
-            .map(|number| Node::from_number(number, self.pods, self.like))
-            .collect()
+        (1..=self.nodes).map(|number| self.node(number)).collect()
+    }
+
+    /// Returns the node with the given 1-based number.
+    pub fn node(self, number: u8) -> Node {
+        Node::from_number(number, self.pods, self.like, self.families)
     }
 
     /// Returns the names of the control plane machine and all nodes.
     pub fn machine_names(self) -> Vec<String> {
-        std::iter::once(control_plane::MACHINE_NAME.to_owned())
+        std::iter::once(CONTROL_MACHINE.to_owned())
             .chain(self.nodes().into_iter().map(|node| node.name))
             .collect()
-    }
-
-    /// Returns all cluster components in startup order.
-    pub(crate) fn components(self, paths: &ClusterPaths) -> Result<Vec<Component>> {
-        let bin_dir = self.versions.bin_dir(paths)?;
-        let mut all = control_plane::components(paths, &bin_dir, self.pods, self.like);
-        for node in self.nodes() {
-            all.extend(node::components(paths, &bin_dir, &node));
-            if self.like == ClusterFlavor::Production {
-                all.push(kube_router::component(paths, &node)?);
-            }
-        }
-        Ok(all)
     }
 }

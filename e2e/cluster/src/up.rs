@@ -6,17 +6,20 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use serde_json::json;
 
+use crate::addresses::{IpFamilies, PodNetwork};
 use crate::binaries::{self, Versions};
+use crate::component::Component;
 use crate::files;
 use crate::flavor::ClusterFlavor;
 use crate::kubectl::kubectl;
 use crate::lock::FileLock;
 use crate::machine::{Machine, spawn};
-use crate::network::{PodNetwork, connect_node, create_bridge, disconnect_node, write_resolv_conf};
+use crate::network::{connect_node, create_bridge, disconnect_node, write_resolv_conf};
 use crate::paths::ClusterPaths;
 use crate::record::{Process, ProcessTable};
-use crate::topology::ClusterTopology;
+use crate::topology::{CONTROL_MACHINE, ClusterTopology};
 use crate::{
     certificates, control_plane, crun, down, forward, host, kube_router, load, netns, node,
     socket_lb, standard_images, volumes,
@@ -37,6 +40,8 @@ pub struct UpOptions {
     pub pods: Option<PodNetwork>,
     /// Cluster flavor. If `None`, a running cluster keeps its current flavor.
     pub flavor: Option<ClusterFlavor>,
+    /// IP versions. If `None`, a running cluster keeps its current ones.
+    pub families: Option<IpFamilies>,
     /// Kubernetes and Helm versions for a new cluster. A running cluster keeps its versions.
     pub versions: Versions,
     /// Whether to translate Service addresses when a socket connects. See [`socket_lb`].
@@ -65,7 +70,12 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
         pods: options.pods.unwrap_or_default(),
         like: options.flavor.unwrap_or_default(),
         versions: options.versions,
+        families: options.families.unwrap_or_default(),
     };
+    let needs_ipv4 = topology.like == ClusterFlavor::Production || options.socket_lb;
+    if needs_ipv4 && topology.families != IpFamilies::Ipv4 {
+        bail!("`--like production` and `--socket-lb` support only `--ip-families ipv4`");
+    }
     if let Some(old) = ClusterTopology::read(paths)? {
         let records = ProcessTable::read(&paths.state)?;
         let all_running = old
@@ -87,13 +97,22 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
             if options.flavor.is_some_and(|flavor| flavor != old.like) {
                 return reject(format!("of flavor `{}`", old.like.name()));
             }
+            if options
+                .families
+                .is_some_and(|families| families != old.families)
+            {
+                return reject(format!("with IP families `{}`", old.families.name()));
+            }
             if options.versions == Versions::Oldest && old.versions != Versions::Oldest {
                 return reject("of a newer version".to_owned());
             }
             if options.socket_lb && crun::path(paths).is_some() {
                 return reject("that was created without `--socket-lb`".to_owned());
             }
-            (topology.pods, topology.like, topology.versions) = (old.pods, old.like, old.versions);
+            topology = ClusterTopology {
+                port: paths.port,
+                ..old
+            };
         } else {
             println!("removing the leftovers of a stopped cluster");
             down::down_locked(paths)?;
@@ -105,14 +124,16 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
     }
     let start = Instant::now();
     let mut records = ProcessTable::read(&paths.state)?;
-    if Machine::find(&records, control_plane::MACHINE_NAME).is_none() {
+    if Machine::find(&records, CONTROL_MACHINE).is_none() {
         prepare(paths, topology, options.socket_lb)?;
         start_machines(paths, &mut records, topology)?;
         print_progress(start, "created machines and certificates");
     }
     start_forwarder(paths, &mut records, options)?;
     for name in topology.machine_names() {
-        start_components(paths, &mut records, topology, &name, start)?;
+        start_components(paths, &mut records, topology, &name, |component| {
+            print_progress(start, &format!("{} is running", component.log_name()));
+        })?;
     }
     let images = standard_images::pack(
         paths,
@@ -127,7 +148,8 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
     let mut apply = kubectl(paths)?;
     apply.args(["apply", "--server-side", "--force-conflicts"]);
     apply.args(["--field-manager=getvpn-cluster", "-f", "-"]);
-    run_with_input(&mut apply, BASE_MANIFESTS)?;
+    let dns = topology.families.dns_service_ip().to_string();
+    run_with_input(&mut apply, &BASE_MANIFESTS.replace("DNS_SERVICE_IP", &dns))?;
     run(kubectl(paths)?
         .args(["--namespace", "kube-system", "rollout", "status"])
         .args(["deployment/coredns", "--timeout=400s"]))?;
@@ -175,14 +197,14 @@ fn prepare(paths: &ClusterPaths, topology: ClusterTopology, socket_lb: bool) -> 
     files::create_dir_all(&paths.log_dir())?;
     files::create_dir_all(&paths.state.join("images"))?;
     write_resolv_conf(&paths.state)?;
-    certificates::generate(paths, &topology.nodes())?;
+    certificates::generate(paths, topology)?;
     control_plane::write_config_files(paths)?;
     // Socket load balancing needs the cgroup v2 mount, which `machine.sh` may remove for crun.
     if topology.like == ClusterFlavor::Plain && !socket_lb {
         crun::enable(paths)?;
     }
     for node in topology.nodes() {
-        node::write_config_files(paths, &node, topology.pods, topology.like)?;
+        node::write_config_files(paths, &node, topology)?;
         host::create_cgroup(paths, &node.name)?;
     }
     Ok(())
@@ -193,12 +215,11 @@ fn start_machines(
     records: &mut ProcessTable,
     topology: ClusterTopology,
 ) -> Result<()> {
-    let control = start_machine(paths, records, control_plane::MACHINE_NAME)?;
-    create_bridge(&control)?;
-    let nodes = topology.nodes();
-    for node in &nodes {
+    let control = start_machine(paths, records, CONTROL_MACHINE)?;
+    create_bridge(&control, topology.families)?;
+    for node in &topology.nodes() {
         let machine = start_machine(paths, records, &node.name)?;
-        connect_node(&control, &machine, node, &nodes, topology.like)?;
+        connect_node(&control, &machine, node, topology)?;
     }
     Ok(())
 }
@@ -214,28 +235,32 @@ fn start_machine(paths: &ClusterPaths, records: &mut ProcessTable, name: &str) -
 /// Simulates a power failure: kills a node, calls `while_down`, then restarts the node from its
 /// disk state. Returns once the kubelet is running.
 pub fn reboot(paths: &ClusterPaths, name: &str, while_down: impl FnOnce()) -> Result<()> {
-    let _lock = lock_state_dir(paths)?;
     let topology = ClusterTopology::read(paths)?.context("no cluster is running")?;
-    let nodes = topology.nodes();
-    let node = nodes.iter().find(|node| node.name == name);
+    let node = topology.nodes().into_iter().find(|node| node.name == name);
     let node = node.with_context(|| format!("there is no node {name}"))?;
-    let mut records = ProcessTable::read(&paths.state)?;
-    let running = |name| {
-        Machine::find(&records, name).with_context(|| format!("machine {name} is not running"))
-    };
-    let control = running(control_plane::MACHINE_NAME)?;
-    disconnect_node(&control, node)?;
-    running(name)?.init.kill()?;
+    let records = ProcessTable::read(&paths.state)?;
+    let control = find_machine(&records, CONTROL_MACHINE)?;
+    disconnect_node(&control, &node)?;
+    find_machine(&records, name)?.init.kill()?;
     netns::unregister(paths, std::slice::from_ref(&node.name))?;
     while_down();
-    connect_node(
-        &control,
-        &start_machine(paths, &mut records, name)?,
-        node,
-        &nodes,
-        topology.like,
-    )?;
-    start_components(paths, &mut records, topology, name, Instant::now())
+    let lock = lock_state_dir(paths)?;
+    let machine = start_machine(paths, &mut ProcessTable::read(&paths.state)?, name)?;
+    connect_node(&control, &machine, &node, topology)?;
+    drop(lock);
+    restart_components(paths, name)
+}
+
+/// Starts the components of a machine that are not running, as a service manager would.
+pub fn restart_components(paths: &ClusterPaths, machine: &str) -> Result<()> {
+    let _lock = lock_state_dir(paths)?;
+    let topology = ClusterTopology::read(paths)?.context("no cluster is running")?;
+    let mut records = ProcessTable::read(&paths.state)?;
+    start_components(paths, &mut records, topology, machine, |_| {})
+}
+
+fn find_machine(records: &ProcessTable, name: &str) -> Result<Machine> {
+    Machine::find(records, name).with_context(|| format!("machine {name} is not running"))
 }
 
 /// Starts a helper process on the host unless it is already running. Returns whether it was
@@ -294,30 +319,43 @@ fn start_components(
     records: &mut ProcessTable,
     topology: ClusterTopology,
     name: &str,
-    start: Instant,
+    on_started: impl Fn(&Component),
 ) -> Result<()> {
-    let machine =
-        Machine::find(records, name).with_context(|| format!("machine {name} is not running"))?;
-    for component in topology.components(paths)? {
+    let machine = find_machine(records, name)?;
+    for component in components(paths, topology)? {
         if component.machine == name {
             let started = component.start(paths, records, &machine)?;
             component.wait_until_ready(paths, records, &machine)?;
             if started {
-                print_progress(start, &format!("{} is running", component.log_name()));
+                on_started(&component);
             }
         }
     }
     Ok(())
 }
 
+/// Returns all cluster components in startup order.
+pub(crate) fn components(
+    paths: &ClusterPaths,
+    topology: ClusterTopology,
+) -> Result<Vec<Component>> {
+    let bin_dir = topology.versions.bin_dir(paths)?;
+    let mut all = control_plane::components(paths, &bin_dir, topology);
+    for node in topology.nodes() {
+        all.extend(node::components(paths, &bin_dir, &node));
+        if topology.like == ClusterFlavor::Production {
+            all.push(kube_router::component(paths, &node)?);
+        }
+    }
+    Ok(all)
+}
+
 fn wait_for_nodes(paths: &ClusterPaths, topology: ClusterTopology) -> Result<()> {
     for (node, zone) in topology.nodes().iter().zip(["a", "b", "c"].iter().cycle()) {
         let name = format!("node/{}", node.name);
         run(kubectl(paths)?.args(["wait", "--for=create", "--timeout=300s", &name]))?;
-        let ranges = format!(
-            r#"{{"spec":{{"podCIDR":"{0}","podCIDRs":["{0}"]}}}}"#,
-            node.pod_cidr
-        );
+        let cidrs = Vec::from_iter(node.subnets.iter().map(|subnet| &subnet.pod_cidr));
+        let ranges = json!({"spec": {"podCIDR": cidrs[0], "podCIDRs": cidrs}}).to_string();
         run(kubectl(paths)?.args(["patch", &name, "--patch", &ranges]))?;
         run(kubectl(paths)?.args(["wait", "--for=condition=Ready", "--timeout=400s", &name]))?;
         if topology.like == ClusterFlavor::Production {

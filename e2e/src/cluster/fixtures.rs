@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use e2e_cluster::network::Node;
+use e2e_cluster::addresses::Node;
 use e2e_cluster::paths::ClusterPaths;
 use e2e_cluster::topology::ClusterTopology;
 use k8s_openapi::api::core::v1::Pod;
@@ -272,7 +272,7 @@ pub static NODES: LazyLock<[&str; 2]> =
     LazyLock::new(|| first_nodes().map(|node| &*node.name.leak()));
 
 fn first_nodes() -> [Node; 2] {
-    [1, 2].map(|number| Node::from_number(number, CLUSTER_CONFIG.pods, CLUSTER_CONFIG.like))
+    [1, 2].map(|number| CLUSTER_CONFIG.node(number))
 }
 
 /// Returns the addresses of one of the [`NODES`].

@@ -108,18 +108,6 @@ fn restart_count(pod: &Value) -> Option<u64> {
     counts.sum()
 }
 
-/// Restarts the cluster processes that are not running, as a service manager would.
-pub(crate) fn restart_missing_processes() {
-    // Run the xtask binary directly, because `cargo xtask` would wait for any running build.
-    let test_binary = std::env::current_exe().expect("the path of the test binary");
-    let xtask = test_binary.with_file_name("../xtask");
-    let status = Command::new(xtask)
-        .args(["cluster", "up"])
-        .status()
-        .expect("xtask");
-    assert!(status.success());
-}
-
 pub(crate) fn send_signal(pid: i32, signal: &str) {
     let sent = Command::new("kill")
         .args([signal, &pid.to_string()])
@@ -188,7 +176,7 @@ mod alone {
                 .find_process("kubelet", NODES[0])
                 .expect("a process");
             kubelet.kill().expect("the kubelet exits");
-            restart_missing_processes();
+            e2e_cluster::up::restart_components(&cluster.paths, NODES[0]).expect("restarted");
             pair.wait_until_recovered();
         });
         assert_eq!(report.lost(), 0, "{report:?}");

@@ -16,7 +16,7 @@ use e2e::traffic::{Traffic, TrafficConfig, TrafficReport};
 use serde_json::{Value, json};
 
 use crate::command_line::Plugin;
-use crate::disruption::{restart_missing_processes, resume_process, send_signal};
+use crate::disruption::{resume_process, send_signal};
 use crate::node_members::{
     enforce_restricted, ping, pod_manifest, restricted_pod_spec, wait_for_node_labels,
     wait_for_registered_pods,
@@ -303,7 +303,7 @@ mod alone {
                     .expect("the process exits");
             }
             fixture.kill_agent();
-            restart_missing_processes();
+            e2e_cluster::up::restart_components(&cluster.paths, NODES[1]).expect("restarted");
         });
 
         let first_node_only = json!({ "kubernetes.io/hostname": NODES[0] });

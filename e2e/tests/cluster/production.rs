@@ -312,7 +312,7 @@ mod alone {
             CLUSTER_CONFIG
                 .nodes()
                 .iter()
-                .map(|node| node.gateway.into()),
+                .map(|node| node.primary().gateway),
         );
         for tier in applications.iter().flatten() {
             capture.add_members([tier

@@ -8,7 +8,7 @@ use e2e::cluster::{
 };
 use e2e::gdoi_peer::{DEFAULT_PSK, GdoiPeer};
 use e2e::traffic::{Traffic, TrafficConfig};
-use e2e_cluster::network::CONTROL_PLANE_IP;
+use e2e_cluster::addresses::CONTROL_PLANE_IP;
 use serde_json::{Value, json};
 
 use crate::NODES;

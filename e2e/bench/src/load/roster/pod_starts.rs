@@ -142,7 +142,7 @@ impl AddressPool {
         let pid = cluster.find_process("init", node)?.pid;
         Ok(Self {
             directory: format!("/proc/{pid}/root/var/lib/cni/networks/pods").into(),
-            network: find_node(node)?.pod_cidr.parse()?,
+            network: find_node(node)?.primary().pod_cidr.parse()?,
         })
     }
 
@@ -229,7 +229,7 @@ fn with_operator_blocked<T>(
     action: impl FnOnce() -> Result<T>,
 ) -> Result<T> {
     let nft = |script: &str| processes::run(cluster.command_on_machine(node, "nft").arg(script));
-    let network = find_node(node)?;
+    let network = find_node(node)?.primary().clone();
     let local = format!("{{ {}, {} }}", network.address, network.pod_cidr);
     nft(&format!(
         "table ip partition {{
