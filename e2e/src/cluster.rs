@@ -23,7 +23,7 @@ pub use fixtures::{
     CLUSTER_CONFIG, NODES, Namespace, delete_default_group, delete_test_namespaces, group_manifest,
     member_pod, pod_network,
 };
-pub use pods::{PodNetns, find_pod_pid, parse_pod_ip};
+pub use pods::{PodNetns, find_pod_pid, parse_pod_ip, pod_processes};
 pub use watch::{ClusterCapture, PacketCounts};
 
 /// Namespace of the operator.

@@ -4,6 +4,7 @@
 //! They verify the results with independent tools: a packet capture in the core network, tshark,
 //! scapy, strongSwan and OpenSSL.
 
+pub mod alerts;
 pub mod cluster;
 pub mod compatibility;
 pub mod gdoi_peer;

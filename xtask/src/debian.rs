@@ -19,6 +19,9 @@ use crate::target_directory;
 /// Packages downloaded for a cross build: the C library for linking, and nftables for the images.
 const CROSS_PACKAGES: [&str; 2] = ["libc6-dev", "nftables"];
 
+/// The dpkg status database, which a download writes last.
+const STATUS_FILE: &str = "var/lib/dpkg/status";
+
 /// Root of a Debian file tree for one architecture.
 pub(crate) struct Sysroot {
     root: PathBuf,
@@ -40,7 +43,9 @@ impl Sysroot {
         let root = if architecture == Architecture::host()? {
             PathBuf::from("/")
         } else {
-            download(architecture).with_context(|| {
+            let home = target_directory().join("debian").join(architecture.name());
+            // Always download again to pick up package fixes.
+            download(architecture, &CROSS_PACKAGES, &home).with_context(|| {
                 format!(
                     "cannot download Debian packages for {}",
                     architecture.name()
@@ -48,6 +53,22 @@ impl Sysroot {
             })?
         };
         Ok(Self { root, architecture })
+    }
+
+    /// Returns a sysroot with `packages` for the host's architecture. Downloads it into `home`
+    /// unless it is there.
+    pub(crate) fn with_packages(packages: &[&str], home: &Path) -> Result<Self> {
+        let architecture = Architecture::host()?;
+        let mut root = home.join("root");
+        if !root.join(STATUS_FILE).is_file() {
+            println!("downloading from Debian: {}", packages.join(" "));
+            root = download(architecture, packages, home)?;
+        }
+        Ok(Self { root, architecture })
+    }
+
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
     }
 
     /// Returns the library search directory for the linker.
@@ -248,12 +269,10 @@ fn parse_owners(output: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Downloads and unpacks `CROSS_PACKAGES` and their dependencies. Returns the sysroot directory.
-fn download(architecture: Architecture) -> Result<PathBuf> {
-    let name = architecture.name();
-    let home = std::path::absolute(target_directory().join("debian").join(name))?;
+/// Downloads and unpacks `packages` and their dependencies. Returns the sysroot directory.
+fn download(architecture: Architecture, packages: &[&str], home: &Path) -> Result<PathBuf> {
+    let (name, home) = (architecture.name(), std::path::absolute(home)?);
     let (root, cache) = (home.join("root"), home.join("cache"));
-    // Always download again to pick up package fixes.
     for directory in [&root, &cache] {
         if directory.exists() {
             std::fs::remove_dir_all(directory)?;
@@ -280,7 +299,7 @@ fn download(architecture: Architecture) -> Result<PathBuf> {
         Ok(run(command.args(arguments))?)
     };
     apt(&["update"])?;
-    apt(&[&["--download-only", "install"], &CROSS_PACKAGES[..]].concat())?;
+    apt(&[&["--download-only", "install"], packages].concat())?;
     let mut installed = BTreeMap::new();
     for entry in std::fs::read_dir(&archives)? {
         let file = entry?.path();
@@ -290,7 +309,7 @@ fn download(architecture: Architecture) -> Result<PathBuf> {
         }
     }
     let controls: Vec<String> = installed.into_values().collect();
-    std::fs::write(root.join("var/lib/dpkg/status"), controls.join("\n"))?;
+    std::fs::write(root.join(STATUS_FILE), controls.join("\n"))?;
     Ok(root)
 }
 

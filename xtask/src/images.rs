@@ -22,7 +22,7 @@ use crate::architecture::Architecture;
 use crate::debian::{Package, Sysroot};
 use crate::sbom::CrateGraph;
 use crate::{programs, revision, target_directory, workspace};
-pub(crate) use recipe::BuildInputs;
+pub(crate) use recipe::{BuildInputs, NONROOT_USER, busybox_files, system_files};
 use recipe::{ImageRecipe, RECIPES};
 
 /// Options of `cargo xtask images`.
@@ -56,15 +56,19 @@ pub(crate) fn pack_all(profile: &str) -> Result<()> {
     pack(&recipes, &build_binaries(&recipes, profile)?, TEST_TAG)
 }
 
-/// Builds and packs the images that only tests use.
-pub(crate) fn pack_tools() -> Result<()> {
+/// Builds and packs the images that only tests use, and loads them into the cluster's nodes.
+pub(crate) fn load_tools(paths: &ClusterPaths) -> Result<()> {
     let recipes = Vec::from_iter(RECIPES.iter().filter(|recipe| !recipe.is_product_image()));
-    pack(&recipes, &build_binaries(&recipes, "dev")?, TEST_TAG)
+    pack(&recipes, &build_binaries(&recipes, "dev")?, TEST_TAG)?;
+    { recipes.iter() }.try_for_each(|recipe| load(paths, &archive_path(recipe.name)))
 }
 
-/// Packs the product images from the binaries in `directory`.
-pub(crate) fn pack_prebuilt(directory: &Path, tag: &str) -> Result<()> {
-    pack(&select_recipes(&[]), directory, tag)
+/// Packs the product images from the binaries in `directory`, and loads them into the cluster's
+/// nodes.
+pub(crate) fn load_prebuilt(paths: &ClusterPaths, directory: &Path, tag: &str) -> Result<()> {
+    let file = paths.state.join("images/prebuilt.tar");
+    with_host_inputs(directory, tag, |build| pack_product(build, &file).map(drop))?;
+    load(paths, &file)
 }
 
 /// Loads the most recently packed images into the cluster's nodes.
@@ -121,18 +125,29 @@ fn build_binaries(recipes: &[&ImageRecipe], profile: &str) -> Result<PathBuf> {
     }
 }
 
-fn pack(recipes: &[&ImageRecipe], directory: &Path, tag: &str) -> Result<()> {
+fn with_host_inputs(
+    directory: &Path,
+    tag: &str,
+    pack: impl FnOnce(&BuildInputs<'_>) -> Result<()>,
+) -> Result<()> {
     let architecture = Architecture::host()?;
-    let build = BuildInputs {
+    pack(&BuildInputs {
         bin_dir: directory,
         sysroot: &Sysroot::for_architecture(architecture)?,
         notices: &CrateGraph::for_shipped_binaries(&[architecture])?.notices()?,
         tag,
         source: None,
         is_compressed: false,
-    };
+    })
+}
+
+fn pack(recipes: &[&ImageRecipe], directory: &Path, tag: &str) -> Result<()> {
+    with_host_inputs(directory, tag, |build| write_archives(recipes, build))
+}
+
+fn write_archives(recipes: &[&ImageRecipe], build: &BuildInputs<'_>) -> Result<()> {
     for recipe in recipes {
-        let (image, _) = recipe.image(&build)?;
+        let (image, _) = recipe.image(build)?;
         let file = archive_path(recipe.name);
         let digest = image.write(&file)?;
         let size = std::fs::metadata(&file)?.len() / 1024;

@@ -121,6 +121,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "simulation",
         ],
     ),
+    (
+        "soak",
+        &["e2e", "e2e-cluster", "processes", "runtime", "testbed"],
+    ),
     ("xtask", &["e2e-cluster", "processes"]),
 ];
 

@@ -8,6 +8,7 @@ mod cluster;
 mod conformance;
 mod debian;
 mod demo;
+mod earlier_release;
 mod fuzz;
 mod generate;
 mod images;
@@ -21,6 +22,7 @@ mod programs;
 mod release;
 mod revision;
 mod sbom;
+mod soak;
 mod stage;
 mod tests;
 mod tools;
@@ -50,6 +52,7 @@ const EXAMPLES: &str = "Examples:
   cargo xtask test --all        run everything that a release must pass
   cargo xtask test --only lab   run only the tests on real processes in network namespaces
   cargo xtask test-upgrade      test the documented upgrade from every release
+  cargo xtask soak --seed 7     compare a protected and a plain application under random faults
   cargo xtask cluster up        start a two-node Kubernetes cluster in local namespaces
   cargo xtask cluster quickstart  start the cluster, install getvpn and create an encrypted group
   cargo xtask layers            check crate dependencies against the architecture
@@ -72,6 +75,8 @@ enum Command {
     Test(tests::Arguments),
     /// Build the earlier releases from their commits, and upgrade each on a cluster, under traffic
     TestUpgrade(upgrade::Arguments),
+    /// Run an application twice on a cluster, protected and plain, and give both the same faults
+    Soak(soak::Arguments),
     /// Test members on Debian's stock kernel under QEMU, and against that kernel's ESP
     TestKernel(kernel::Arguments),
     /// Fuzz the parsers with libFuzzer
@@ -114,6 +119,7 @@ fn main() -> ExitCode {
         Command::Check => tests::check(),
         Command::Test(arguments) => tests::test(&arguments),
         Command::TestUpgrade(arguments) => upgrade::run(&arguments),
+        Command::Soak(arguments) => soak::run(&arguments),
         Command::TestKernel(arguments) => kernel::run(&arguments),
         Command::Fuzz(arguments) => fuzz::run(&arguments),
         Command::Advisories => licences::check_advisories(),

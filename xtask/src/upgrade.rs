@@ -3,18 +3,17 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use e2e_cluster::files;
 use e2e_cluster::paths::ClusterPaths;
 
 use crate::architecture::Architecture;
 use crate::cluster::{self, TempCluster};
+use crate::earlier_release::Release;
 use crate::nextest::{Nextest, Stage};
-use crate::sbom::SHIPPED_BINARIES;
 use crate::stage::TestRun;
-use crate::{images, interrupt, release, root, workspace};
+use crate::{images, interrupt, release, workspace};
 
 /// Options of `cargo xtask test-upgrade`.
 #[derive(Default, clap::Args)]
@@ -33,11 +32,11 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     cluster::check_prerequisites()?;
-    let commits = select_releases(arguments)?;
+    let releases = select_releases(arguments)?;
     interrupt::install_handlers()?;
     let run = TestRun::new("upgrade-logs")?;
     if let Some(nextest) = Nextest::build(&run, 0)? {
-        test(&run, &nextest, &commits, arguments)?;
+        test(&run, &nextest, &releases, arguments)?;
     }
     run.finish()
 }
@@ -48,31 +47,17 @@ pub(crate) fn test_all(run: &TestRun, nextest: &Nextest<'_>) -> Result<()> {
     test(run, nextest, &select_releases(&arguments)?, &arguments)
 }
 
-fn select_releases(arguments: &Arguments) -> Result<Vec<String>> {
-    let mut commits = Vec::new();
-    for entry in fs::read_dir(root().join("e2e/releases"))? {
-        let entry = entry?;
-        let commit = entry.file_name().to_string_lossy().into_owned();
-        if entry.path().is_dir()
-            && arguments
-                .release
-                .as_ref()
-                .is_none_or(|only| *only == commit)
-        {
-            commits.push(commit);
-        }
+fn select_releases(arguments: &Arguments) -> Result<Vec<Release>> {
+    match &arguments.release {
+        Some(commit) => Ok(vec![Release::find(commit)?]),
+        None => Release::all(),
     }
-    ensure!(
-        !commits.is_empty(),
-        "--release: e2e/releases has no such directory"
-    );
-    Ok(commits)
 }
 
 fn test(
     run: &TestRun,
     nextest: &Nextest<'_>,
-    commits: &[String],
+    releases: &[Release],
     arguments: &Arguments,
 ) -> Result<()> {
     let paths = ClusterPaths::from_environment()?;
@@ -90,74 +75,16 @@ fn test(
     }
     let new_artifacts =
         std::path::absolute(arguments.files.clone().unwrap_or_else(release::output_dir))?;
-    let cache = paths.cache.join("releases");
-    for commit in commits {
-        let release = Release {
-            commit,
-            cache: &cache,
-        };
+    for release in releases {
         if release.build(run)? {
             release.test_upgrade(run, nextest, &new_artifacts, arguments.record)?;
         }
     }
-    // Delete the shared target directory. Only the stripped binaries are needed for later runs.
-    let _ = fs::remove_dir_all(cache.join("target"));
+    releases.iter().for_each(Release::remove_build_files);
     Ok(())
 }
 
-/// An earlier release, whose sources and binaries are cached.
-struct Release<'a> {
-    commit: &'a str,
-    cache: &'a Path,
-}
-
-impl Release<'_> {
-    fn source_dir(&self) -> PathBuf {
-        self.cache.join(self.commit).join("source")
-    }
-
-    fn bin_dir(&self) -> PathBuf {
-        self.cache.join(self.commit).join("programs")
-    }
-
-    /// Builds the release's binaries unless they are cached. Returns `false` if the build fails.
-    fn build(&self, run: &TestRun) -> Result<bool> {
-        if self.bin_dir().is_dir() {
-            return Ok(true);
-        }
-        let (commit, sources) = (self.commit, self.source_dir());
-        files::create_dir_all(&sources)?;
-        let archive = sources.with_extension("tar");
-        processes::run(
-            Command::new("git")
-                .current_dir(root())
-                .args(["archive", commit, "-o"])
-                .arg(&archive),
-        )
-        .with_context(|| {
-            format!("this clone lacks the commit {commit}: run `git fetch --unshallow`")
-        })?;
-        // Extract with fresh mtimes. With the commit's timestamps, cargo could treat another
-        // release's build output as up to date.
-        let mut reader = tar::Archive::new(fs::File::open(&archive)?);
-        reader.set_preserve_mtime(false);
-        reader.unpack(&sources)?;
-        fs::remove_file(archive)?;
-
-        // The releases share a target directory, because most of their dependencies are the same.
-        let target = self.cache.join("target");
-        let mut build = workspace::build_command(&SHIPPED_BINARIES);
-        build.current_dir(&sources).env("CARGO_INCREMENTAL", "0");
-        build.arg("--target-dir").arg(&target);
-        if !run.check_command(&format!("build {commit}"), &build)? {
-            return Ok(false);
-        }
-        let partial = self.bin_dir().with_extension("part");
-        images::strip(&SHIPPED_BINARIES, &target.join("debug"), &partial)?;
-        fs::rename(partial, self.bin_dir())?;
-        Ok(true)
-    }
-
+impl Release {
     fn test_upgrade(
         &self,
         run: &TestRun,
@@ -165,7 +92,7 @@ impl Release<'_> {
         new_artifacts: &Path,
         record: bool,
     ) -> Result<()> {
-        let commit = self.commit;
+        let commit = &self.commit;
         let temp_cluster = TempCluster::new("getvpn-upgrade")?;
         temp_cluster.remove_after(run, || {
             if !(run.check_command(
@@ -205,9 +132,9 @@ impl Release<'_> {
         let tag = chart_yaml
             .lines()
             .find_map(|line| line.strip_prefix("appVersion: "));
-        images::pack_tools()?;
-        images::pack_prebuilt(&self.bin_dir(), tag.context("the chart has no appVersion")?)?;
-        images::load_all(paths)?;
+        images::load_tools(paths)?;
+        let tag = tag.context("the chart has no appVersion")?;
+        images::load_prebuilt(paths, &self.bin_dir(), tag)?;
         // The first release has neither node agents nor `imagesOnNodes`.
         let has_agents = files::read_text(&chart.join("values.yaml"))?.contains("\nnodeAgent:");
         cluster::install_chart(

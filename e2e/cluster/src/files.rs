@@ -31,7 +31,7 @@ pub fn write(file: &Path, content: impl AsRef<[u8]>) -> Result<()> {
 }
 
 /// Replaces `file` atomically, so that readers never see partial content.
-pub(crate) fn write_atomic(file: &Path, content: &[u8]) -> Result<()> {
+pub fn write_atomic(file: &Path, content: &[u8]) -> Result<()> {
     let part = file.with_extension("part");
     fs::write(&part, content)
         .and_then(|()| fs::rename(&part, file))

@@ -112,7 +112,7 @@ impl ClusterPaths {
     }
 
     /// Returns the cache directory for the artifact `name`, keyed by a hash of `inputs`.
-    pub(crate) fn cache_dir_for(&self, name: &str, inputs: &[u8]) -> PathBuf {
+    pub fn cache_dir_for(&self, name: &str, inputs: &[u8]) -> PathBuf {
         let short = &files::sha256_hex(inputs)[..16];
         self.cache.join("cluster").join(format!("{name}-{short}"))
     }

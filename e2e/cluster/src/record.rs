@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
-use processes::ProcessRecord;
+use processes::{ProcStat, ProcessRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::files;
@@ -64,6 +64,16 @@ impl Process {
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let sent = self.record().send_signal(signal);
         sent.with_context(|| self.name.clone())
+    }
+
+    /// Resumes a stopped component and its parent `nsenter`, which stops whenever its child does.
+    pub fn resume(&self) -> Result<()> {
+        let stat = ProcStat::read(self.pid.cast_unsigned());
+        let parent = stat.and_then(|stat| ProcessRecord::from_pid(stat.parent.cast_signed()));
+        parent
+            .context("the process has exited")?
+            .send_signal(Signal::SIGCONT)?;
+        self.signal(Signal::SIGCONT)
     }
 
     /// Sends SIGKILL and waits for the process to exit.

@@ -19,30 +19,33 @@ pub fn parse_pod_ip(pod: &Value) -> Result<IpAddr> {
     Ok(text.parse()?)
 }
 
-/// Returns the PID of a pod's oldest process, optionally only among processes named `program`.
+/// Returns the processes of a pod, the oldest first, optionally only those named `program`.
 ///
-/// Processes are found by the pod UID in their cgroup path. Newer processes may be exec probes,
-/// which can exit at any time.
-pub fn find_pod_pid(pod: &Value, program: Option<&str>) -> Result<i32> {
-    let uid = pod["metadata"]["uid"].as_str().context("pod has no UID")?;
+/// Processes are found by the pod UID in their cgroup path.
+pub fn pod_processes(uid: &str, program: Option<&str>) -> Vec<ProcessRecord> {
     let cgroup_marker = format!("pod{uid}");
     let mut found: Vec<ProcessRecord> = Vec::new();
-    for entry in fs::read_dir("/proc")? {
-        let entry = entry?;
+    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Ok(pid) = entry.file_name().to_string_lossy().parse() else {
             continue;
         };
-        let in_pod = fs::read_to_string(entry.path().join("cgroup"))
-            .is_ok_and(|groups| groups.contains(&cgroup_marker));
-        let name_matches = program.is_none_or(|program| {
-            fs::read_to_string(entry.path().join("comm")).is_ok_and(|name| name.trim() == program)
-        });
-        if in_pod && name_matches {
+        let read = |file| fs::read_to_string(entry.path().join(file)).unwrap_or_default();
+        if program.is_none_or(|program| read("comm").trim() == program)
+            && read("cgroup").contains(&cgroup_marker)
+        {
             // Skip a process that has exited in the meantime.
             found.extend(ProcessRecord::from_pid(pid));
         }
     }
-    let oldest = found.iter().min_by_key(|process| process.start_time);
+    found.sort_by_key(|process| process.start_time);
+    found
+}
+
+/// Returns the PID of a pod's oldest process, optionally only among processes named `program`.
+/// Newer processes may be exec probes, which can exit at any time.
+pub fn find_pod_pid(pod: &Value, program: Option<&str>) -> Result<i32> {
+    let uid = pod["metadata"]["uid"].as_str().context("pod has no UID")?;
+    let oldest = pod_processes(uid, program).into_iter().next();
     oldest.map(|process| process.pid).with_context(|| {
         let runs = program.map(|program| format!(" that runs {program}"));
         let (name, runs) = (&pod["metadata"]["name"], runs.unwrap_or_default());

@@ -28,7 +28,7 @@ impl ProcStat {
             .collect()
     }
 
-    pub(crate) fn read(id: u32) -> Option<Self> {
+    pub fn read(id: u32) -> Option<Self> {
         Self::parse(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
     }
 

@@ -13,7 +13,7 @@ use crate::debian::{self, Package, Sysroot};
 use crate::{revision, root};
 
 /// Unprivileged UID and GID, the same as `nonroot` in distroless images.
-const NONROOT_USER: &str = "65532:65532";
+pub(crate) const NONROOT_USER: &str = "65532:65532";
 /// UID and GID for the member image. The TUN device can be opened only by its owner, root.
 const ROOT_USER: &str = "0:0";
 
@@ -147,7 +147,7 @@ impl ImageRecipe {
 
     /// Returns the files that every image contains in addition to its binaries.
     fn common_files(&self, notices: &str) -> Result<Tree> {
-        let mut files = Tree::new();
+        let mut files = system_files();
         // Link the binary into `/`, so that the sidecar's exec probes do not depend on the image
         // layout.
         if !self.has_shell {
@@ -160,20 +160,27 @@ impl ImageRecipe {
         let licence = read(&root().join("LICENSE"))?;
         add("usr/share/doc/getvpn/LICENSE", licence);
         add("usr/share/doc/getvpn/NOTICES", notices.as_bytes().to_vec());
-        // Define the `root` and `nonroot` users, and resolve names from `/etc/hosts` before DNS.
-        let users = b"root:x:0:0:root:/:/nologin\nnonroot:x:65532:65532:nonroot:/:/nologin\n";
-        add("etc/passwd", users.to_vec());
-        add("etc/group", b"root:x:0:\nnonroot:x:65532:\n".to_vec());
-        add("etc/nsswitch.conf", b"hosts: files dns\n".to_vec());
         add(CA_BUNDLE_PATH, debian::ca_bundle()?);
-        files.insert("tmp".to_owned(), Entry::Directory(0o1777));
         Ok(files)
     }
 }
 
+/// Returns `/tmp`, the `root` and `nonroot` users, and the setting to resolve names from
+/// `/etc/hosts` before DNS.
+pub(crate) fn system_files() -> Tree {
+    let users = "root:x:0:0:root:/:/nologin\nnonroot:x:65532:65532:nonroot:/:/nologin\n";
+    let file = |path: &str, text: &str| (path.to_owned(), Entry::File(0o644, text.into()));
+    Tree::from([
+        file("etc/passwd", users),
+        file("etc/group", "root:x:0:\nnonroot:x:65532:\n"),
+        file("etc/nsswitch.conf", "hosts: files dns\n"),
+        ("tmp".to_owned(), Entry::Directory(0o1777)),
+    ])
+}
+
 /// Returns BusyBox and a symlink for each applet. BusyBox must be dynamically linked, because the
 /// static build cannot resolve host names.
-fn busybox_files(system: &Sysroot) -> Result<Tree> {
+pub(crate) fn busybox_files(system: &Sysroot) -> Result<Tree> {
     let mut files = system.binary_with_libraries("busybox")?;
     let list = processes::run(Command::new("busybox").arg("--list"))?;
     for name in list.lines().filter(|name| *name != "busybox") {

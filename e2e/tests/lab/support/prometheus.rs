@@ -40,7 +40,11 @@ impl Prometheus {
         let core = rig.lab.lab_name().core_router_netns_name();
         let directory = tempfile::tempdir().expect("a directory");
         let rules = directory.path().join("rules.json");
-        fs::write(&rules, scaled_rules().to_string()).expect("written");
+        fs::write(
+            &rules,
+            e2e::alerts::scaled_rules(FOR_DURATION_DIVISOR, RANGE_DIVISOR).to_string(),
+        )
+        .expect("written");
         let mut forwards = Vec::new();
         for (job, role, port) in scrape_jobs() {
             let nodes = rig.lab.nodes.iter().filter(|node| node.role == role);
@@ -172,44 +176,4 @@ fn firing_alerts(rig: &Rig) -> anyhow::Result<FiringAlerts> {
         format!("{name} of {}", subject.unwrap_or("all"))
     });
     Ok(described.collect())
-}
-
-/// Returns the chart's alerting rules with shortened durations.
-fn scaled_rules() -> Value {
-    let file =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../charts/getvpn/monitoring/alerts.yaml");
-    let text = fs::read_to_string(file).expect("the alerts");
-    let mut rules: Value = serde_saphyr::from_str(&text).expect("YAML");
-    let groups = rules["groups"].as_array_mut().expect("groups");
-    for rule in groups
-        .iter_mut()
-        .flat_map(|group| group["rules"].as_array_mut().expect("rules"))
-    {
-        if let Some(duration) = rule["for"].as_str() {
-            rule["for"] = json!(scale_duration(duration, FOR_DURATION_DIVISOR));
-        }
-        let expression = rule["expr"].as_str().expect("an expression");
-        let mut parts = expression.split('[');
-        let mut scaled = parts.next().unwrap_or_default().to_owned();
-        for part in parts {
-            let (range, rest) = part.split_once(']').expect("a closing bracket");
-            scaled.push_str(&format!("[{}]{rest}", scale_duration(range, RANGE_DIVISOR)));
-        }
-        rule["expr"] = json!(scaled);
-    }
-    rules
-}
-
-fn scale_duration(duration: &str, divisor: u32) -> String {
-    let (count, unit) = duration.split_at(duration.len() - 1);
-    let seconds = match unit {
-        "m" => 60,
-        "h" => 3_600,
-        "d" => 86_400,
-        _ => panic!("{duration}: unsupported duration unit"),
-    };
-    format!(
-        "{}s",
-        count.parse::<u32>().expect("a number") * seconds / divisor
-    )
 }

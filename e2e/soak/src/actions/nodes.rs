@@ -1,0 +1,78 @@
+//! Faults of a whole node.
+
+use anyhow::{Context, Result};
+use e2e::cluster::CLUSTER_CONFIG;
+use e2e_cluster::machine::Machine;
+use e2e_cluster::record::ProcessTable;
+use e2e_cluster::topology::CONTROL_MACHINE;
+use e2e_cluster::{network, up};
+
+use super::sleep;
+use crate::application::Node;
+use crate::history::{Dependency, Fault};
+use crate::windows::Window;
+use crate::world::{Ongoing, World, is_endpoint, node_name};
+
+pub(super) fn drain(world: &World, node: Node, seconds: u32) -> Result<()> {
+    let name = CLUSTER_CONFIG.node(node.0).name;
+    let faults = lose_getvpn_pods(world, node);
+    world.kubectl(&format!("cordon {name}"))?;
+    // A disruption budget or another event can block the drain.
+    let drain = format!("drain {name} --ignore-daemonsets --delete-emptydir-data --timeout=40s");
+    if let Err(error) = world.try_kubectl(&drain) {
+        world.note(format!(
+            "the drain stopped: {}",
+            processes::last_lines(&error.to_string(), 1)
+        ));
+    }
+    sleep(seconds);
+    let _fault = world.begin(Fault::Interruption(node.workloads(), Window::PodReplaced));
+    world.kubectl(&format!("uncordon {name}"))?;
+    drop(faults);
+    Ok(())
+}
+
+pub(super) fn power_off(world: &World, node: Node, seconds: u32) -> Result<()> {
+    let _faults = lose_getvpn_pods(world, node);
+    let (mut loss, mut boot) = (Some(world.begin(Fault::Loss(node.workloads()))), None);
+    up::reboot(
+        &world.cluster.paths,
+        &CLUSTER_CONFIG.node(node.0).name,
+        || {
+            loss = None;
+            sleep(seconds);
+            boot = Some(world.begin(Fault::Interruption(node.workloads(), Window::NodeBooted)));
+        },
+    )
+}
+
+pub(super) fn partition(world: &World, node: Node, seconds: u32) -> Result<()> {
+    let records = ProcessTable::read(&world.cluster.paths.state)?;
+    let control = Machine::find(&records, CONTROL_MACHINE).context("no control plane")?;
+    let set_attached =
+        |is_attached| network::set_attached(&control, &CLUSTER_CONFIG.node(node.0), is_attached);
+    let _faults = lose_getvpn_pods(world, node);
+    let loss = world.begin(Fault::Loss(node.workloads()));
+    set_attached(false)?;
+    drop(loss);
+    sleep(seconds);
+    set_attached(true)
+}
+
+/// Records the outages of getvpn that the loss of a node can cause.
+fn lose_getvpn_pods(world: &World, node: Node) -> Vec<Ongoing<'_>> {
+    let name = CLUSTER_CONFIG.node(node.0).name;
+    let operators = world.pods_with_label("app.kubernetes.io/component", "operator");
+    let mut lost = vec![Dependency::KeyServers, Dependency::Kubelet(node)];
+    if operators
+        .iter()
+        .any(|pod| is_endpoint(pod) && node_name(pod) != name)
+    {
+        drop(world.begin(Fault::Outage(Dependency::Operator)));
+    } else {
+        lost.push(Dependency::Operator);
+    }
+    lost.into_iter()
+        .map(|it| world.begin(Fault::Outage(it)))
+        .collect()
+}

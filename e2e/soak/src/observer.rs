@@ -1,0 +1,195 @@
+//! Watches the pods and the status of getvpn's resources.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::fs;
+use std::time::Duration;
+
+use e2e::cluster::CLUSTER_CONFIG;
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use kube::runtime::watcher::{self, Event};
+use kube::{Api, Resource, ResourceExt as _};
+use runtime::lock;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::application::{Tier, Twin, Workload};
+use crate::flow::Flow;
+use crate::history::{Request, Span, State};
+use crate::world::{World, is_endpoint, label, phase};
+
+/// Watches until the run is over.
+pub(crate) fn watch(world: &World) {
+    world.cluster.with_client(async |client| {
+        let custom = |kind| {
+            let kind = GroupVersionKind::gvk("getvpn.dev", "v1alpha1", kind);
+            Api::<DynamicObject>::all_with(client.clone(), &ApiResource::from_gvk(&kind))
+        };
+        let is_over = async {
+            while world.tick(Duration::ZERO) {
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        };
+        tokio::select! {
+            () = follow(Api::all(client.clone()), |old, new| on_pod(world, old, new)) => {}
+            () = follow(custom("GroupMember"), |old, new| on_status(world, old, new)) => {}
+            () = follow(custom("GetVpnGroup"), |old, new| on_status(world, old, new)) => {}
+            () = is_over => {}
+        }
+    });
+}
+
+/// Calls `on_change` with the old and the new version of each object that changes.
+async fn follow<K>(api: Api<K>, on_change: impl Fn(Option<&K>, Option<&K>))
+where
+    K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
+{
+    let mut known = std::collections::BTreeMap::new();
+    let mut listed = BTreeSet::new();
+    let mut events = std::pin::pin!(watcher::watcher(api, watcher::Config::default()));
+    while let Some(event) = events.next().await {
+        match event {
+            Ok(Event::Init) => listed.clear(),
+            Ok(Event::Apply(object) | Event::InitApply(object)) => {
+                listed.insert(object.uid());
+                on_change(known.get(&object.uid()), Some(&object));
+                known.insert(object.uid(), object);
+            }
+            Ok(Event::Delete(object)) => on_change(known.remove(&object.uid()).as_ref(), None),
+            Ok(Event::InitDone) => {
+                let gone = known.extract_if(.., |uid, _| !listed.contains(uid));
+                gone.for_each(|(_, object)| on_change(Some(&object), None));
+            }
+            Err(_) => tokio::time::sleep(Duration::from_secs(1)).await,
+        }
+    }
+}
+
+fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
+    let Some(pod) = new.or(old) else { return };
+    let mut pods = lock(&world.pods);
+    pods.retain(|known| known.metadata.uid != pod.metadata.uid);
+    pods.extend(new.cloned());
+    drop(pods);
+
+    let (namespace, now) = (pod.namespace().unwrap_or_default(), world.now());
+    let is_ready = new.is_some_and(is_endpoint);
+    let has_changed = old.is_some_and(is_endpoint) != is_ready;
+    if has_changed || old.is_none() || new.is_none() {
+        let state = match (old, new) {
+            (_, None) => "is deleted",
+            _ if is_ready => "is ready",
+            (None, _) => "is created",
+            _ => "is not ready",
+        };
+        let address = pod.status.as_ref().and_then(|it| it.pod_ip.as_deref());
+        let text = format!(
+            "pod {namespace}/{} {} {state}",
+            pod.name_any(),
+            address.unwrap_or("-")
+        );
+        world.history().notes.push((now, text));
+    }
+    let twin = Twin::BOTH
+        .into_iter()
+        .find(|it| namespace.starts_with(it.name()));
+    let workload = Workload::ALL
+        .into_iter()
+        .find(|it| it.name() == label(pod, "app"));
+    match twin.zip(workload) {
+        Some((twin, Workload::Job)) if old.map(phase) != new.map(phase) => {
+            record_job(world, twin, new);
+        }
+        Some((Twin::Protected, workload)) if has_changed && workload.port().is_some() => {
+            world.history().endpoint_changes.push((workload, now));
+        }
+        _ => {}
+    }
+}
+
+fn record_job(world: &World, twin: Twin, pod: Option<&Pod>) -> Option<()> {
+    let container = pod?.status.as_ref()?.container_statuses.as_ref()?.first()?;
+    let exit = container.state.as_ref()?.terminated.as_ref()?;
+    // A deleted pod is killed in both copies.
+    if pod?.metadata.deletion_timestamp.is_some() {
+        return None;
+    }
+    let [start, end] =
+        [exit.started_at.as_ref()?, exit.finished_at.as_ref()?].map(|it| world.time_of(it.0));
+    world.history().requests.push(Request {
+        twin,
+        flow: Flow::JOB,
+        span: Span::new(start, end + 1.0),
+        error: (exit.exit_code != 0).then(|| format!("exit code {}", exit.exit_code)),
+    });
+    Some(())
+}
+
+fn on_status(world: &World, old: Option<&DynamicObject>, new: Option<&DynamicObject>) {
+    let Some(object) = new.or(old) else { return };
+    let (namespace, now) = (object.namespace().unwrap_or_default(), world.now());
+    let status = new.map_or(&Value::Null, |it| &it.data["status"]);
+    let conditions = status["conditions"]
+        .as_array()
+        .map_or(&[][..], Vec::as_slice);
+    let problems = conditions
+        .iter()
+        .filter(|it| it["type"] == "Ready" && it["status"] != "True");
+    let problems = problems.map(|it| {
+        State::Condition(format!(
+            "{namespace}: {}",
+            it["reason"].as_str().unwrap_or_default()
+        ))
+    });
+    let is_own =
+        |state: &State| matches!(state, State::Condition(it) if it.starts_with(&namespace));
+    let mut history = world.history();
+    history.replace(is_own, &Vec::from_iter(problems), now);
+
+    let Some(tier) = Tier::ALL
+        .into_iter()
+        .find(|it| Twin::Protected.namespace(*it) == namespace)
+    else {
+        *lock(&world.primary_key_server) =
+            status["keyServers"]["primary"].as_str().map(str::to_owned);
+        return;
+    };
+    let is_migrated = conditions
+        .iter()
+        .any(|it| it["type"] == "Migrated" && it["status"] == "True");
+    let is_current = status["observedGeneration"].as_i64() == object.metadata.generation;
+    let step = status["migration"]["step"]
+        .as_str()
+        .filter(|_| is_migrated && is_current);
+    history.set(
+        State::Encrypted(tier),
+        matches!(step, Some("Bidirectional" | "Strict")),
+        now,
+    );
+    history.set(State::Strict(tier), step == Some("Strict"), now);
+}
+
+/// Links the logs of all containers into the results, because the kubelet deletes them with their pods.
+pub(crate) fn keep_logs(world: &World) {
+    let list = |directory| {
+        fs::read_dir(directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|it| it.path())
+    };
+    let output = world.output.join("pods");
+    let _ = fs::create_dir_all(&output);
+    while world.tick(Duration::from_secs(2)) {
+        for node in CLUSTER_CONFIG.nodes() {
+            let pods = world.cluster.paths.machine_dir(&node.name).join("log/pods");
+            for file in list(pods.clone()).flat_map(list).flat_map(list) {
+                let name = file.strip_prefix(&pods).unwrap_or(&file).to_string_lossy();
+                // The link exists from the second time on.
+                let _ = fs::hard_link(&file, output.join(name.replace('/', "_")));
+            }
+        }
+    }
+}

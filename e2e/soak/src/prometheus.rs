@@ -1,0 +1,99 @@
+//! Runs Prometheus with the chart's alerts on the control plane machine, and records what fires.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use e2e_cluster::topology::CONTROL_MACHINE;
+use e2e_cluster::{files, netns};
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt as _;
+use processes::Daemon;
+use serde_json::{Value, json};
+
+use crate::history::State;
+use crate::manifests::METRICS_PORT;
+use crate::world::{World, label, phase};
+use crate::{requests, windows};
+
+const ADDRESS: ([u8; 4], u16) = ([127, 0, 0, 1], 9090);
+/// An alert that waits five minutes fires after 25 seconds.
+const SPEEDUP: u32 = 12;
+
+pub(crate) fn watch(world: &World) -> Result<()> {
+    let directory = world.cluster.paths.state.join("prometheus");
+    fs::create_dir_all(&directory)?;
+    let rules = e2e::alerts::scaled_rules(SPEEDUP, SPEEDUP);
+    fs::write(directory.join("rules.json"), rules.to_string())?;
+    let configuration = json!({
+        "global": { "scrape_interval": "5s", "scrape_timeout": "4s", "evaluation_interval": "5s" },
+        "rule_files": ["rules.json"],
+        "scrape_configs": [{ "job_name": "pods", "file_sd_configs": [{ "files": ["targets.json"] }] }],
+    });
+    fs::write(directory.join("prometheus.yml"), configuration.to_string())?;
+    let program = world.options.prometheus.to_string_lossy();
+    let mut command = world.cluster.command_on_machine(CONTROL_MACHINE, &program);
+    command
+        .current_dir(&directory)
+        .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
+    command.arg(format!(
+        "--web.listen-address={}",
+        SocketAddr::from(ADDRESS)
+    ));
+    let mut prometheus = Daemon::start(&mut command, &world.output.join("prometheus.log"))?;
+
+    testbed::namespace::enter(&netns::name_for(&world.cluster.paths, CONTROL_MACHINE))?;
+    let mut written = Value::Null;
+    while world.tick(Duration::from_secs(2)) {
+        ensure!(
+            !prometheus.has_exited(),
+            "Prometheus exited: {}",
+            prometheus.log_tail()
+        );
+        let targets = Value::from_iter(runtime::lock(&world.pods).iter().filter_map(target));
+        if targets != written {
+            files::write_atomic(
+                &directory.join("targets.json"),
+                targets.to_string().as_bytes(),
+            )?;
+            written = targets;
+        }
+        if let Ok(alerts) = firing_alerts() {
+            let is_alert = |state: &State| matches!(state, State::Alert(_));
+            world.history().replace(is_alert, &alerts, world.now());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the scrape target that the chart's monitors would create for a pod.
+fn target(pod: &Pod) -> Option<Value> {
+    let (job, port) = match (
+        label(pod, "getvpn.dev/role"),
+        label(pod, "app.kubernetes.io/component"),
+    ) {
+        _ if matches!(phase(pod), "Succeeded" | "Failed") => return None,
+        ("member", _) => ("getvpn-members", METRICS_PORT),
+        ("key-server", _) => ("getvpn-key-servers", 9445),
+        (_, "operator") => ("getvpn-operator", 8080),
+        _ => return None,
+    };
+    let address: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+    let mut labels = json!({ "job": job, "namespace": pod.namespace(), "pod": pod.name_any() });
+    if job == "getvpn-key-servers" {
+        labels["key_servers"] = json!(label(pod, "getvpn.dev/group"));
+    }
+    Some(json!({ "targets": [SocketAddr::new(address, port)], "labels": labels }))
+}
+
+fn firing_alerts() -> Result<Vec<State>> {
+    let response = requests::http(ADDRESS.into(), "GET /api/v1/alerts HTTP/1.0\r\n\r\n")?;
+    let response: Value = serde_json::from_str(&response)?;
+    let alerts = response["data"]["alerts"].as_array().into_iter().flatten();
+    let names = alerts
+        .filter(|it| it["state"] == "firing")
+        .filter_map(|it| it["labels"]["alertname"].as_str());
+    let names = names.filter(|name| windows::reports_outages(name));
+    Ok(names.map(|name| State::Alert(name.to_owned())).collect())
+}

@@ -1,0 +1,99 @@
+//! Writes the timeline and the summary of a run.
+
+use std::collections::BTreeSet;
+
+use crate::application::Twin;
+use crate::history::{History, Span};
+use crate::verdict::{self, Violation};
+use crate::world::World;
+
+/// Returns all that happened, one line for each thing, with its time.
+pub(crate) fn timeline(
+    world: &World,
+    history: &History,
+    violations: &[Violation],
+) -> Vec<(f64, String)> {
+    let mut lines = history.notes.clone();
+    let mut add = |span: Span, text: String| {
+        lines.push((span.start, format!("{text}{}", until(world, span))))
+    };
+    for twin in Twin::BOTH {
+        for it in verdict::group_failures(history.failures(twin)) {
+            add(
+                it.span,
+                format!(
+                    "{} {}: {} failed ({})",
+                    twin.name(),
+                    it.key,
+                    it.count,
+                    it.first
+                ),
+            );
+        }
+    }
+    let packets = history
+        .plaintext
+        .iter()
+        .map(|it| ((), Span::at(it.time), &*it.packet));
+    for it in verdict::group(packets) {
+        add(it.span, format!("{} readable packets", it.count));
+    }
+    for (state, spans) in &history.states {
+        for span in spans {
+            add(*span, format!("{state:?}"));
+        }
+    }
+    lines.extend(
+        violations
+            .iter()
+            .map(|it| (it.span.start, describe(world, it))),
+    );
+    lines.sort_by(|a, b| a.0.total_cmp(&b.0));
+    for (time, line) in &mut lines {
+        *line = format!("{}  {line}\n", world.clock(*time));
+    }
+    lines
+}
+
+pub(crate) fn describe(world: &World, violation: &Violation) -> String {
+    let Violation {
+        check,
+        span,
+        description,
+    } = violation;
+    format!("FAILED {check:?}: {description}{}", until(world, *span))
+}
+
+fn until(world: &World, span: Span) -> String {
+    if span.end.is_finite() && span.end > span.start {
+        format!(", until {}", world.clock(span.end))
+    } else {
+        String::new()
+    }
+}
+
+pub(crate) fn summary(history: &History) -> String {
+    let requests = |twin| {
+        let all = history.requests.iter();
+        all.filter(move |it| it.twin == twin && it.span.start >= history.ready_at)
+    };
+    let mut lines = Vec::from(Twin::BOTH.map(|twin| {
+        let (failed, all) = (history.failures(twin).count(), requests(twin).count());
+        format!("{}: {failed} of {all} requests failed", twin.name())
+    }));
+    let windows = verdict::windows(history);
+    // Count the plain requests, whose rate does not drop while protected ones time out.
+    let outside = requests(Twin::Plain).filter(|it| !verdict::is_in_window(&windows, it));
+    let share = 100 * outside.count() / requests(Twin::Plain).count().max(1);
+    lines.push(format!("{share} % of the traffic was outside all windows"));
+    let plain: u64 = history.plain_packets.values().sum();
+    lines.push(format!(
+        "the captures read {plain} marked packets of the plain copy"
+    ));
+    let kinds = BTreeSet::from_iter(history.attempts.iter().map(|it| it.0));
+    lines.push(format!(
+        "{} denied connections were tried: {kinds:?}",
+        history.attempts.len()
+    ));
+    lines.join("\n")
+}
