@@ -61,6 +61,11 @@ pub(crate) enum Request {
         pod: String,
         services: BTreeSet<SocketAddr>,
     },
+    /// The same for UDP flows. See [`crate::open_connections::take_over_udp_flows`].
+    AdoptUdpFlows {
+        pod: String,
+        services: BTreeSet<SocketAddr>,
+    },
 }
 
 /// The node agent's response. Errors are plain strings, for compatibility with older clients.

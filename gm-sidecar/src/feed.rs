@@ -12,11 +12,12 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use crds::feed::{FeedState, MigrationStep, Response, SubscriptionSettings};
+use crds::services::ServiceProtocol;
 use gm_core::feed::{DnatTable, GroupReplica, Peer, ReplicaChanges};
 use gm_core::member::TrafficPlan;
 use runtime::health::Health;
@@ -472,6 +473,13 @@ impl State {
         let mut has_new_frontend = false;
         for (target, before, after) in old.diff(&self.elements.frontends) {
             has_new_frontend |= before.is_none();
+            if before.is_none()
+                && target.protocol == ServiceProtocol::Udp
+                && self.settings.is_some()
+            {
+                let service = target.address.map(|it| SocketAddr::new(it, target.port));
+                self.connections.new_udp_services.extend(service);
+            }
             if let Some(entry) = after {
                 self.rules.services.reserve(*target, &entry.slots);
             }

@@ -1,11 +1,11 @@
 //! Access to nftables and conntrack.
 
 pub(crate) mod conntrack;
+pub(crate) mod conntrack_table;
 pub(crate) mod layout;
 pub(crate) mod messages;
 pub(crate) mod nft;
 pub(crate) mod set_elements;
-pub(crate) mod tcp_conntrack;
 
 use std::io;
 

@@ -20,9 +20,9 @@ use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::feed::{DnatEntry, Peer, ServiceFrontend, SharedMap};
 use gm_core::member::TrafficPlan;
 
+use crate::netfilter::conntrack_table::SocketPair;
 use crate::netfilter::layout::{Hook, TableId};
 use crate::netfilter::set_elements::SetElementBatch;
-use crate::netfilter::tcp_conntrack::TcpTuple;
 pub(crate) use devices::{EspFlow, FAST_PATH_MAX_PACKET_LEN};
 pub(crate) use firewall::Firewall;
 pub(crate) use match_expressions::family_keywords;
@@ -64,7 +64,7 @@ pub(crate) struct PodRules {
 pub(crate) struct Elements {
     pub(crate) peers: SharedMap<IpAddr, Peer>,
     /// Connections that are reset because they would continue unencrypted, as they leave the pod.
-    pub(crate) resets: Arc<BTreeSet<TcpTuple>>,
+    pub(crate) resets: Arc<BTreeSet<SocketPair>>,
     pub(crate) frontends: SharedMap<ServiceFrontend, DnatEntry>,
     pub(crate) nodes: Arc<BTreeSet<IpAddr>>,
     /// Cluster IPs that are left to the node.

@@ -1,4 +1,4 @@
-//! Keeps a running pod's TCP connections open while the pod joins or leaves a group (ADR 19).
+//! Keeps a running pod's connections open while the pod joins or leaves a group (ADR 19).
 //!
 //! The node normally applies DNAT to Service connections, but it cannot translate encrypted
 //! packets. A member pod therefore applies DNAT itself, before encryption.
@@ -20,10 +20,10 @@ use std::net::{IpAddr, SocketAddr};
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
+use crate::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow};
 use crate::netfilter::layout::{Hook, PAUSED_CONNECTIONS_TABLE, TableId, TableName};
 use crate::netfilter::nft::{FirewallError, remove_table, replace_table};
 use crate::netfilter::set_elements::{SetElementBatch, SetElementClient, set_for_address};
-use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpConntrackEntry, TcpTuple};
 use crate::netfilter::{conntrack, has_table};
 use crate::nftables::family_keywords;
 pub(crate) use keepalive::trigger_acks;
@@ -48,8 +48,8 @@ pub(crate) fn start_connection_tracking<T>(enable: impl FnOnce() -> T) -> T {
     enabled
 }
 
-fn track_open_connections(added: &mut BTreeSet<TcpTuple>) -> io::Result<()> {
-    let (conntrack, sockets) = (ConntrackTable::open()?, TcpSockets::list()?);
+fn track_open_connections(added: &mut BTreeSet<SocketPair>) -> io::Result<()> {
+    let (conntrack, sockets) = (ConntrackTable::tcp()?, TcpSockets::list()?);
     for outgoing in sockets.open {
         if conntrack
             .get(outgoing)?
@@ -76,8 +76,8 @@ fn track_open_connections(added: &mut BTreeSet<TcpTuple>) -> io::Result<()> {
 }
 
 /// Returns the addresses after NAT and the conntrack mark of each connection that can send data.
-pub(crate) fn list_on_wire() -> io::Result<BTreeMap<TcpTuple, u32>> {
-    let (conntrack, sockets) = (ConntrackTable::open()?, TcpSockets::list()?);
+pub(crate) fn list_on_wire() -> io::Result<BTreeMap<SocketPair, u32>> {
+    let (conntrack, sockets) = (ConntrackTable::tcp()?, TcpSockets::list()?);
     let describe = |socket| {
         let entry = conntrack.get(socket)?;
         Ok(entry.map_or((socket, 0), |it| (it.on_wire(socket), it.mark)))
@@ -103,7 +103,7 @@ pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError
                 && it.original.destination != it.reply.source
         })?;
         let open = TcpSockets::list()?.open;
-        io::Result::Ok(!select_tracked(open.into_iter(), TcpConntrackEntry::has_nat)?.is_empty())
+        io::Result::Ok(!select_tracked(open.into_iter(), TrackedFlow::has_nat)?.is_empty())
     };
     let name = TableId::Connections.name(member);
     if has_table(&name) && !is_needed().unwrap_or(true) {
@@ -114,10 +114,10 @@ pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError
 
 /// Returns the `connections` that have a matching entry in the pod's conntrack table.
 pub(crate) fn select_tracked(
-    connections: impl Iterator<Item = TcpTuple>,
-    matches: fn(&TcpConntrackEntry) -> bool,
-) -> io::Result<Vec<TcpTuple>> {
-    let (conntrack, mut found) = (ConntrackTable::open()?, Vec::new());
+    connections: impl Iterator<Item = SocketPair>,
+    matches: fn(&TrackedFlow) -> bool,
+) -> io::Result<Vec<SocketPair>> {
+    let (conntrack, mut found) = (ConntrackTable::tcp()?, Vec::new());
     for connection in connections {
         if conntrack.get(connection)?.as_ref().is_some_and(matches) {
             found.push(connection);
@@ -138,8 +138,8 @@ pub(crate) fn take_over_node_nat(
     node: &ConntrackTable,
     addresses: &[IpAddr],
     services: &BTreeSet<SocketAddr>,
-) -> io::Result<Vec<TcpTuple>> {
-    let pod = ConntrackTable::open()?;
+) -> io::Result<Vec<SocketPair>> {
+    let pod = ConntrackTable::tcp()?;
     let (mut movable, mut unknown) = (Vec::new(), Vec::new());
     // Skip sockets that are not bound to one of the pod's addresses. A privileged pod can bind to
     // another host's address.
@@ -191,6 +191,35 @@ pub(crate) fn take_over_node_nat(
     Ok(unknown)
 }
 
+/// Moves the DNAT entries of UDP flows to `services` from the node's conntrack table to the pod's,
+/// once the pod translates these Services itself. Call this in the pod's network namespace.
+///
+/// The flows keep their endpoints. An entry that stayed on the node would make the node change the
+/// flow's source port, and would translate the unencrypted responses to encrypted datagrams.
+pub(crate) fn take_over_udp_flows(
+    node: &ConntrackTable,
+    addresses: &[IpAddr],
+    services: &BTreeSet<SocketAddr>,
+) -> io::Result<()> {
+    let pod = ConntrackTable::udp()?;
+    let is_own = |it: &SocketPair| addresses.contains(&it.source.ip());
+    for flow in node.find(|it| is_own(it) && services.contains(&it.destination))? {
+        // The pod cannot imitate a flow that the node masquerades.
+        let Some(TrackedFlow { translated, .. }) =
+            node.get(flow)?.filter(|it| is_own(&it.translated))
+        else {
+            continue;
+        };
+        pod.remove(flow)?;
+        // An insert fails if a datagram has just created the entry, which then stays.
+        let _ = pod.insert(flow, translated);
+        node.remove(flow)?;
+        node.remove(translated)?;
+        let _ = node.insert(translated, translated);
+    }
+    Ok(())
+}
+
 /// Moves NAT entries from the node's conntrack table to the pod's table. Pauses each connection
 /// during the move.
 ///
@@ -199,7 +228,7 @@ fn move_nat_entries(
     node: &ConntrackTable,
     pod: &ConntrackTable,
     table: &TableName,
-    connections: &[(TcpTuple, TcpTuple)],
+    connections: &[(SocketPair, SocketPair)],
 ) -> io::Result<()> {
     let mut writer = SetElementClient::default();
     for chunk in connections.chunks(MAX_PAUSED_CONNECTIONS) {
@@ -211,8 +240,8 @@ fn move_nat_entries(
         }
         writer.commit(&[(table, &pause)])?;
         for &(outgoing, after_pod_nat) in chunk {
-            if let Some(TcpConntrackEntry { translated, .. }) =
-                node.get(after_pod_nat)?.filter(TcpConntrackEntry::is_open)
+            if let Some(TrackedFlow { translated, .. }) =
+                node.get(after_pod_nat)?.filter(TrackedFlow::is_open)
             {
                 pod.remove(outgoing)?;
                 pod.insert(outgoing, translated)?;

@@ -2,7 +2,7 @@
 //! the test sees every reset and stall.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -32,6 +32,46 @@ pub(crate) fn serve(network: &PodNetns) {
             });
         }
     });
+}
+
+/// Responds to each datagram on [`PORT`] with the pod's name, until the test ends.
+pub(crate) fn serve_name(network: &PodNetns) {
+    let socket = run_in(&network.name, || Ok(UdpSocket::bind(("::", PORT))));
+    let (socket, name) = (
+        socket.expect("the pod's network").expect("a server"),
+        network.name.clone(),
+    );
+    std::thread::spawn(move || {
+        while let Ok((_, client)) = socket.recv_from(&mut [0]) {
+            drop(socket.send_to(name.as_bytes(), client));
+        }
+    });
+}
+
+/// Keeps a UDP flow to [`serve_name`] alive until the receiver of its responses is dropped.
+pub(crate) fn start_udp_flow(from: &PodNetns, to: SocketAddr) -> mpsc::Receiver<String> {
+    let socket = run_in(&from.name, || Ok(UdpSocket::bind(("0.0.0.0", 0))));
+    let socket = socket.expect("the pod's network").expect("a socket");
+    socket
+        .set_read_timeout(Some(REQUEST_INTERVAL))
+        .expect("set");
+    let (sender, responses) = mpsc::channel();
+    std::thread::spawn(move || {
+        let mut name = [0; 256];
+        loop {
+            if let Ok(length) = socket
+                .send_to(b"?", to)
+                .and_then(|_| socket.recv(&mut name))
+                && sender
+                    .send(String::from_utf8_lossy(&name[..length]).into_owned())
+                    .is_err()
+            {
+                return;
+            }
+            std::thread::sleep(REQUEST_INTERVAL);
+        }
+    });
+    responses
 }
 
 /// Message size. It is large enough to need a full-size packet, which exceeds the MTU once

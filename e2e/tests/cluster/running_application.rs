@@ -33,7 +33,8 @@ impl<'a> Tier<'a> {
         cluster
             .kubectl(&["label", "namespace", name, "getvpn.dev/injection-"])
             .expect("labelled");
-        let spec = json!({ "selector": { "app.kubernetes.io/part-of": "app" }, "ports": [{ "port": 80, "targetPort": PORT }] });
+        let ports = ["TCP", "UDP"].map(|it| json!({ "name": it.to_lowercase(), "protocol": it, "port": 80, "targetPort": PORT }));
+        let spec = json!({ "selector": { "app.kubernetes.io/part-of": "app" }, "ports": ports });
         let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": "app" }, "spec": spec });
         let pods = [0, 1, 2].map(|it| {
             member_pod(
@@ -56,6 +57,7 @@ impl<'a> Tier<'a> {
             let network =
                 PodNetns::attach(namespace.cluster, &namespace.name, name).expect("its network");
             load::serve(&network);
+            load::serve_name(&network);
             (network, (address, PORT).into())
         });
         let service =
@@ -328,8 +330,19 @@ fn open_connections_survive_protect_strict_mode_unprotect_and_a_rollback() {
         assert!(used > 200 && unused == 0, "{phase}: {captured:?}");
     };
     expect("before", false);
+    let (client, service) = (&app.tiers[0].pods[0].0, app.tiers[1].service);
+    let flows = [(); 8].map(|()| load::start_udp_flow(client, service));
+    let udp_endpoints = || {
+        flows.each_ref().map(|responses| {
+            responses.try_iter().for_each(drop);
+            responses.recv_timeout(TIMEOUT).expect("a response")
+        })
+    };
+    let before = udp_endpoints();
     assert_eq!(app.protect("5").0, 0);
     expect("protect", true);
+    assert_eq!(udp_endpoints(), before);
+    drop(flows);
     app.deny_outsiders();
     expect("strict", true);
     assert_eq!(app.run("unprotect", &[]).0, 0);

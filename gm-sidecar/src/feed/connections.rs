@@ -12,8 +12,8 @@ use gm_core::ip::{Family, protocol};
 
 use super::State;
 use crate::agent_api::{self, Request};
+use crate::netfilter::conntrack_table::SocketPair;
 use crate::netfilter::layout::{ENCRYPTED_FLOW, NEW_OWNER_FLOW};
-use crate::netfilter::tcp_conntrack::TcpTuple;
 use crate::open_connections::{self, TcpSockets};
 
 /// Number of TCP keepalives to send, one per tick, after connections switch to plaintext. Conntrack
@@ -28,7 +28,9 @@ pub(super) struct OpenConnections {
     handled_revision: u64,
     /// Connections to Services that the node still translates, each with the endpoints that it may
     /// lead to.
-    pub(super) unmoved: BTreeMap<TcpTuple, BTreeSet<SocketAddr>>,
+    pub(super) unmoved: BTreeMap<SocketPair, BTreeSet<SocketAddr>>,
+    /// UDP Services that the pod has begun to translate.
+    pub(super) new_udp_services: BTreeSet<SocketAddr>,
     remaining_keepalive_rounds: u8,
     /// Former members' addresses whose connections could not be listed yet.
     vacated: BTreeSet<IpAddr>,
@@ -42,6 +44,7 @@ impl State {
             return false;
         }
         self.connections.handled_revision = revision;
+        self.move_udp_flows_into_pod();
         self.move_nat_entries_into_pod();
         self.send_keepalives();
         self.update_report(true);
@@ -54,7 +57,7 @@ impl State {
     }
 
     /// Returns whether the policy would encrypt `connection` if it led straight to `endpoint`.
-    fn would_encrypt(&self, connection: &TcpTuple, endpoint: &SocketAddr) -> bool {
+    fn would_encrypt(&self, connection: &SocketPair, endpoint: &SocketAddr) -> bool {
         let (source, step) = (connection.source, self.step_with(endpoint.ip()));
         let first_match = self.plan.outbound_rules().find(|(_, rule)| {
             let has_addresses = match rule.is_between_members() {
@@ -104,10 +107,25 @@ impl State {
         self.publish();
     }
 
-    fn try_move_nat_entries_into_pod(&self) -> io::Result<Vec<TcpTuple>> {
+    fn move_udp_flows_into_pod(&mut self) {
+        let services = std::mem::take(&mut self.connections.new_udp_services);
+        // The agent reads the node's whole table. Flows can exist only while running pods join.
+        let mut steps = self.steps.values().chain([&self.rules.step]);
+        let is_needed = !services.is_empty() && steps.any(|it| *it == InboundOnly);
+        if let Some(pod) = self.pod.uid_on_node.clone().filter(|_| is_needed)
+            && let Err(error) = agent_api::call_node_agent::<()>(
+                &Request::AdoptUdpFlows { pod, services },
+                NODE_AGENT_TIMEOUT,
+            )
+        {
+            tracing::warn!(%error, "cannot take over the pod's UDP flows from the node");
+        }
+    }
+
+    fn try_move_nat_entries_into_pod(&self) -> io::Result<Vec<SocketPair>> {
         let open = TcpSockets::list()?.open;
-        let is_to_service = |it: &TcpTuple| self.tcp_endpoints(it.destination).is_some();
-        let is_with_member = |it: &TcpTuple| {
+        let is_to_service = |it: &SocketPair| self.tcp_endpoints(it.destination).is_some();
+        let is_with_member = |it: &SocketPair| {
             (self.replicas.values()).any(|group| group.contains_member(it.destination.ip()))
         };
         let untranslated =
@@ -149,7 +167,7 @@ impl State {
         if addresses.is_empty() || self.rules.step == InboundOnly {
             return;
         }
-        let is_left_over = |(connection, mark): &(TcpTuple, u32)| {
+        let is_left_over = |(connection, mark): &(SocketPair, u32)| {
             let peer = connection.destination.ip();
             addresses.contains(&peer)
                 && self.step_with(peer).is_none()
@@ -169,11 +187,11 @@ impl State {
         }
     }
 
-    fn reset(&mut self, connections: Vec<TcpTuple>) {
+    fn reset(&mut self, connections: Vec<SocketPair>) {
         for connection in connections {
             self.connections.unmoved.remove(&connection);
             if Arc::make_mut(&mut self.elements.resets).insert(connection) {
-                let TcpTuple {
+                let SocketPair {
                     source,
                     destination,
                 } = connection;
@@ -217,7 +235,7 @@ impl State {
         }
     }
 
-    fn trigger_acks(&self, is_selected: impl Fn(TcpTuple) -> bool) {
+    fn trigger_acks(&self, is_selected: impl Fn(SocketPair) -> bool) {
         if let Some(running) = &self.running
             && let Err(error) = open_connections::trigger_acks(&running.tun, is_selected)
         {

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 use crds::feed::Flow;
 
+use crate::netfilter::conntrack_table::SocketPair;
 use crate::netfilter::layout::TableId;
 use crate::netfilter::set_elements::{SetElementClient, encode_fields};
-use crate::netfilter::tcp_conntrack::TcpTuple;
 use crate::nftables::roster::plaintext_flows::{FLOW_TIMEOUT, chain_name, flow_categories};
 use crate::open_connections;
 
@@ -33,7 +33,7 @@ impl RosterReader {
     }
 
     /// Returns the open connections that the table resets.
-    pub(super) fn read_resets(&mut self) -> io::Result<BTreeSet<TcpTuple>> {
+    pub(super) fn read_resets(&mut self) -> io::Result<BTreeSet<SocketPair>> {
         let keys = BTreeMap::from_iter(self.read_ipv4_and_ipv6_sets("resets")?);
         let open = open_connections::list_on_wire()?.into_keys();
         Ok(open

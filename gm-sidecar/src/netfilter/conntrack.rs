@@ -8,6 +8,7 @@ use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
 };
 use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
+use netlink_sys::Socket;
 
 use super::{connect, send};
 use crate::netlink::receive;
@@ -79,11 +80,17 @@ pub(crate) fn clear_mark(
     change_matching(|entry| entry.mark & bits != 0 && matches(entry), clear)
 }
 
-pub(crate) fn for_each(mut visit: impl FnMut(ConntrackEntry)) -> io::Result<()> {
-    let socket = connect()?;
+pub(crate) fn for_each(visit: impl FnMut(ConntrackEntry)) -> io::Result<()> {
+    for_each_in(&connect()?, visit)
+}
+
+pub(super) fn for_each_in(
+    socket: &Socket,
+    mut visit: impl FnMut(ConntrackEntry),
+) -> io::Result<()> {
     let dump = ConntrackMessage::Get(Vec::new());
-    send(&socket, NetfilterProtoFamily::Unspec, dump, NLM_F_DUMP)?;
-    receive(&socket, |message| {
+    send(socket, NetfilterProtoFamily::Unspec, dump, NLM_F_DUMP)?;
+    receive(socket, |message| {
         parse_entry(message).into_iter().for_each(&mut visit)
     })
 }

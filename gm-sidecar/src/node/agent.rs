@@ -5,7 +5,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -25,7 +24,8 @@ use super::{feed_relay, member, released_namespaces, running_pods, state, uninst
 use crate::agent_api::{self, Request, Response, Sandbox};
 use crate::cli::NodeAgentArguments;
 use crate::messages;
-use crate::netfilter::tcp_conntrack::TcpTuple;
+use crate::netfilter::conntrack_table::{ConntrackTable, SocketPair};
+use crate::open_connections;
 
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// Timeout for reading a request, and for the response to [`Request::HandOver`].
@@ -39,15 +39,26 @@ const REPLACEMENT_AGENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// agent then restarts and takes the pods back.
 const REPLACEMENT_AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a terminated agent keeps its members for a replacement. Together with the check for an
+/// uninstallation, this must fit into the chart's `terminationGracePeriodSeconds`.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// The previous agent, if there is one, is still in charge of the node.
+    Successor,
+    InCharge,
+    /// A replacement has sent [`Request::HandOver`].
+    Replaced,
+}
+
 /// State shared by the agent's threads.
 struct Agent {
     members: Members,
     installer: CniInstaller,
     /// Readiness state. The lock also serializes installation and removal of the CNI plugin.
     readiness: Mutex<Readiness>,
-    /// Whether another agent is in charge of the node: the previous one, or a replacement that has
-    /// sent [`Request::HandOver`].
-    is_replaced: AtomicBool,
+    role: Mutex<Role>,
     /// The agent's exit result. Setting it begins the shutdown.
     exit: OnceLock<Result<(), Arc<NodeError>>>,
 }
@@ -57,7 +68,7 @@ struct Agent {
 #[serde(untagged)]
 enum ResponsePayload {
     Empty,
-    Connections(Vec<TcpTuple>),
+    Connections(Vec<SocketPair>),
 }
 
 /// Runs the agent until it receives SIGTERM or SIGINT, or one of its main threads fails.
@@ -77,13 +88,14 @@ pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
             .wait()
             .map_err(NodeError::with_operation("wait for signals"))?;
         tracing::info!(%signal, "stopping the node agent");
+        agent.drain();
         agent.shut_down(Ok(()));
         Ok(())
     });
 
     let result = agent.exit.wait().clone();
     agent.members.stop_all();
-    if uninstall::is_uninstalled(|| agent.is_replaced.load(Ordering::Relaxed)) {
+    if uninstall::is_uninstalled(|| *lock(&agent.role) != Role::InCharge) {
         tracing::info!("getvpn was uninstalled; removing the CNI plugin from this node");
         // Wait for any running CNI plugin installation, which holds the `readiness` lock. No new
         // installation starts during shutdown.
@@ -100,7 +112,7 @@ impl Agent {
             members: Members::default(),
             installer,
             readiness: Mutex::new(Readiness::new()),
-            is_replaced: AtomicBool::new(true),
+            role: Mutex::new(Role::Successor),
             exit: OnceLock::new(),
         })
     }
@@ -133,7 +145,7 @@ impl Agent {
         if self.members.is_spawning_disabled() {
             return Ok(());
         }
-        self.is_replaced.store(false, Ordering::Relaxed);
+        *lock(&self.role) = Role::InCharge;
         let previous = agent_api::call_node_agent::<()>(&Request::HandOver, SOCKET_READ_TIMEOUT);
         if let Err(error) = previous {
             tracing::debug!(%error, "found no previous agent");
@@ -198,6 +210,20 @@ impl Agent {
         });
         if let Err(error) = spawned.map_err(NodeError::with_operation("spawn a thread")) {
             fail(self, error);
+        }
+    }
+
+    /// Keeps the members running until a replacement has taken them over.
+    ///
+    /// Kubernetes deletes an agent before its replacement is ready if a user asks for that, or if
+    /// the agent counts as unready during a rollout, as it does after its node was not ready.
+    fn drain(&self) {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while *lock(&self.role) != Role::Successor
+            && self.members.has_running_process()
+            && Instant::now() < deadline
+        {
+            thread::sleep(REPLACEMENT_AGENT_POLL_INTERVAL);
         }
     }
 
@@ -281,7 +307,7 @@ impl Agent {
             Request::Check { id } => member::check_has_keys(&id)?,
             Request::Remove { id } => self.members.remove(&id),
             Request::HandOver => {
-                self.is_replaced.store(true, Ordering::Relaxed);
+                *lock(&self.role) = Role::Replaced;
                 self.members.disable_spawning();
                 self.spawn_critical_thread("successor", |agent| {
                     agent.monitor_replacement_agent();
@@ -289,8 +315,16 @@ impl Agent {
                 });
             }
             Request::AdoptConnections { pod, services } => {
-                return members::move_nat_entries_into_pod(&pod, &services)
-                    .map(ResponsePayload::Connections);
+                let unmoved =
+                    members::move_nat_entries(&pod, ConntrackTable::tcp, |node, addresses| {
+                        open_connections::take_over_node_nat(node, addresses, &services)
+                    });
+                return unmoved.map(ResponsePayload::Connections);
+            }
+            Request::AdoptUdpFlows { pod, services } => {
+                members::move_nat_entries(&pod, ConntrackTable::udp, |node, addresses| {
+                    open_connections::take_over_udp_flows(node, addresses, &services)
+                })?;
             }
         }
         Ok(ResponsePayload::Empty)

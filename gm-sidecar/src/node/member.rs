@@ -132,6 +132,10 @@ impl Member {
         self.restarts_disabled.notify_all();
     }
 
+    pub(super) fn is_running(&self) -> bool {
+        lock(&self.state).lifecycle.is_running()
+    }
+
     /// Returns why the member does not start. Such a member cannot tell the operator itself.
     pub(super) fn find_start_failure(&self) -> Option<StartFailure> {
         let mut state = lock(&self.state);

@@ -1,7 +1,8 @@
 //! Manages the member processes on a node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use crds::node_member::{PodName, StartFailure};
@@ -13,8 +14,7 @@ use super::member::{Member, Supervisor};
 use super::{netns, state};
 use crate::agent_api::Sandbox;
 use crate::config::NetworkConfig;
-use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpTuple};
-use crate::open_connections;
+use crate::netfilter::conntrack_table::ConntrackTable;
 
 /// The members that this agent runs.
 #[derive(Default)]
@@ -103,6 +103,11 @@ impl Members {
         Some(Arc::clone(&inner.supervisors.get(id)?.member))
     }
 
+    pub(super) fn has_running_process(&self) -> bool {
+        let inner = lock(&self.0);
+        inner.supervisors.values().any(|it| it.member.is_running())
+    }
+
     pub(super) fn list_start_failures(&self) -> Vec<StartFailure> {
         let inner = lock(&self.0);
         let members = Vec::from_iter(inner.supervisors.values().map(|it| Arc::clone(&it.member)));
@@ -140,25 +145,23 @@ impl Members {
     }
 }
 
-/// Copies the DNAT state of a pod's open Service connections into the pod's conntrack table, and
-/// removes it from the node ([`open_connections::take_over_node_nat`]).
-///
-/// The node cannot apply DNAT once the packets are encrypted. The agent makes the move, because the
-/// member cannot read the node's conntrack table.
-pub(super) fn move_nat_entries_into_pod(
+/// Calls `take_over` in a pod's network namespace, with the node's conntrack table and the pod's
+/// addresses. The member cannot read that table itself.
+pub(super) fn move_nat_entries<T: Send>(
     uid: &str,
-    services: &BTreeSet<SocketAddr>,
-) -> Result<Vec<TcpTuple>, NodeError> {
+    open_table: fn() -> io::Result<ConntrackTable>,
+    take_over: impl FnOnce(&ConntrackTable, &[IpAddr]) -> io::Result<T> + Send,
+) -> Result<T, NodeError> {
     let sandbox = state::sandboxes()
         .find(|sandbox| sandbox.pod.uid == uid && sandbox.netns.exists())
         .ok_or_else(|| NodeError::MemberNotFound {
             uid: uid.to_owned(),
         })?;
-    let node = ConntrackTable::open()
-        .map_err(NodeError::with_operation("open the node's conntrack table"))?;
+    let node =
+        open_table().map_err(NodeError::with_operation("open the node's conntrack table"))?;
     netns::run_in_namespace(&sandbox.netns, || {
-        open_connections::take_over_node_nat(&node, &sandbox.addresses, services).map_err(
-            NodeError::with_operation("preserve the pod's open Service connections (conntrack)"),
-        )
+        take_over(&node, &sandbox.addresses).map_err(NodeError::with_operation(
+            "preserve the pod's open Service connections (conntrack)",
+        ))
     })
 }

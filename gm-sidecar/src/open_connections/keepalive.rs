@@ -13,7 +13,7 @@ use runtime::entropy;
 
 use super::sockets::TcpSockets;
 use crate::datapath::TunWriter;
-use crate::netfilter::tcp_conntrack::{ConntrackTable, TcpTuple};
+use crate::netfilter::conntrack_table::{ConntrackTable, SocketPair};
 
 const HOP_LIMIT: u8 = 64;
 
@@ -23,14 +23,14 @@ const HOP_LIMIT: u8 = 64;
 /// wrong sequence number to the TUN device, and the kernel responds as it does to a TCP keepalive.
 pub(crate) fn trigger_acks(
     tun: &TunWriter,
-    is_selected: impl Fn(TcpTuple) -> bool,
+    is_selected: impl Fn(SocketPair) -> bool,
 ) -> io::Result<()> {
-    let conntrack = ConntrackTable::open()?;
+    let conntrack = ConntrackTable::tcp()?;
     for outgoing in TcpSockets::list()?.open {
         let on_wire = conntrack.get(outgoing)?.map(|it| it.on_wire(outgoing));
         if let Some(incoming) = on_wire
             .filter(|it| is_selected(*it))
-            .map(TcpTuple::reversed)
+            .map(SocketPair::reversed)
         {
             conntrack.disable_window_check(outgoing)?;
             tun.write(&build_keepalive(incoming)?)?;
@@ -40,10 +40,10 @@ pub(crate) fn trigger_acks(
 }
 
 fn build_keepalive(
-    TcpTuple {
+    SocketPair {
         source,
         destination,
-    }: TcpTuple,
+    }: SocketPair,
 ) -> io::Result<Vec<u8>> {
     let builder = match (source.ip(), destination.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {

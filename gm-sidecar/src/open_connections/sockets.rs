@@ -12,7 +12,7 @@ use netlink_packet_sock_diag::constants::{
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 
-use crate::netfilter::tcp_conntrack::TcpTuple;
+use crate::netfilter::conntrack_table::SocketPair;
 use crate::netlink;
 
 /// The TCP sockets of a pod.
@@ -20,9 +20,9 @@ use crate::netlink;
 pub(crate) struct TcpSockets {
     /// Established or half-closed connections with other hosts. In each tuple, `source` is the
     /// pod's end.
-    pub(crate) open: BTreeSet<TcpTuple>,
+    pub(crate) open: BTreeSet<SocketPair>,
     /// Connections that both ends have closed, which may still retransmit data.
-    pub(super) closing: Vec<TcpTuple>,
+    pub(super) closing: Vec<SocketPair>,
     /// The ports on which the pod listens.
     pub(super) listening: BTreeSet<u16>,
 }
@@ -63,12 +63,12 @@ impl TcpSockets {
         if state == TCP_LISTEN {
             self.listening.insert(source.port());
         } else if matches!(state, TCP_LAST_ACK | TCP_CLOSING) {
-            self.closing.push(TcpTuple {
+            self.closing.push(SocketPair {
                 source,
                 destination,
             });
         } else if !source.ip().is_loopback() && source.ip() != destination.ip() {
-            self.open.insert(TcpTuple {
+            self.open.insert(SocketPair {
                 source,
                 destination,
             });

@@ -1,8 +1,11 @@
 //! Tests with a client, a node and a server, each in its own network namespace.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsFd;
 use std::time::Duration;
+
+use nix::poll::{PollFd, PollFlags, poll};
 
 use super::*;
 use crate::kernel::install_table;
@@ -43,6 +46,23 @@ fn exchange(connections: &[(TcpStream, TcpStream)], bytes: usize) {
     }
 }
 
+/// Sends a datagram to `service` and back. Returns the server that got it, and the source it saw.
+fn echo(client: &UdpSocket, service: SocketAddr, servers: &[UdpSocket; 2]) -> (usize, SocketAddr) {
+    client.send_to(b"?", service).expect("sent");
+    let mut ready = servers
+        .each_ref()
+        .map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN));
+    assert_eq!(poll(&mut ready, 30_000_u16), Ok(1));
+    let index = usize::from(ready[1].any() == Some(true));
+    let (_, source) = servers[index].recv_from(&mut [0]).expect("received");
+    servers[index].send_to(b"!", source).expect("sent");
+    client
+        .set_read_timeout(Some(Duration::from_secs(30)))
+        .expect("set");
+    assert_eq!(client.recv_from(&mut [0]).expect("an echo").1, service);
+    (index, source)
+}
+
 fn join_and_leave((clients, servers, length, service): Addresses) {
     let [client, node, server] = [(); 3].map(|()| Namespace::new());
     let service = SocketAddr::new(service.parse().expect("an address"), 80);
@@ -71,10 +91,13 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     node.enter();
     translate("prerouting");
     filter("invalid", "forward", "ct state invalid drop");
-    let node_conntrack = ConntrackTable::open().expect("opened");
+    let node_conntrack = ConntrackTable::tcp().expect("opened");
+    let node_udp = ConntrackTable::udp().expect("opened");
     server.connect_to(&node, "server", servers, length);
     let listener = TcpListener::bind("[::]:80").expect("a server");
-    let unrelated = ConntrackTable::open().expect("opened");
+    let echoes =
+        [2, 3].map(|last| UdpSocket::bind((address(servers, last), 80)).expect("a server"));
+    let unrelated = ConntrackTable::tcp().expect("opened");
     client.connect_to(&node, "client", clients, length);
     let connect = |to| {
         (
@@ -84,6 +107,8 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     };
     let targets = [service, (address(servers, 2), 80).into()];
     let connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
+    let flows = [(); 32].map(|()| UdpSocket::bind((address(clients, 2), 0)).expect("a client"));
+    let paths = flows.each_ref().map(|it| echo(it, service, &echoes));
 
     let rules = ruleset(Default::default()).rules;
     start_connection_tracking(|| install_table(&rules, TableId::Connections)).expect("tracked");
@@ -91,6 +116,12 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     filter("no_new", "input", "meta l4proto tcp ct state new drop");
     exchange(&connections, 1);
     let (own, services) = ([2, 3].map(|last| address(clients, last)), [service].into());
+    // Half of the flows send before they are taken over.
+    for flow in flows.iter().step_by(2) {
+        echo(flow, service, &echoes);
+    }
+    take_over_udp_flows(&node_udp, &own, &services).expect("adopted");
+    assert_eq!(flows.each_ref().map(|it| echo(it, service, &echoes)), paths);
     assert_eq!(
         take_over_node_nat(&unrelated, &own, &services)
             .expect("listed")

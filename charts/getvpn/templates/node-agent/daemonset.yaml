@@ -50,7 +50,8 @@ spec:
       hostNetwork: true
       enableServiceLinks: false
       priorityClassName: {{ $priorityClass }}
-      terminationGracePeriodSeconds: 30
+      # A deleted agent keeps its members for up to 30 seconds, until its replacement takes them over.
+      terminationGracePeriodSeconds: 60
       {{- with .Values.global.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}

@@ -125,6 +125,10 @@ impl ProcessLifecycle {
         self.mode != SupervisionState::Supervised
     }
 
+    pub fn is_running(&self) -> bool {
+        matches!(self.process, ProcessState::Running { .. })
+    }
+
     /// Returns whether `pid` is the running process of this member.
     pub fn has_pid(&self, pid: i32) -> bool {
         self.process == ProcessState::Running { pid }

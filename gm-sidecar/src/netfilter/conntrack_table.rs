@@ -1,4 +1,4 @@
-//! Reads and writes individual TCP entries in the conntrack table.
+//! Reads and writes individual TCP or UDP entries in the conntrack table.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
 use netlink_sys::Socket;
 use serde::{Deserialize, Serialize};
 
-use super::conntrack::{ConntrackTuple, to_netfilter_family};
+use super::conntrack::{ConntrackTuple, for_each_in, to_netfilter_family};
 use super::set_elements::ElementField;
 use crate::netlink::receive;
 
@@ -29,17 +29,18 @@ const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 
-/// The kernel's default timeout for an established connection.
+// The kernel's default timeouts.
 const ESTABLISHED_TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
+const UDP_STREAM_TIMEOUT_SECONDS: u32 = 120;
 
-/// Source and destination socket addresses for one direction of a TCP connection.
+/// Source and destination socket addresses for one direction of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct TcpTuple {
+pub(crate) struct SocketPair {
     pub(crate) source: SocketAddr,
     pub(crate) destination: SocketAddr,
 }
 
-impl TcpTuple {
+impl SocketPair {
     pub(crate) fn reversed(self) -> Self {
         Self {
             source: self.destination,
@@ -56,14 +57,14 @@ impl TcpTuple {
         ]
     }
 
-    fn encode(self) -> Vec<Tuple> {
+    fn encode(self, protocol: Protocol) -> Vec<Tuple> {
         vec![
             Tuple::Ip(vec![
                 IPTuple::SourceAddress(self.source.ip()),
                 IPTuple::DestinationAddress(self.destination.ip()),
             ]),
             Tuple::Proto(vec![
-                ProtoTuple::Protocol(Protocol::Tcp),
+                ProtoTuple::Protocol(protocol),
                 ProtoTuple::SourcePort(self.source.port()),
                 ProtoTuple::DestinationPort(self.destination.port()),
             ]),
@@ -71,7 +72,10 @@ impl TcpTuple {
     }
 
     fn decode(tuples: &[Tuple]) -> Option<Self> {
-        let tuple = ConntrackTuple::parse(tuples);
+        Self::from_tuple(&ConntrackTuple::parse(tuples))
+    }
+
+    fn from_tuple(tuple: &ConntrackTuple) -> Option<Self> {
         Some(Self {
             source: (tuple.source?, tuple.source_port?).into(),
             destination: (tuple.destination?, tuple.destination_port?).into(),
@@ -79,19 +83,19 @@ impl TcpTuple {
     }
 }
 
-/// A conntrack entry for a TCP connection.
+/// A conntrack entry for a TCP connection or a UDP flow.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TcpConntrackEntry {
+pub(crate) struct TrackedFlow {
     /// Client-to-server addresses before NAT.
-    pub(crate) original: TcpTuple,
+    pub(crate) original: SocketPair,
     /// Client-to-server addresses after NAT.
-    pub(crate) translated: TcpTuple,
+    pub(crate) translated: SocketPair,
     pub(crate) mark: u32,
     status: Status,
-    state: u8,
+    tcp_state: Option<u8>,
 }
 
-impl TcpConntrackEntry {
+impl TrackedFlow {
     /// Returns whether netfilter NAT applies to the connection. Does not detect address translation
     /// by IPVS, which does not set conntrack's NAT status bits.
     pub(crate) fn has_nat(&self) -> bool {
@@ -99,7 +103,7 @@ impl TcpConntrackEntry {
     }
 
     /// Returns the addresses with which the packets of a local socket leave, after NAT.
-    pub(crate) fn on_wire(&self, socket: TcpTuple) -> TcpTuple {
+    pub(crate) fn on_wire(&self, socket: SocketPair) -> SocketPair {
         match self.original == socket {
             true => self.translated,
             false => self.original.reversed(),
@@ -112,7 +116,7 @@ impl TcpConntrackEntry {
 
     /// Returns whether the TCP connection is established or half-closed.
     pub(crate) fn is_open(&self) -> bool {
-        (TCP_CONNTRACK_ESTABLISHED..=TCP_CONNTRACK_CLOSE_WAIT).contains(&self.state)
+        (Some(TCP_CONNTRACK_ESTABLISHED)..=Some(TCP_CONNTRACK_CLOSE_WAIT)).contains(&self.tcp_state)
     }
 
     fn decode(attributes: Vec<Attribute>) -> Option<Self> {
@@ -120,8 +124,8 @@ impl TcpConntrackEntry {
         let mut mark = 0;
         for attribute in attributes {
             match attribute {
-                Attribute::CtaTupleOrig(tuples) => original = TcpTuple::decode(&tuples),
-                Attribute::CtaTupleReply(tuples) => reply = TcpTuple::decode(&tuples),
+                Attribute::CtaTupleOrig(tuples) => original = SocketPair::decode(&tuples),
+                Attribute::CtaTupleReply(tuples) => reply = SocketPair::decode(&tuples),
                 Attribute::CtaStatus(bits) => status = Some(bits),
                 Attribute::CtaMark(bits) => mark = bits,
                 Attribute::CtaProtoInfo(info) => {
@@ -139,31 +143,54 @@ impl TcpConntrackEntry {
             translated: reply?.reversed(),
             mark,
             status: status?,
-            state: state?,
+            tcp_state: state,
         })
     }
 }
 
 /// Handle to the conntrack table of the network namespace in which it was opened. Lookups match
 /// either direction of a connection.
-pub(crate) struct ConntrackTable(Socket);
+pub(crate) struct ConntrackTable {
+    socket: Socket,
+    protocol: Protocol,
+}
 
 impl ConntrackTable {
-    pub(crate) fn open() -> io::Result<Self> {
-        super::connect().map(Self)
+    pub(crate) fn tcp() -> io::Result<Self> {
+        let (socket, protocol) = (super::connect()?, Protocol::Tcp);
+        Ok(Self { socket, protocol })
     }
 
-    pub(crate) fn get(&self, connection: TcpTuple) -> io::Result<Option<TcpConntrackEntry>> {
+    pub(crate) fn udp() -> io::Result<Self> {
+        let (socket, protocol) = (super::connect()?, Protocol::Udp);
+        Ok(Self { socket, protocol })
+    }
+
+    /// Reads the whole table, and returns the original tuples that `matches` selects.
+    pub(crate) fn find(
+        &self,
+        matches: impl Fn(&SocketPair) -> bool,
+    ) -> io::Result<Vec<SocketPair>> {
+        let mut found = Vec::new();
+        for_each_in(&self.socket, |entry| {
+            if entry.original.protocol == Some(self.protocol) {
+                found.extend(SocketPair::from_tuple(&entry.original).filter(&matches));
+            }
+        })?;
+        Ok(found)
+    }
+
+    pub(crate) fn get(&self, connection: SocketPair) -> io::Result<Option<TrackedFlow>> {
         self.request(ConntrackMessage::Get, connection, Vec::new(), 0)
     }
 
-    pub(crate) fn remove(&self, connection: TcpTuple) -> io::Result<()> {
+    pub(crate) fn remove(&self, connection: SocketPair) -> io::Result<()> {
         self.request(ConntrackMessage::Delete, connection, Vec::new(), 0)
             .map(drop)
     }
 
     /// Disables conntrack's TCP sequence number checks for `connection`, if it is tracked.
-    pub(crate) fn disable_window_check(&self, connection: TcpTuple) -> io::Result<()> {
+    pub(crate) fn disable_window_check(&self, connection: SocketPair) -> io::Result<()> {
         self.request(
             ConntrackMessage::New,
             connection,
@@ -173,17 +200,23 @@ impl ConntrackTable {
         .map(drop)
     }
 
-    /// Inserts a conntrack entry for an established TCP connection.
+    /// Inserts a conntrack entry for an established flow.
     ///
     /// `original` is the tuple before NAT, and `translated` is the tuple after NAT. An entry with
     /// NAT can be inserted only if the connection is not tracked yet.
-    pub(crate) fn insert(&self, original: TcpTuple, translated: TcpTuple) -> io::Result<()> {
+    pub(crate) fn insert(&self, original: SocketPair, translated: SocketPair) -> io::Result<()> {
         let mut attributes = vec![
-            Attribute::CtaTupleReply(original.reversed().encode()),
+            Attribute::CtaTupleReply(original.reversed().encode(self.protocol)),
             Attribute::CtaStatus(Status::Confirmed | Status::SeenReply | Status::Assured),
-            Attribute::CtaTimeout(ESTABLISHED_TIMEOUT_SECONDS),
-            build_tcp_be_liberal_attribute(Some(TCP_CONNTRACK_ESTABLISHED)),
         ];
+        if self.protocol == Protocol::Tcp {
+            attributes.push(Attribute::CtaTimeout(ESTABLISHED_TIMEOUT_SECONDS));
+            attributes.push(build_tcp_be_liberal_attribute(Some(
+                TCP_CONNTRACK_ESTABLISHED,
+            )));
+        } else {
+            attributes.push(Attribute::CtaTimeout(UDP_STREAM_TIMEOUT_SECONDS));
+        }
         if translated != original {
             attributes.push(build_nat_attribute(CTA_NAT_SRC, translated.source));
             attributes.push(build_nat_attribute(CTA_NAT_DST, translated.destination));
@@ -195,23 +228,23 @@ impl ConntrackTable {
     fn request(
         &self,
         message: fn(Vec<Attribute>) -> ConntrackMessage,
-        connection: TcpTuple,
+        connection: SocketPair,
         mut attributes: Vec<Attribute>,
         flags: u16,
-    ) -> io::Result<Option<TcpConntrackEntry>> {
-        attributes.push(Attribute::CtaTupleOrig(connection.encode()));
+    ) -> io::Result<Option<TrackedFlow>> {
+        attributes.push(Attribute::CtaTupleOrig(connection.encode(self.protocol)));
         super::send(
-            &self.0,
+            &self.socket,
             to_netfilter_family(connection.source.ip()),
             message(attributes),
             NLM_F_ACK | flags,
         )?;
         let mut entry = None;
-        let result = receive(&self.0, |response: NetfilterMessage| {
+        let result = receive(&self.socket, |response: NetfilterMessage| {
             if let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) =
                 response.inner
             {
-                entry = TcpConntrackEntry::decode(attributes);
+                entry = TrackedFlow::decode(attributes);
             }
         });
         match result {
