@@ -102,10 +102,8 @@ impl ClusterSession {
         .await?;
         let subject = format!("group {}", plan.group);
         let is_ready = async || {
-            Ok(check_condition(
-                &fetch_current_status::<GetVpnGroup>(&group_connection, name).await?,
-                "Ready",
-            ))
+            let status = fetch_current_status::<GetVpnGroup>(&group_connection, name).await?;
+            Ok(progress::check_group_serves(&status))
         };
         if !wait_until(&subject, deadline, is_ready).await? {
             return Ok(exit_code_for_checks(false));

@@ -30,7 +30,7 @@ pub use keys::{CONDITION_KEYS_CURRENT, CONDITION_SIGNING_KEY_READY, REASON_KEY_S
 pub use status_inputs::{GroupStatusInputs, KeyServerSetInfo, MemberCounts, PermanentFailure};
 
 /// Reason shared by several conditions while a group is being set up.
-const REASON_PROVISIONING: &str = "Provisioning";
+pub const REASON_PROVISIONING: &str = "Provisioning";
 
 /// Tolerance for clock jitter in `status.keys.nextRekeyTime`, in seconds. Changes within this
 /// tolerance are ignored.

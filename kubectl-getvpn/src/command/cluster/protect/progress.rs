@@ -7,10 +7,14 @@ use std::time::{Duration, Instant};
 use crds::text::to_single_line;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberPlacement};
 use kube::ResourceExt;
-use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_STALLED};
+use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED};
 use operator_core::group_member::pods::{is_finished_or_terminating, is_leaving, runs_member};
 use operator_core::group_member::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use operator_core::group_sharing::GroupKey;
+use operator_core::key_server::status::{
+    CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
+    CONDITION_SIGNING_KEY_READY, REASON_PROVISIONING,
+};
 use operator_core::migration::{REASON_REHEARSAL_FAILED, REASON_REHEARSAL_PASSED};
 use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::opt_out::is_locked;
@@ -217,6 +221,24 @@ pub(super) fn check_condition(status: &Value, kind: &str) -> ReadinessResult {
     Err(found["message"].as_str().unwrap_or_default().to_owned())
 }
 
+/// Checks that a group can admit members. Unlike `Ready`, this does not need every key server,
+/// because one may be on a dead node.
+pub(super) fn check_group_serves(status: &Value) -> ReadinessResult {
+    let parts = [
+        CONDITION_KEY_SERVERS_AVAILABLE,
+        CONDITION_POLICY_ACCEPTED,
+        CONDITION_SIGNING_KEY_READY,
+        CONDITION_KEYS_CURRENT,
+    ];
+    let lacks_only_key_servers = parts.iter().all(|it| check_condition(status, it).is_ok())
+        && array_items(&status["conditions"])
+            .any(|it| it["type"] == CONDITION_READY && it["reason"] == REASON_PROVISIONING);
+    match lacks_only_key_servers {
+        true => Ok(()),
+        false => check_condition(status, CONDITION_READY),
+    }
+}
+
 pub(super) async fn check_all_pods_registered(
     connection: &Connection,
     placement: MemberPlacement,
@@ -284,4 +306,26 @@ async fn describe_unhealthy_pod(connection: &Connection, name: &str, reason: &st
         "waiting for `{name}`: {}",
         to_single_line(cause.as_deref().unwrap_or(reason))
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_serves_with_a_quorum_of_its_key_servers() {
+        let check = |available: &str, reason: &str| {
+            let condition = |kind, status| json!({ "type": kind, "status": status });
+            check_group_serves(&json!({ "conditions": [
+                { "type": "Ready", "status": "False", "reason": reason, "message": "not ready" },
+                condition("KeyServersAvailable", available),
+                condition("PolicyAccepted", "True"),
+                condition("SigningKeyReady", "True"),
+                condition("KeysCurrent", "True"),
+            ] }))
+        };
+        assert_eq!(check("True", "Provisioning"), Ok(()));
+        assert_eq!(check("False", "Provisioning"), Err("not ready".to_owned()));
+        assert_eq!(check("True", "Paused"), Err("not ready".to_owned()));
+    }
 }
