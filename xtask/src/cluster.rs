@@ -77,7 +77,7 @@ impl TempCluster {
 }
 
 /// Options that select the cluster's flavor, pod network and versions.
-#[derive(Default, clap::Args)]
+#[derive(clap::Args)]
 pub(crate) struct ClusterArgs {
     /// Kind of cluster to imitate: `plain`, `cloud` (long node names, zones, a point-to-point link
     /// per pod), `hardened` (`cloud` plus Pod Security `restricted` and quotas) or `production`

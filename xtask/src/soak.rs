@@ -87,6 +87,13 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     down::down(paths)?;
     let result = cluster::start(paths, NODE_COUNT, &arguments.cluster)
         .and_then(|()| soak(arguments, paths, &events_file, first_release.as_ref()));
+    for log in fs::read_dir(paths.log_dir())
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let _ = fs::copy(log.path(), events_file.with_file_name(log.file_name()));
+    }
     if arguments.keep {
         let state = paths.state.display();
         println!("to use or remove the cluster, set GETVPN_CLUSTER_DIR={state}");

@@ -9,7 +9,7 @@ use e2e_cluster::paths::ClusterPaths;
 use crate::cluster::TempCluster;
 use crate::nextest::Nextest;
 use crate::stage::TestRun;
-use crate::{cluster, conformance, interrupt, programs, upgrade};
+use crate::{cluster, conformance, interrupt, programs, upgrade, workspace};
 use plan::{Action, Shape, Step, Suite, Tier};
 
 const NEEDS_ROOT: &str = "needs root for a cluster";
@@ -17,7 +17,7 @@ const NEEDS_ROOT: &str = "needs root for a cluster";
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Also run the long cluster scenarios, the production-like cluster, upgrades from each
+    /// Also run the long cluster scenarios, the production-like cluster, a short soak test, upgrades from each
     /// release, the Windows build, the API documentation and instruction counts
     #[arg(long)]
     all: bool,
@@ -116,7 +116,12 @@ impl Runner<'_> {
                     Ok(cluster) => nextest.run(name, &cluster.configure_stage(stage.clone()))?,
                     Err(reason) => nextest.skip(stage, reason)?,
                 },
-                Action::Upgrades if !programs::is_root() => run.skip(NEEDS_ROOT),
+                Action::Soak | Action::Upgrades if !programs::is_root() => run.skip(NEEDS_ROOT),
+                Action::Soak => {
+                    let mut soak = workspace::xtask();
+                    soak.args(["soak", "--seed=1", "--minutes=5", "--ip-families=dual"]);
+                    run.check_command(name, &soak)?;
+                }
                 Action::Upgrades => {
                     if let Err(error) = upgrade::test_all(run, nextest) {
                         run.check_fn(name, || Err(error));

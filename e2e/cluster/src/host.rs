@@ -150,6 +150,14 @@ pub(crate) fn create_cgroup(paths: &ClusterPaths, node: &str) -> Result<()> {
     Ok(())
 }
 
+/// Removes the cgroups of a node's pods, as a reboot does. The kubelet would spend seconds on each.
+pub(crate) fn remove_pod_cgroups(paths: &ClusterPaths, node: &str) -> Result<()> {
+    let pods = Path::new(&paths.name()).join(node).join("kubepods");
+    cgroup_roots()
+        .iter()
+        .try_for_each(|root| remove_cgroup_tree(&root.join(&pods)))
+}
+
 /// Removes all of the cluster's cgroups.
 pub(crate) fn remove_cgroups(paths: &ClusterPaths) -> Result<()> {
     for root in cgroup_roots() {

@@ -73,7 +73,9 @@ pub(crate) fn connect_node(
     )?;
     ip(control, &format!("link set {port} master {WIRE_BRIDGE} up"))?;
     ip(machine, "link set lo up")?;
-    ip(machine, "link set eth0 up")?;
+    // A node keeps its MAC address when it reboots.
+    let mac = node.bridge_port.replace("node-", "02:00:00:00:01:0");
+    ip(machine, &format!("link set eth0 address {mac} up"))?;
     for (subnet, router) in node
         .subnets
         .iter()

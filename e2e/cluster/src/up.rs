@@ -243,6 +243,7 @@ pub fn reboot(paths: &ClusterPaths, name: &str, while_down: impl FnOnce()) -> Re
     disconnect_node(&control, &node)?;
     find_machine(&records, name)?.init.kill()?;
     netns::unregister(paths, std::slice::from_ref(&node.name))?;
+    host::remove_pod_cgroups(paths, name)?;
     while_down();
     let lock = lock_state_dir(paths)?;
     let machine = start_machine(paths, &mut ProcessTable::read(&paths.state)?, name)?;

@@ -238,10 +238,6 @@ fn upgrade(world: &World) -> Result<()> {
     runtime::lock(&world.plugin).clone_from(plugin);
     perform(world, &Action::Rekey { keys: Keys::Next })?;
     if world.has_sidecars() {
-        let _fault = world.begin(Fault::Interruption(
-            Workload::ALL.to_vec(),
-            Window::SidecarsChanged,
-        ));
         Workload::lasting().try_for_each(|workload| roll_out(world, workload))?;
     }
     crate::health::wait_for_rollouts(world)

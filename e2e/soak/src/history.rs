@@ -1,6 +1,7 @@
 //! Everything that a run has done and observed. Times are seconds since its start.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use crate::application::{Node, Tier, Twin, Workload};
 use crate::flow::{Flow, Kind};
@@ -58,6 +59,7 @@ pub(crate) enum Dependency {
     Operator,
     KeyServers,
     Kubelet(Node),
+    /// The node's agent, and the connection of its members to the operator.
     Agent(Node),
     Label(Tier),
 }
@@ -110,8 +112,10 @@ pub(crate) struct History {
     /// Attempts to open a denied connection, and whether they succeeded.
     pub(crate) attempts: Vec<(Denied, Span, bool)>,
     pub(crate) faults: Vec<(Fault, Span)>,
-    /// The times at which a protected pod became or stopped being an endpoint.
-    pub(crate) endpoint_changes: Vec<(Workload, f64)>,
+    /// The times at which a protected pod became an endpoint (`true`) or stopped being one.
+    pub(crate) endpoint_changes: Vec<(Workload, bool, f64)>,
+    /// When each pod address was last seen.
+    pub(crate) addresses: BTreeMap<IpAddr, f64>,
     pub(crate) states: BTreeMap<State, Vec<Span>>,
     /// Failures that need no evaluation, such as an event that could not be performed.
     pub(crate) errors: Vec<(f64, String)>,

@@ -5,6 +5,7 @@
 //! which [`verdict`] derives the failures.
 
 mod actions;
+mod allowances;
 mod application;
 mod capture;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::fs;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use e2e::cluster::CLUSTER_CONFIG;
@@ -75,6 +76,16 @@ fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
     drop(pods);
 
     let (namespace, now) = (pod.namespace().unwrap_or_default(), world.now());
+    let addresses = old
+        .into_iter()
+        .chain(new)
+        .flat_map(|it| &it.status)
+        .flat_map(|it| &it.pod_ips)
+        .flatten();
+    world
+        .history()
+        .addresses
+        .extend(addresses.filter_map(|it| Some((it.ip.parse::<IpAddr>().ok()?, now))));
     let is_ready = new.is_some_and(is_endpoint);
     let has_changed = old.is_some_and(is_endpoint) != is_ready;
     if has_changed || old.is_none() || new.is_none() {
@@ -103,7 +114,10 @@ fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
             record_job(world, twin, new);
         }
         Some((Twin::Protected, workload)) if has_changed && workload.port().is_some() => {
-            world.history().endpoint_changes.push((workload, now));
+            world
+                .history()
+                .endpoint_changes
+                .push((workload, is_ready, now));
         }
         _ => {}
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::allowances::Allowances;
 use crate::application::Twin;
 use crate::history::{History, Span};
 use crate::verdict::{self, Violation};
@@ -81,9 +82,9 @@ pub(crate) fn summary(history: &History) -> String {
         let (failed, all) = (history.failures(twin).count(), requests(twin).count());
         format!("{}: {failed} of {all} requests failed", twin.name())
     }));
-    let windows = verdict::windows(history);
+    let allowances = Allowances::new(history);
     // Count the plain requests, whose rate does not drop while protected ones time out.
-    let outside = requests(Twin::Plain).filter(|it| !verdict::is_in_window(&windows, it));
+    let outside = requests(Twin::Plain).filter(|it| !allowances.cover(it));
     let share = 100 * outside.count() / requests(Twin::Plain).count().max(1);
     lines.push(format!("{share} % of the traffic was outside all windows"));
     let plain: u64 = history.plain_packets.values().sum();

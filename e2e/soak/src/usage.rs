@@ -4,11 +4,17 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use e2e::cluster::{OPERATOR_NAMESPACE, pod_processes};
+use kube::ResourceExt as _;
 use processes::ProcessRecord;
 use serde_json::Value;
 
 use crate::application::{Twin, Workload};
-use crate::world::{World, command_line, in_network_of, label, processes_of};
+use crate::world::{World, command_line, in_network_of, is_member, label, processes_of};
+
+/// A member blocks a former member's address for ten minutes, and again after it restarts. The
+/// rest allows for a stale feed.
+const FORMER_MEMBER_SECONDS: f64 = 13.0 * 60.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Resource {
@@ -16,6 +22,7 @@ enum Resource {
     MemoryKib,
     Descriptors,
     SetElements,
+    OverdueFormerMembers,
     FirewallRules,
     RoutingRules,
 }
@@ -30,7 +37,7 @@ impl Resource {
             Self::Descriptors => before + 8,
             // A pod of the CronJob may exist, and one event leaves an exception for Prometheus.
             Self::SetElements | Self::FirewallRules | Self::RoutingRules => before + 12,
-            Self::Processes => before,
+            Self::Processes | Self::OverdueFormerMembers => before,
         }
     }
 }
@@ -51,34 +58,34 @@ impl Usage {
         );
         for pod in pods
             .iter()
-            .filter(|pod| !label(pod, "getvpn.dev/role").is_empty() || label(pod, "app").is_empty())
+            .filter(|pod| pod.metadata.namespace.as_deref() == Some(OPERATOR_NAMESPACE))
         {
-            for program in ["operator", "keyserver", "gm-sidecar"] {
-                for process in processes_of(pod, program) {
-                    let arguments = command_line(process);
-                    match program {
-                        "gm-sidecar" if arguments.ends_with(" pod ") => {
-                            usage.add("member", process)?
-                        }
-                        "gm-sidecar" if arguments.contains("--check") => {}
-                        "gm-sidecar" => usage.add("agent", process)?,
-                        _ => usage.add(program, process)?,
-                    }
+            for process in pod_processes(&pod.uid().unwrap_or_default(), None) {
+                let arguments = command_line(process);
+                let program = ["operator", "keyserver", "gm-sidecar"]
+                    .into_iter()
+                    .find(|it| arguments.contains(it));
+                if is_member(process) {
+                    usage.count("member of an agent");
+                } else if let Some(program) = program.filter(|_| !arguments.contains("--check")) {
+                    usage.add_process(program, process)?;
                 }
             }
         }
         for pod in Workload::lasting().flat_map(|it| world.pods_of(Twin::Protected, it)) {
-            usage.add_network(
-                processes_of(&pod, "pause")
-                    .pop()
-                    .context("a pod does not run")?,
-            )?;
+            let member = world.member_of(&pod).context("a pod has no member")?;
+            usage.add_process("member", member)?;
+            usage.add_network(world, member)?;
         }
         Ok(usage)
     }
 
-    fn add(&mut self, program: &'static str, process: ProcessRecord) -> Result<()> {
+    fn count(&mut self, program: &'static str) {
         *self.0.entry((program, Resource::Processes)).or_default() += 1;
+    }
+
+    fn add_process(&mut self, program: &'static str, process: ProcessRecord) -> Result<()> {
+        self.count(program);
         let status = fs::read_to_string(format!("/proc/{}/status", process.pid))?;
         let memory = status
             .lines()
@@ -93,24 +100,45 @@ impl Usage {
         Ok(())
     }
 
-    fn add_network(&mut self, pod: ProcessRecord) -> Result<()> {
+    fn add_network(&mut self, world: &World, member: ProcessRecord) -> Result<()> {
         let ruleset =
-            processes::run(in_network_of(pod, "nft").args(["--json", "list", "ruleset"]))?;
+            processes::run(in_network_of(member, "nft").args(["--json", "list", "ruleset"]))?;
         let ruleset: Value = serde_json::from_str(&ruleset)?;
         let objects = ruleset["nftables"].as_array().context("no ruleset")?;
-        let elements = objects
+        let (mut current, mut overdue) = (0, 0);
+        let is_old = age(member)? > FORMER_MEMBER_SECONDS;
+        for set in objects
             .iter()
-            .flat_map(|it| [&it["set"]["elem"], &it["map"]["elem"]]);
-        // The kernel removes elements that expire.
-        let elements = elements
-            .filter_map(Value::as_array)
-            .flatten()
-            .filter(|it| it["elem"]["expires"].is_null());
-        self.raise("pod", Resource::SetElements, elements.count());
+            .filter_map(|it| it.get("set").or(it.get("map")))
+        {
+            let elements = set["elem"].as_array().into_iter().flatten();
+            if set["name"]
+                .as_str()
+                .is_some_and(|it| it.starts_with("former_"))
+            {
+                let seen = |it: &Value| {
+                    world
+                        .history()
+                        .addresses
+                        .get(&it.as_str()?.parse().ok()?)
+                        .copied()
+                };
+                let is_recent =
+                    |it| seen(it).is_some_and(|time| world.now() - time < FORMER_MEMBER_SECONDS);
+                overdue += elements.filter(|it| is_old && !is_recent(it)).count();
+            } else {
+                // The kernel removes elements that expire.
+                current += elements
+                    .filter(|it| it["elem"]["expires"].is_null())
+                    .count();
+            }
+        }
+        self.raise("pod", Resource::SetElements, current);
+        self.raise("pod", Resource::OverdueFormerMembers, overdue);
         let rules = objects.iter().filter(|it| it.get("rule").is_some());
         self.raise("pod", Resource::FirewallRules, rules.count());
         let rules =
-            processes::run(in_network_of(pod, "sh").args(["-ec", "ip -4 rule; ip -6 rule"]))?;
+            processes::run(in_network_of(member, "sh").args(["-ec", "ip -4 rule; ip -6 rule"]))?;
         self.raise("pod", Resource::RoutingRules, rules.lines().count());
         Ok(())
     }
@@ -133,5 +161,32 @@ impl Usage {
         }
         ensure!(grown.is_empty(), "{}", grown.join("; "));
         Ok(table.join("\n"))
+    }
+}
+
+/// Returns the seconds since a process started.
+fn age(process: ProcessRecord) -> Result<f64> {
+    let uptime = fs::read_to_string("/proc/uptime")?;
+    let uptime: f64 = uptime.split(' ').next().unwrap_or_default().parse()?;
+    Ok(uptime - process.start_time as f64 / 100.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growth_beyond_the_limit_fails() {
+        let usage = |resource, amount| Usage([(("member", resource), amount)].into());
+        for (resource, before, allowed) in [
+            (Resource::Processes, 13, 13),
+            (Resource::MemoryKib, 4096, 14_336),
+            (Resource::Descriptors, 36, 44),
+            (Resource::SetElements, 70, 82),
+        ] {
+            let compare = |after| usage(resource, before).compare(&usage(resource, after));
+            compare(allowed).expect("no growth");
+            compare(allowed + 1).expect_err("growth");
+        }
     }
 }

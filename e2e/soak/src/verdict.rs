@@ -5,16 +5,15 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use crate::application::{Tier, Twin, Workload};
+use crate::allowances::{Allowances, WATCH_DELAY, downtimes};
+use crate::application::{Tier, Twin};
 use crate::flow::Flow;
-use crate::history::{Denied, Dependency, Fault, History, Request, Span, State};
+use crate::history::{Denied, Dependency, History, Request, Span, State};
 use crate::windows::Window;
 
 /// Seconds by which a protected request can fail before a plain one. Kubernetes acts on the two
 /// copies one after the other.
 const LEAD: f64 = 10.0;
-/// Seconds by which the observed status can lag behind the API server's.
-const WATCH_DELAY: f64 = 2.0;
 /// Failures with at most this many seconds between them form one outage.
 const MAX_GAP: f64 = 10.0;
 /// An outage of this many seconds must be reported.
@@ -120,8 +119,8 @@ fn outages(history: &History) -> Vec<Violation> {
         !{ plain.iter() }
             .any(|it| request.flow.is_comparable_to(it.flow) && it.span.overlaps(nearby))
     }));
-    let windows = windows(history);
-    let unexpected = own.iter().copied().filter(|it| !is_in_window(&windows, it));
+    let allowances = Allowances::new(history);
+    let unexpected = own.iter().copied().filter(|it| !allowances.cover(it));
     let unexpected = group_failures(unexpected)
         .into_iter()
         .map(|outage| Violation {
@@ -165,85 +164,6 @@ fn missing_report(history: &History, outage: Span) -> Option<&'static str> {
     } else {
         None
     }
-}
-
-pub(crate) fn is_in_window(windows: &[(Workload, Span)], request: &Request) -> bool {
-    let span = request.span.widen(request.flow.kind.recovery(), 0.0);
-    { windows.iter() }
-        .any(|(workload, window)| window.overlaps(span) && request.flow.passes(*workload))
-}
-
-/// Returns when traffic that passes a workload may fail.
-pub(crate) fn windows(history: &History) -> Vec<(Workload, Span)> {
-    let mut windows = Vec::new();
-    for (fault, span) in &history.faults {
-        match fault {
-            Fault::Interruption(workloads, window) => {
-                let extend = |it: &Workload| (*it, extend(history, *it, *window, *span));
-                windows.extend(workloads.iter().map(extend));
-            }
-            Fault::Loss(workloads) => {
-                let span = span.widen(0.0, Window::PodReplaced.seconds());
-                windows.extend(workloads.iter().map(|it| (*it, span)));
-            }
-            Fault::Outage(_) => {}
-        }
-    }
-    // Members keep their endpoints while nothing updates them.
-    let stale_feeds = history
-        .faults
-        .iter()
-        .filter_map(|(fault, span)| match fault {
-            Fault::Outage(Dependency::Agent(_)) => Some(*span),
-            Fault::Outage(Dependency::Operator) if history.has_sidecars => Some(*span),
-            _ => None,
-        });
-    for stale in stale_feeds.map(|span| span.widen(WATCH_DELAY, Window::Failover.seconds())) {
-        let changes = history.endpoint_changes.iter();
-        let missed = changes.filter(|(_, time)| stale.contains(Span::at(*time)));
-        windows.extend(
-            missed.map(|(workload, time)| (*workload, Span::new(time - WATCH_DELAY, stale.end))),
-        );
-    }
-    windows
-}
-
-/// Adds the window to an interruption, and the time that it waits for its dependencies.
-fn extend(history: &History, workload: Workload, window: Window, interruption: Span) -> Span {
-    let node = workload.node();
-    let restart = [Dependency::KeyServers, Dependency::Agent(node)];
-    let start = [
-        Dependency::Operator,
-        Dependency::Kubelet(node),
-        Dependency::Label(workload.tier()),
-    ];
-    let dependencies = match window {
-        Window::FirewallOpened | Window::Failover => vec![],
-        Window::MemberKilled | Window::MemberHung | Window::ContainerRestarted => restart.to_vec(),
-        Window::PodReplaced | Window::NodeBooted | Window::SidecarsChanged => {
-            [&restart[..], &start].concat()
-        }
-    };
-    let mut waits = Vec::from_iter(dependencies.iter().flat_map(|it| downtimes(history, *it)));
-    waits.sort_by(|a, b| a.start.total_cmp(&b.start));
-    let mut span = interruption.widen(0.0, window.seconds());
-    for wait in waits {
-        if wait.overlaps(span) {
-            let waited = wait.end - wait.start.max(span.start);
-            let retry_delay = (waited - Window::Failover.seconds()).max(0.0);
-            span.end = span.end.max(wait.end + retry_delay + window.seconds());
-        }
-    }
-    span
-}
-
-/// Returns when a dependency was down or recovering.
-fn downtimes(history: &History, dependency: Dependency) -> impl Iterator<Item = Span> {
-    let outages = history
-        .faults
-        .iter()
-        .filter(move |(fault, _)| *fault == Fault::Outage(dependency));
-    outages.map(|(_, span)| span.widen(0.0, Window::Failover.seconds()))
 }
 
 pub(crate) fn group_failures<'a>(requests: impl Iterator<Item = &'a Request>) -> Vec<Series<Flow>> {

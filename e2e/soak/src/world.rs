@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use e2e::cluster::{CLUSTER_CONFIG, Cluster, pod_processes};
 use e2e_cluster::flavor::ClusterFlavor;
 use e2e_cluster::kubectl;
@@ -187,6 +187,17 @@ impl World {
         self.pods_named(&twin.namespace(workload.tier()), &workload.name())
     }
 
+    /// Finds a pod's member by its network namespace.
+    pub(crate) fn member_of(&self, pod: &Pod) -> Option<ProcessRecord> {
+        let network = network_of(processes_of(pod, "pause").pop()?)?;
+        let agents = self.pods_with_label("getvpn.dev/role", "node-agent");
+        let candidates = agents
+            .iter()
+            .chain([pod])
+            .flat_map(|it| pod_processes(&it.uid().unwrap_or_default(), None));
+        { candidates }.find(|it| is_member(*it) && network_of(*it) == Some(network))
+    }
+
     /// Returns the pods of a workload, the newest first.
     pub(crate) fn pods_named(&self, namespace: &str, workload: &str) -> Vec<Pod> {
         let mut pods = self.find_pods(|pod| {
@@ -241,9 +252,16 @@ pub(crate) fn command_line(process: ProcessRecord) -> String {
     text.unwrap_or_default().replace('\0', " ")
 }
 
-pub(crate) fn network_of(process: ProcessRecord) -> Result<u64> {
-    let file = fs::metadata(format!("/proc/{}/ns/net", process.pid));
-    Ok(file.context("the process has exited")?.ino())
+pub(crate) fn is_member(process: ProcessRecord) -> bool {
+    command_line(process).ends_with(" pod ")
+}
+
+fn network_of(process: ProcessRecord) -> Option<u64> {
+    Some(
+        fs::metadata(format!("/proc/{}/ns/net", process.pid))
+            .ok()?
+            .ino(),
+    )
 }
 
 /// Returns a command that runs in the network namespace of `process`.

@@ -12,7 +12,7 @@ use e2e::traffic::{Traffic, TrafficConfig};
 use serde_json::Value;
 
 use crate::NODES;
-use crate::disruption::send_signal;
+use crate::send_signal;
 
 const TIMEOUT: Duration = Duration::from_secs(400);
 const EVICTED_IDENTITY: &str = "FQDN:right.e2e-command-line.member.getvpn";

@@ -13,9 +13,9 @@ use testbed::namespace::run_in;
 
 use crate::NODES;
 use crate::command_line::Plugin;
-use crate::disruption::send_signal;
 use crate::load::{self, Load, PORT};
 use crate::node_members::restricted_pod_spec;
+use crate::send_signal;
 
 const TIMEOUT: Duration = Duration::from_secs(200);
 const OPERATOR: &str = "deployment/getvpn-operator";

@@ -7,7 +7,6 @@ mod command_line;
 mod compatibility;
 mod departures;
 mod diagnosis;
-mod disruption;
 mod emergency_exit;
 mod endpoints;
 mod gateway;
@@ -48,3 +47,8 @@ mod upgrade;
 mod used_permissions;
 
 use e2e::cluster::NODES;
+
+fn send_signal(pid: i32, signal: &str) {
+    let mut kill = std::process::Command::new("kill");
+    processes::run(kill.args([signal, &pid.to_string()])).expect("the process exists");
+}

@@ -9,18 +9,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use e2e::cluster::{
-    Cluster, ClusterCapture, Namespace, OPERATOR_NAMESPACE, PodNetns, find_pod_pid, group_manifest,
+    Cluster, ClusterCapture, Namespace, OPERATOR_NAMESPACE, find_pod_pid, group_manifest,
     member_pod, parse_pod_ip,
 };
-use e2e::traffic::{Traffic, TrafficConfig, TrafficReport};
 use serde_json::{Value, json};
 
 use crate::command_line::Plugin;
-use crate::disruption::{resume_process, send_signal};
 use crate::node_members::{
     enforce_restricted, ping, pod_manifest, restricted_pod_spec, wait_for_node_labels,
     wait_for_registered_pods,
 };
+use crate::send_signal;
 use crate::{NODES, gateway};
 
 const TIMEOUT: Duration = Duration::from_secs(400);
@@ -117,35 +116,6 @@ impl<'a> Fixture<'a> {
                 Cluster::wait_for("a ping response", TIMEOUT, try_ping).expect(from);
             }
         }
-    }
-
-    /// Sends traffic in both directions between the StatefulSet pod and the sidecar pod while
-    /// `disrupt` runs. Returns a report per direction.
-    fn measure_during(&self, description: &str, disrupt: impl FnOnce()) -> [TrafficReport; 2] {
-        let endpoint = |name: &str| {
-            let network = PodNetns::attach(self.namespace.cluster, &self.namespace.name, name);
-            let address = self
-                .namespace
-                .json(&["pod", name])
-                .and_then(|it| parse_pod_ip(&it));
-            (network.expect("its network"), address.expect("an address"))
-        };
-        let (member, sidecar) = (endpoint("db-0"), endpoint("sidecar"));
-        let traffic = [(&member, &sidecar), (&sidecar, &member)].map(|(from, to)| {
-            let plan = TrafficConfig {
-                from: (from.0.name.clone(), from.1),
-                to: (to.0.name.clone(), to.1),
-                port: 7000,
-                rate: 500,
-                size: 200,
-            };
-            Traffic::start(&plan).expect("traffic")
-        });
-        disrupt();
-        self.wait_for_connectivity();
-        let reports = traffic.map(|it| it.stop().expect("a report"));
-        println!("{description}: {reports:?}");
-        reports
     }
 
     fn kubectl_system(&self, arguments: &[&str]) {
@@ -265,46 +235,13 @@ mod alone {
         fixture.wait_for_connectivity();
         fixture.wait_for_rollout(AGENT_DAEMON_SET);
 
-        let reports = fixture.measure_during("agents replaced", || {
-            fixture.kubectl_system(&["rollout", "restart", AGENT_DAEMON_SET]);
-            fixture.wait_for_rollout(AGENT_DAEMON_SET);
-        });
-        assert_eq!(
-            reports.each_ref().map(TrafficReport::lost),
-            [0, 0],
-            "{reports:?}"
-        );
-
-        let server = cluster
-            .find_process("kube-apiserver", "control")
-            .expect("a process")
-            .pid;
-        let reports = fixture.measure_during("API server outage", || {
-            let before = watch.counts().esp;
-            send_signal(server, "-STOP");
-            let traffic_flows = || Ok((watch.counts().esp > before + 10_000).then_some(()));
-            let traffic_flows = Cluster::wait_for("traffic", TIMEOUT, traffic_flows);
-            resume_process(server);
-            traffic_flows.expect("members keep forwarding traffic");
-        });
-        assert_eq!(
-            reports.each_ref().map(TrafficReport::lost),
-            [0, 0],
-            "{reports:?}"
-        );
-
-        fixture.measure_during("the agent killed", || fixture.kill_agent());
-        fixture.measure_during("kubelet, containerd and agent killed", || {
-            for name in ["kubelet", "containerd"] {
-                cluster
-                    .find_process(name, NODES[1])
-                    .expect("a process")
-                    .kill()
-                    .expect("the process exits");
-            }
-            fixture.kill_agent();
-            e2e_cluster::up::restart_components(&cluster.paths, NODES[1]).expect("restarted");
-        });
+        for name in ["kubelet", "containerd"] {
+            let process = cluster.find_process(name, NODES[1]);
+            process.and_then(|it| it.kill()).expect("the process exits");
+        }
+        fixture.kill_agent();
+        e2e_cluster::up::restart_components(&cluster.paths, NODES[1]).expect("restarted");
+        fixture.wait_for_connectivity();
 
         let first_node_only = json!({ "kubernetes.io/hostname": NODES[0] });
         let set_agent_node_selector = |nodes: Value| {

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::NODES;
 use crate::command_line::Plugin;
-use crate::disruption::{resume_process, send_signal};
+use crate::send_signal;
 use fixture::{AGENTS, Fixture, OnDrop, TIMEOUT};
 
 impl Fixture<'_> {
@@ -196,12 +196,19 @@ mod alone {
                 .expect("restarted");
             fixture.wait_for_agents();
         });
+        fixture.without_loss("deleted agents", 1, || {
+            let agents = "--selector=getvpn.dev/role=node-agent";
+            fixture
+                .system(&["delete", "pods", agents])
+                .expect("deleted");
+            fixture.wait_for_agents();
+        });
         fixture.kill_agent();
 
         let api_server = cluster.find_process("kube-apiserver", "control");
-        let api_server = api_server.expect("a process").pid;
-        send_signal(api_server, "-STOP");
-        let resume = OnDrop::new(|| resume_process(api_server));
+        let api_server = api_server.expect("a process");
+        send_signal(api_server.pid, "-STOP");
+        let resume = OnDrop::new(|| drop(api_server.resume()));
         fixture.restart_members_without_keys();
         drop(resume);
         fixture.check(capture);

@@ -70,6 +70,7 @@ pub(super) enum Action {
     Test(Stage),
     /// Consecutive steps with the same shape share one cluster.
     TestOn(Shape, Stage),
+    Soak,
     Upgrades,
 }
 
@@ -109,14 +110,14 @@ const STOCK_KERNEL: &str = "test(/^stock_kernel::/)";
 /// Unit tests of the CEL rules, which run again to show that a real API server agrees.
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
-const LONG_SCENARIOS: &str = "test(/^(disruption|emergency_exit|gitops|key_servers|node_failures|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
+const LONG_SCENARIOS: &str = "test(/^(emergency_exit|gitops|key_servers|node_failures|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
 const OWN_CLUSTER: &str = "test(/^(production|upgrade)::/)";
 const ON_PRODUCTION: &str = "test(/^(injection|pod_life|production|quickstart|services)::/)";
 
 /// Returns all steps in the order in which they run.
 #[rustfmt::skip]
 pub(super) fn steps() -> Vec<Step> {
-    use Action::{TestOn, Upgrades};
+    use Action::{Soak, TestOn, Upgrades};
     use Shape::{Plain, Production};
     use Suite::{Cluster, Lab, Static, Unit, Upgrade};
     use Tier::{All, Check, Test};
@@ -155,6 +156,7 @@ pub(super) fn steps() -> Vec<Step> {
         (All, Cluster, "long cluster scenarios", TestOn(Plain, cluster(format!("& {LONG_SCENARIOS}")))),
         (All, Cluster, "validation rules like production", TestOn(Production, cel_rules())),
         (All, Cluster, "cluster tests like production", TestOn(Production, cluster(format!("& {ON_PRODUCTION}")))),
+        (All, Cluster, "a short soak test", Soak),
         (All, Unit, "instruction counts", run(instruction_counts())),
         // A workspace build enables every feature of this public crate.
         (All, Static, "crds with default features", run(cargo_with("check --package crds --locked"))),

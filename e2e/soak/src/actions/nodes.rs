@@ -52,6 +52,7 @@ pub(super) fn partition(world: &World, node: Node, seconds: u32) -> Result<()> {
     let set_attached =
         |is_attached| network::set_attached(&control, &CLUSTER_CONFIG.node(node.0), is_attached);
     let _faults = lose_getvpn_pods(world, node);
+    let _silence = world.begin(Fault::Outage(Dependency::Agent(node)));
     let loss = world.begin(Fault::Loss(node.workloads()));
     set_attached(false)?;
     drop(loss);

@@ -6,9 +6,8 @@ use anyhow::{Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::application::{Tier, Twin, Workload};
-use crate::history::{Fault, State};
-use crate::windows::Window;
+use crate::application::{Tier, Twin};
+use crate::history::State;
 use crate::world::World;
 
 /// Other events can make a command fail, but not this often.
@@ -37,11 +36,6 @@ pub(super) fn unprotect(world: &World, tiers: &[Tier], interrupt: Option<u32>) -
 /// Runs the command until it succeeds, or once if it is to be interrupted. Returns whether it
 /// succeeded.
 fn run(world: &World, verb: &str, tiers: &[Tier], interrupt: Option<u32>) -> Result<bool> {
-    let restarted = Workload::ALL
-        .into_iter()
-        .filter(|it| tiers.contains(&it.tier()));
-    let fault = Fault::Interruption(restarted.collect(), Window::SidecarsChanged);
-    let _fault = world.has_sidecars().then(|| world.begin(fault));
     let (log, first_start) = (world.output.join("commands.log"), world.now());
     while world.now() < first_start + MAX_SECONDS {
         let mut command = world.getvpn(&[verb, "--timeout=4m", "namespace"]);

@@ -16,7 +16,7 @@ use crate::application::{Twin, Workload};
 use crate::history::{Dependency, Fault};
 use crate::plan::Process;
 use crate::windows::Window;
-use crate::world::{Ongoing, World, command_line, network_of, node_name, processes_of, wait_for};
+use crate::world::{Ongoing, World, command_line, node_name, processes_of, wait_for};
 
 /// A process in a pod.
 struct Victim {
@@ -178,21 +178,13 @@ fn find(world: &World, process: Process) -> Vec<Victim> {
     pods.into_iter().filter_map(victim).collect()
 }
 
-/// Finds the members of a workload by their network namespace.
 fn find_members(world: &World, workload: Workload) -> Vec<Victim> {
-    let program = "gm-sidecar";
-    let agents = world.pods_with_label("getvpn.dev/role", "node-agent");
-    let member = |pod: Pod| {
-        let network = network_of(processes_of(&pod, "pause").pop()?).ok()?;
-        let mut candidates = agents
-            .iter()
-            .chain([&pod])
-            .flat_map(|it| processes_of(it, program));
-        let process = candidates.find(|it| {
-            command_line(*it).ends_with(" pod ")
-                && network_of(*it).is_ok_and(|other| other == network)
-        })?;
-        Some(Victim { process, pod: pod.clone(), program })
+    let member = |pod| {
+        Some(Victim {
+            process: world.member_of(&pod)?,
+            pod,
+            program: "gm-sidecar",
+        })
     };
     world
         .pods_of(Twin::Protected, workload)

@@ -1,1 +1,188 @@
+use super::*;
+use crate::application::{Node, Workload};
+use crate::flow::Kind;
+use crate::history::{Fault, Plaintext};
 
+const UDP: Flow = Flow {
+    kind: Kind::Udp,
+    client: Some(Workload::Client1),
+};
+
+impl History {
+    fn fail(&mut self, twin: Twin, seconds: std::ops::Range<u16>) -> &mut Self {
+        self.requests.extend(seconds.map(|time| Request {
+            twin,
+            flow: UDP,
+            span: Span::at(time.into()),
+            error: Some("timeout".to_owned()),
+        }));
+        self
+    }
+
+    fn fault(&mut self, fault: Fault, start: f64, end: f64) -> &mut Self {
+        self.faults.push((fault, Span::new(start, end)));
+        self
+    }
+
+    fn state(&mut self, state: State, start: f64, end: f64) -> &mut Self {
+        self.set(state.clone(), true, start);
+        self.set(state, false, end);
+        self
+    }
+
+    /// Returns the check and the start of each violation.
+    fn failed(&self) -> Vec<(Check, f64)> {
+        violations(self)
+            .iter()
+            .map(|it| (it.check, it.span.start))
+            .collect()
+    }
+}
+
+fn protected() -> History {
+    let mut history = History::default();
+    for tier in Tier::ALL {
+        history.set(State::Protected(tier), true, 0.0);
+    }
+    history
+}
+
+fn killed(workload: Workload) -> Fault {
+    Fault::Interruption(vec![workload], Window::MemberKilled)
+}
+
+#[test]
+fn the_manual_states_every_window() {
+    use Window::*;
+    let all = [
+        MemberKilled,
+        MemberHung,
+        ContainerRestarted,
+        FirewallOpened,
+        PodReplaced,
+        SkippedMember,
+        NodeBooted,
+        SidecarsChanged,
+        Failover,
+    ];
+    assert!(all.iter().all(|window| window.seconds() > 0.0));
+}
+
+#[test]
+fn plaintext_fails_only_while_all_its_namespaces_count_as_encrypted() {
+    let mut history = History::default();
+    history
+        .state(State::Protected(Tier::Front), 100.0, 400.0)
+        .state(State::Protected(Tier::Shop), 100.0, 200.0)
+        .state(State::Encrypted(Tier::Shop), 300.0, 400.0);
+    history
+        .plaintext
+        .extend([50.0, 150.0, 250.0, 350.0].map(|time| Plaintext {
+            time,
+            kind: Kind::Udp,
+            packet: String::new(),
+        }));
+    assert_eq!(
+        history.failed(),
+        [(Check::Plaintext, 150.0), (Check::Plaintext, 350.0)]
+    );
+}
+
+#[test]
+fn a_failure_passes_only_near_one_of_the_plain_copy() {
+    let mut history = protected();
+    history
+        .fail(Twin::Plain, 100..110)
+        .fail(Twin::Protected, 95..130);
+    assert_eq!(history.failed(), [(Check::Outage, 125.0)]);
+}
+
+#[test]
+fn a_window_covers_only_its_time_and_its_workload() {
+    let mut history = protected();
+    history
+        .fault(killed(Workload::Echo), 100.0, 100.0)
+        .fail(Twin::Protected, 100..115);
+    history
+        .fault(killed(Workload::Pool), 200.0, 200.0)
+        .fail(Twin::Protected, 200..201);
+    assert_eq!(
+        history.failed(),
+        [(Check::Outage, 111.0), (Check::Outage, 200.0)]
+    );
+}
+
+#[test]
+fn a_killed_member_may_wait_for_key_servers_but_not_for_the_operator() {
+    let with_outage = |dependency| {
+        let mut history = protected();
+        history.fault(killed(Workload::Echo), 100.0, 100.0).fault(
+            Fault::Outage(dependency),
+            90.0,
+            120.0,
+        );
+        history.fail(Twin::Protected, 100..140).failed()
+    };
+    assert_eq!(with_outage(Dependency::KeyServers), []);
+    assert_eq!(with_outage(Dependency::Operator), [(Check::Outage, 111.0)]);
+}
+
+#[test]
+fn stale_endpoints_are_allowed_only_for_sidecars_and_the_pods_of_a_hung_agent() {
+    let with_outage = |has_sidecars, dependency| {
+        let mut history = History {
+            has_sidecars,
+            ..protected()
+        };
+        history
+            .endpoint_changes
+            .push((Workload::Echo, false, 110.0));
+        history.fault(Fault::Outage(dependency), 100.0, 130.0);
+        history.fail(Twin::Protected, 110..130).failed().is_empty()
+    };
+    assert!(with_outage(true, Dependency::Operator));
+    assert!(!with_outage(false, Dependency::Operator));
+    assert!(with_outage(false, Dependency::Agent(Node(1))));
+    assert!(!with_outage(false, Dependency::Agent(Node(2))));
+}
+
+#[test]
+fn a_lasting_failure_needs_an_alert_and_a_condition() {
+    let mut history = protected();
+    history
+        .fault(killed(Workload::Echo), 100.0, 200.0)
+        .fail(Twin::Protected, 100..200);
+    let missing = |history: &History| {
+        violations(history)
+            .pop()
+            .map(|it| (it.check, it.description))
+    };
+    let report = |what| {
+        Some((
+            Check::Unreported,
+            format!("udp from client-1 failed, but no {what} showed it"),
+        ))
+    };
+    history.state(State::Alert("Earlier".to_owned()), 10.0, 90.0);
+    assert_eq!(missing(&history), report("alert"));
+    history.state(State::Alert("GetVpnMemberDown".to_owned()), 130.0, 200.0);
+    assert_eq!(missing(&history), report("condition"));
+    history.state(State::Condition("NotReady".to_owned()), 110.0, 200.0);
+    assert_eq!(missing(&history), None);
+}
+
+#[test]
+fn a_denied_connection_must_not_succeed_while_its_rule_applies() {
+    let mut history = protected();
+    history.state(State::Strict(Tier::Data), 100.0, 200.0);
+    history.attempts.extend([
+        (Denied::AsOutsider, Span::at(50.0), true),
+        (Denied::AsOutsider, Span::at(120.0), false),
+        (Denied::AsOutsider, Span::at(150.0), true),
+        (Denied::ByNetworkPolicy, Span::at(300.0), true),
+    ]);
+    assert_eq!(
+        history.failed(),
+        [(Check::Denied, 150.0), (Check::Denied, 300.0)]
+    );
+}

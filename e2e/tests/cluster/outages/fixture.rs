@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 use testbed::namespace::run_in;
 
 use crate::NODES;
-use crate::disruption::send_signal;
 use crate::load::{self, PORT};
 use crate::node_members::add_node_group_member;
+use crate::send_signal;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const AGENTS: &str = "daemonset/getvpn-node-agent";
