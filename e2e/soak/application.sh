@@ -33,7 +33,10 @@ lock_volume() {
 
 case $1 in
 client)
-    exec sleep 2147483647
+    # As the first process, sleep would ignore SIGTERM.
+    trap exit TERM
+    sleep 2147483647 &
+    wait
     ;;
 web)
     nginx_with "upstream api { server $API_SOCKET; keepalive 2; keepalive_requests 10; }" \

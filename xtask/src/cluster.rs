@@ -99,6 +99,9 @@ pub(crate) struct ClusterArgs {
     /// Run the oldest supported versions of Kubernetes and Helm; needs micromamba
     #[arg(long)]
     oldest: bool,
+    /// Run the newest versions of Kubernetes and Helm; needs Go, and builds them once
+    #[arg(long, conflicts_with = "oldest")]
+    newest: bool,
     /// Translate Service addresses when a socket connects, as Cilium and Calico's eBPF mode do
     #[arg(long)]
     socket_lb: bool,
@@ -228,6 +231,8 @@ pub(crate) fn start(paths: &ClusterPaths, nodes: u8, kind: &ClusterArgs) -> Resu
         families: kind.ip_families,
         versions: if kind.oldest {
             Versions::Oldest
+        } else if kind.newest {
+            Versions::Newest
         } else {
             Versions::Current
         },

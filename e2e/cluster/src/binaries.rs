@@ -17,6 +17,8 @@ pub enum Versions {
     Current,
     /// The oldest versions that getvpn supports.
     Oldest,
+    /// The newest versions, which conda-forge does not have.
+    Newest,
 }
 
 /// Returns the directory with the running cluster's binaries, or with the default versions if there
@@ -32,8 +34,9 @@ pub(crate) fn cluster_bin_dir(paths: &ClusterPaths) -> Result<PathBuf> {
 }
 
 impl Versions {
-    fn packages(self) -> Packages<'static> {
-        Packages(match self {
+    fn packages(self) -> Option<Packages<'static>> {
+        Some(Packages(match self {
+            Self::Newest => return None,
             Self::Current => &[
                 "kubernetes-server==1.34.3",
                 "kubernetes-client==1.34.3",
@@ -46,12 +49,12 @@ impl Versions {
                 "kubernetes-helm==3.19.0",
                 "coredns==1.8.4",
             ],
-        })
+        }))
     }
 
     /// Returns the directory in which [`Self::install`] puts the binaries.
     pub fn bin_dir(self, paths: &ClusterPaths) -> Result<PathBuf> {
-        match self.packages().installed_bin_dir(paths) {
+        match self.packages().and_then(|it| it.installed_bin_dir(paths)) {
             Some(directory) => Ok(directory),
             None => source_build::output_dir(paths),
         }
@@ -59,9 +62,10 @@ impl Versions {
 
     /// Installs the binaries unless they are cached, and returns their directory.
     pub fn install(self, paths: &ClusterPaths) -> Result<PathBuf> {
-        match (self.packages().install(paths)?, self) {
+        let installed = self.packages().map(|it| it.install(paths)).transpose()?;
+        match (installed.flatten(), self) {
             (Some(directory), _) => Ok(directory),
-            (None, Self::Current) => source_build::build(paths),
+            (None, Self::Current | Self::Newest) => source_build::build(paths),
             (None, Self::Oldest) => {
                 bail!(
                     "the oldest supported Kubernetes is only available from conda-forge: put `micromamba` on the PATH"
@@ -77,7 +81,7 @@ mod tests {
 
     #[test]
     fn chart_kube_version_matches_oldest_tested_version() {
-        let (_, version) = Versions::Oldest.packages().0[0]
+        let (_, version) = Versions::Oldest.packages().expect("packages").0[0]
             .split_once("==")
             .expect("a version");
         let (minor, _) = version.rsplit_once('.').expect("a patch number");

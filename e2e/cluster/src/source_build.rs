@@ -1,4 +1,5 @@
-//! Builds Kubernetes, Helm and CoreDNS from source on hosts without conda-forge.
+//! Builds Kubernetes, Helm and CoreDNS from source, for the newest version and on hosts without
+//! conda-forge.
 //!
 //! The three projects are built from one Go module, so that their many shared dependencies are
 //! compiled only once. The cache directory is named after a hash of the build inputs: `go.mod`,
@@ -20,10 +21,10 @@ use crate::paths::ClusterPaths;
 use processes::{find_executable, last_lines, run};
 
 /// Kubernetes version. Must match `go.mod`.
-pub(crate) const KUBERNETES_VERSION: &str = "v1.34.4";
+pub(crate) const KUBERNETES_VERSION: &str = "v1.37.3";
 
 /// Minimum Go version, from the `go` directive in `go.mod`.
-const MIN_GO_VERSION: (u32, u32) = (1, 25);
+const MIN_GO_VERSION: (u32, u32) = (1, 26);
 
 /// Interval between build progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
@@ -249,7 +250,7 @@ mod tests {
     fn linker_flags_version_matches_go_mod() {
         let module = fs::read_to_string(ClusterPaths::source_dir().join("go.mod")).expect("go.mod");
         assert!(module.contains(&format!("k8s.io/kubernetes {KUBERNETES_VERSION}")));
-        assert!(linker_flags().contains("gitMajor=1 -X k8s.io/component-base/version.gitMinor=34"));
+        assert!(linker_flags().contains("gitMajor=1 -X k8s.io/component-base/version.gitMinor=37"));
     }
 
     #[test]

@@ -103,8 +103,8 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
             {
                 return reject(format!("with IP families `{}`", old.families.name()));
             }
-            if options.versions == Versions::Oldest && old.versions != Versions::Oldest {
-                return reject("of a newer version".to_owned());
+            if ![Versions::Current, old.versions].contains(&options.versions) {
+                return reject("of another version".to_owned());
             }
             if options.socket_lb && crun::path(paths).is_some() {
                 return reject("that was created without `--socket-lb`".to_owned());
@@ -258,6 +258,22 @@ pub fn restart_components(paths: &ClusterPaths, machine: &str) -> Result<()> {
     let topology = ClusterTopology::read(paths)?.context("no cluster is running")?;
     let mut records = ProcessTable::read(&paths.state)?;
     start_components(paths, &mut records, topology, machine, |_| {})
+}
+
+/// Kills one component of a machine and starts it again.
+pub fn restart_component(paths: &ClusterPaths, machine: &str, name: &str) -> Result<()> {
+    let _lock = lock_state_dir(paths)?;
+    let topology = ClusterTopology::read(paths)?.context("no cluster is running")?;
+    let mut records = ProcessTable::read(&paths.state)?;
+    let mut all = components(paths, topology)?.into_iter();
+    let component = all.find(|it| it.machine == machine && it.name == name);
+    let component = component.with_context(|| format!("{machine} has no {name}"))?;
+    records
+        .find(name, Some(machine))
+        .map(Process::kill)
+        .transpose()?;
+    let machine = find_machine(&records, machine)?;
+    component.start(paths, &mut records, &machine).map(drop)
 }
 
 fn find_machine(records: &ProcessTable, name: &str) -> Result<Machine> {

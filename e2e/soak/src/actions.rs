@@ -13,11 +13,12 @@ use e2e_cluster::kubectl::helm_path;
 use serde_json::json;
 
 use crate::application::{Tier, Twin, Workload};
+use crate::health;
 use crate::history::{Dependency, Fault, State};
 use crate::manifests::{self, METRICS_PORT};
 use crate::plan::{Action, Keys};
 use crate::windows::Window;
-use crate::world::{GROUP, World, in_network_of, processes_of, wait_for};
+use crate::world::{GROUP, World, addresses, in_network_of, processes_of, wait_for};
 
 const OPERATOR: &str = "deployment/getvpn-operator";
 
@@ -238,7 +239,15 @@ fn upgrade(world: &World) -> Result<()> {
     runtime::lock(&world.plugin).clone_from(plugin);
     perform(world, &Action::Rekey { keys: Keys::Next })?;
     if world.has_sidecars() {
+        let pods = Workload::ALL
+            .into_iter()
+            .flat_map(|it| world.pods_of(Twin::Protected, it));
+        let old = Vec::from_iter(pods.flat_map(|pod| addresses(&pod)).map(State::OldSidecar));
+        world.history().replace(|_| false, &old, world.now());
         Workload::lasting().try_for_each(|workload| roll_out(world, workload))?;
     }
-    crate::health::wait_for_rollouts(world)
+    health::wait_for_rollouts(world)?;
+    let is_old_sidecar = |state: &State| matches!(state, State::OldSidecar(_));
+    world.history().replace(is_old_sidecar, &[], world.now());
+    Ok(())
 }

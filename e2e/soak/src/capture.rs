@@ -66,14 +66,17 @@ fn record(world: &World, node: Node, (twin, time, frame): &(Twin, Duration, Vec<
     let is_marked = |kind: &Kind| text.contains(&format!("{}-{}", twin.marker(), kind.name()));
     // A marker that is cut off counts as the kind that passes all namespaces.
     let kind = Kind::ALL.into_iter().find(is_marked).unwrap_or(Kind::Sql);
+    let source = Packet::parse(frame).map(|it| it.source);
     let packet = Packet::parse(frame).map_or_else(String::new, |it| {
         let (from, to) = it.ports().unwrap_or_default();
         format!("{} port {from} to {} port {to}", it.source, it.destination)
     });
     let time = world.time_of(k8s_openapi::jiff::Timestamp::UNIX_EPOCH + *time);
     let packet = format!("{packet} on node {}", node.0);
-    world
-        .history()
-        .plaintext
-        .push(Plaintext { time, kind, packet });
+    world.history().plaintext.push(Plaintext {
+        time,
+        kind,
+        source,
+        packet,
+    });
 }

@@ -49,6 +49,7 @@ pub(crate) struct Request {
 pub(crate) struct Plaintext {
     pub(crate) time: f64,
     pub(crate) kind: Kind,
+    pub(crate) source: Option<IpAddr>,
     pub(crate) packet: String,
 }
 
@@ -84,6 +85,8 @@ pub(crate) enum State {
     Encrypted(Tier),
     /// The GroupMember's status says that outsiders are refused.
     Strict(Tier),
+    /// The pod with this address has a sidecar of the last release, and is being restarted.
+    OldSidecar(IpAddr),
     /// A condition that reports a problem.
     Condition(String),
     Alert(String),

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::fs;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use e2e::cluster::CLUSTER_CONFIG;
@@ -19,7 +18,7 @@ use serde_json::Value;
 use crate::application::{Tier, Twin, Workload};
 use crate::flow::Flow;
 use crate::history::{Request, Span, State};
-use crate::world::{World, is_endpoint, label, phase};
+use crate::world::{World, addresses, is_endpoint, label, phase};
 
 /// Watches until the run is over.
 pub(crate) fn watch(world: &World) {
@@ -76,16 +75,8 @@ fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
     drop(pods);
 
     let (namespace, now) = (pod.namespace().unwrap_or_default(), world.now());
-    let addresses = old
-        .into_iter()
-        .chain(new)
-        .flat_map(|it| &it.status)
-        .flat_map(|it| &it.pod_ips)
-        .flatten();
-    world
-        .history()
-        .addresses
-        .extend(addresses.filter_map(|it| Some((it.ip.parse::<IpAddr>().ok()?, now))));
+    let seen = old.into_iter().chain(new).flat_map(addresses);
+    world.history().addresses.extend(seen.map(|it| (it, now)));
     let is_ready = new.is_some_and(is_endpoint);
     let has_changed = old.is_some_and(is_endpoint) != is_ready;
     if has_changed || old.is_none() || new.is_none() {

@@ -1,7 +1,7 @@
 //! Runs Prometheus with the chart's alerts on the control plane machine, and records what fires.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::history::State;
 use crate::manifests::METRICS_PORT;
-use crate::world::{World, label, phase};
+use crate::world::{World, addresses, label, phase};
 use crate::{requests, windows};
 
 const ADDRESS: ([u8; 4], u16) = ([127, 0, 0, 1], 9090);
@@ -79,7 +79,7 @@ fn target(pod: &Pod) -> Option<Value> {
         (_, "operator") => ("getvpn-operator", 8080),
         _ => return None,
     };
-    let address: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+    let address = *addresses(pod).first()?;
     let mut labels = json!({ "job": job, "namespace": pod.namespace(), "pod": pod.name_any() });
     if job == "getvpn-key-servers" {
         labels["key_servers"] = json!(label(pod, "getvpn.dev/group"));

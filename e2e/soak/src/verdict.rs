@@ -58,8 +58,14 @@ pub(crate) fn violations(history: &History) -> Vec<Violation> {
 
 fn plaintext(history: &History) -> Vec<Violation> {
     let leaks = history.plaintext.iter().filter(|packet| {
+        // The limits page states that these send plaintext to pods that go away.
+        let old_sidecar = packet
+            .source
+            .iter()
+            .flat_map(|it| history.spans(&State::OldSidecar(*it)));
+        let is_known = { old_sidecar }.any(|it| it.contains(Span::at(packet.time)));
         let mut tiers = packet.kind.tiers().iter();
-        tiers.all(|tier| is_encrypted(history, *tier, Span::at(packet.time)))
+        !is_known && tiers.all(|tier| is_encrypted(history, *tier, Span::at(packet.time)))
     });
     let leaks = group(leaks.map(|it| (it.kind, Span::at(it.time), &*it.packet)));
     let violations = leaks.into_iter().map(|leak| Violation {

@@ -1,6 +1,7 @@
 //! What the threads of a run share: the cluster, its pods, the clock and the history.
 
 use std::fs;
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::process::Command;
@@ -226,6 +227,11 @@ pub(crate) fn node_name(pod: &Pod) -> &str {
     let spec = pod.spec.as_ref();
     spec.and_then(|spec| spec.node_name.as_deref())
         .unwrap_or_default()
+}
+
+pub(crate) fn addresses(pod: &Pod) -> Vec<IpAddr> {
+    let all = pod.status.iter().flat_map(|it| &it.pod_ips).flatten();
+    all.filter_map(|it| it.ip.parse().ok()).collect()
 }
 
 pub(crate) fn phase(pod: &Pod) -> &str {

@@ -39,8 +39,8 @@ const REPLACEMENT_AGENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// agent then restarts and takes the pods back.
 const REPLACEMENT_AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a terminated agent keeps its members for a replacement. Together with the check for an
-/// uninstallation, this must fit into the chart's `terminationGracePeriodSeconds`.
+/// How long a terminated agent keeps its members without a sign of a replacement. It exceeds the
+/// time that a replacement spends on one attempt to take over.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,6 +59,8 @@ struct Agent {
     /// Readiness state. The lock also serializes installation and removal of the CNI plugin.
     readiness: Mutex<Readiness>,
     role: Mutex<Role>,
+    /// When a replacement last checked that this agent runs.
+    replacement_seen_at: Mutex<Instant>,
     /// The agent's exit result. Setting it begins the shutdown.
     exit: OnceLock<Result<(), Arc<NodeError>>>,
 }
@@ -113,6 +115,7 @@ impl Agent {
             installer,
             readiness: Mutex::new(Readiness::new()),
             role: Mutex::new(Role::Successor),
+            replacement_seen_at: Mutex::new(Instant::now()),
             exit: OnceLock::new(),
         })
     }
@@ -218,11 +221,13 @@ impl Agent {
     /// Kubernetes deletes an agent before its replacement is ready if a user asks for that, or if
     /// the agent counts as unready during a rollout, as it does after its node was not ready.
     fn drain(&self) {
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
-        while *lock(&self.role) != Role::Successor
-            && self.members.has_running_process()
-            && Instant::now() < deadline
-        {
+        *lock(&self.replacement_seen_at) = Instant::now();
+        let is_expected = || match *lock(&self.role) {
+            Role::Successor => false,
+            Role::InCharge => lock(&self.replacement_seen_at).elapsed() < DRAIN_TIMEOUT,
+            Role::Replaced => true,
+        };
+        while is_expected() && self.members.has_running_process() {
             thread::sleep(REPLACEMENT_AGENT_POLL_INTERVAL);
         }
     }
@@ -288,6 +293,12 @@ impl Agent {
         let result = stream
             .set_read_timeout(Some(SOCKET_READ_TIMEOUT))
             .and_then(|()| agent_api::read_message(stream.take(MAX_REQUEST_BYTES)))
+            .inspect_err(|error| {
+                // A replacement connects without a request.
+                if error.kind() == io::ErrorKind::UnexpectedEof {
+                    *lock(&self.replacement_seen_at) = Instant::now();
+                }
+            })
             .map_err(NodeError::InvalidRequest)
             .and_then(|request| self.handle_request(request));
         respond(stream, result);

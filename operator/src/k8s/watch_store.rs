@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::{Stream, StreamExt, TryStreamExt};
 use k8s_openapi::ClusterResourceScope;
-use kube::runtime::WatchStreamExt;
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::reflector::{ObjectRef, Store, store};
 use kube::runtime::watcher::{self, Event};
@@ -26,6 +26,10 @@ use tokio::task::JoinSet;
 use crate::k8s::kube_requests::{NamespacedResource, StaticResource};
 use crate::messages::OBJECT_NOT_DECODED;
 use index::{Index, IndexFn};
+
+/// Delay before a failed watch is retried. It does not grow, because a replica can become the
+/// leader seconds after the API server returns, and would publish what its caches last held.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 pub use index::IndexKey;
 
@@ -322,7 +326,7 @@ where
         let (reader, writer) = store::<K>();
         stores.insert(scope.clone(), reader.clone());
         tasks.spawn(run_reflector(
-            stream(scope.as_deref(), reader).default_backoff(),
+            stream(scope.as_deref(), reader),
             writer,
             events.clone(),
             Arc::clone(&changes),
@@ -369,6 +373,7 @@ async fn run_reflector<K: StaticResource>(
                         first
                     });
                 }
+                tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
         };

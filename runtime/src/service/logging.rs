@@ -56,7 +56,9 @@ pub struct LogError(String);
 ///
 /// Fails if the filter is invalid or a subscriber is already installed.
 pub fn init(binary_name: &'static str, arguments: &LogArguments) -> Result<(), LogError> {
-    let filter = EnvFilter::try_new(&arguments.log).map_err(|error| {
+    // kube logs each failed request without its URL. The callers log the same errors with context.
+    let directives = format!("kube_client::client::builder=off,{}", arguments.log);
+    let filter = EnvFilter::try_new(directives).map_err(|error| {
         LogError(format!(
             "--log: `{}` is not a valid level or filter: {error}; use for example `info` or `info,keyserver=debug`",
             arguments.log

@@ -50,8 +50,8 @@ spec:
       hostNetwork: true
       enableServiceLinks: false
       priorityClassName: {{ $priorityClass }}
-      # A deleted agent keeps its members for up to 30 seconds, until its replacement takes them over.
-      terminationGracePeriodSeconds: 60
+      # A deleted agent keeps its members until its replacement takes them over, which needs the key servers.
+      terminationGracePeriodSeconds: 600
       {{- with .Values.global.imagePullSecrets }}
       imagePullSecrets:
         {{- toYaml . | nindent 8 }}

@@ -30,7 +30,11 @@ pub(super) fn kill(world: &World, process: Process, seconds: u32) -> Result<()> 
     if let Some((name, machine)) = component(process) {
         world.cluster.find_process(name, &machine)?.kill()?;
         sleep(seconds);
-        return up::restart_components(&world.cluster.paths, &machine);
+        up::restart_components(&world.cluster.paths, &machine)?;
+        if process == Process::ApiServer {
+            restart_proxies(world);
+        }
+        return Ok(());
     }
     let victims = find(world, process);
     if victims.is_empty() {
@@ -62,6 +66,15 @@ pub(super) fn suspend(world: &World, process: Process, seconds: u32) -> Result<(
     signal(&victims, Signal::SIGCONT)?;
     let killed = Vec::from_iter(victims.into_iter().filter(|it| !it.process.is_alive()));
     wait_for_kubelet(world, process, &killed)
+}
+
+/// Ends kube-proxy's backoff. It would keep its last endpoints for over a minute, and these differ
+/// between the copies if the API server died in the middle of a change.
+fn restart_proxies(world: &World) {
+    for node in CLUSTER_CONFIG.nodes() {
+        // Another event may have powered the node off.
+        let _ = up::restart_component(&world.cluster.paths, &node.name, "kube-proxy");
+    }
 }
 
 /// Returns the name and the machine of a process of Kubernetes.

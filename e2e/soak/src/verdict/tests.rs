@@ -80,6 +80,7 @@ fn plaintext_fails_only_while_all_its_namespaces_count_as_encrypted() {
         .extend([50.0, 150.0, 250.0, 350.0].map(|time| Plaintext {
             time,
             kind: Kind::Udp,
+            source: None,
             packet: String::new(),
         }));
     assert_eq!(

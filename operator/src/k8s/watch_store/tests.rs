@@ -130,3 +130,24 @@ async fn index_tracks_updates_deletions_and_relists() {
     assert_eq!(names(IndexKey::Node("1".into())), ["kept"]);
     assert_eq!(names(IndexKey::Node("2".into())), ["moved"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_resumes_soon_after_a_long_outage() {
+    let (mut tasks, start) = (JoinSet::new(), tokio::time::Instant::now());
+    let outage = Duration::from_secs(301);
+    let objects: WatchStore<ConfigMap> = spawn_reflectors(
+        &[None],
+        |_| Vec::new(),
+        &mut tasks,
+        |_, _| {
+            let errors = stream::repeat_with(|| Err(watcher::Error::NoResourceVersion));
+            let errors = errors.take_while(move |_| std::future::ready(start.elapsed() < outage));
+            errors
+                .chain(stream::iter([Ok(Event::Init), Ok(Event::InitDone)]))
+                .chain(stream::pending())
+                .boxed()
+        },
+    );
+    objects.wait_until_synced().await;
+    assert!(start.elapsed() <= outage + RETRY_INTERVAL);
+}
