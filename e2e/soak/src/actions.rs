@@ -239,6 +239,7 @@ fn upgrade(world: &World) -> Result<()> {
     runtime::lock(&world.plugin).clone_from(plugin);
     perform(world, &Action::Rekey { keys: Keys::Next })?;
     if world.has_sidecars() {
+        health::wait_for_rollouts(world)?;
         let pods = Workload::ALL
             .into_iter()
             .flat_map(|it| world.pods_of(Twin::Protected, it));

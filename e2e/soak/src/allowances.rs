@@ -71,12 +71,15 @@ impl Allowances {
     }
 
     /// `protect` and `unprotect` restart only the protected copy. A Deployment starts its new pod
-    /// first, so it must lose nothing.
+    /// first, so it must lose nothing, except that a UDP flow stays with the old pod until it exits.
     fn add_restarts(&mut self, history: &History) {
         for &(workload, is_endpoint, time) in &history.endpoint_changes {
             let protected = history.spans(&State::Protected(workload.tier()));
             let is_migrating = !protected.iter().any(|it| it.contains(Span::at(time)));
-            if is_migrating && workload.is_stateful() && !is_endpoint {
+            if is_migrating
+                && !is_endpoint
+                && (workload.is_stateful() || workload == Workload::Echo)
+            {
                 let restart = Span::new(time - WATCH_DELAY, time);
                 self.add(
                     extend(history, workload, Window::SidecarsChanged, restart),

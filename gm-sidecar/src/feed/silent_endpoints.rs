@@ -1,8 +1,9 @@
-//! Skips Service endpoints that no longer respond, while a sidecar's feed is stale.
+//! Sends the retransmission of an unanswered TCP connection attempt to another endpoint.
 //!
-//! A sidecar has no access to the API server, so it cannot learn that an endpoint is gone. It sees
-//! that a TCP connection attempt gets no response, and sends the retransmission to another endpoint.
+//! This applies to endpoints that have been removed. A sidecar has no access to the API server, so
+//! while its feed is stale, it also skips endpoints that do not respond.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,11 +20,50 @@ use crate::messages;
 use crate::netfilter::conntrack::{self, ConntrackEntry};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval for testing whether a skipped endpoint accepts connections again.
+/// Interval for testing whether a skipped endpoint accepts connections again, and for finding
+/// attempts to removed endpoints.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Feed {
+    /// Never returns.
+    ///
+    /// Without encryption, an ICMP error would end an attempt to a pod that is gone. The error for
+    /// an encrypted packet does not reach the socket, so the attempt would take two minutes.
+    pub(crate) async fn redirect_attempts_to_removed_endpoints(self) {
+        let (mut retransmissions, mut has_attempts) = (count_syn_retransmissions(), false);
+        loop {
+            sleep(RECHECK_INTERVAL).await;
+            let count = count_syn_retransmissions();
+            if std::mem::replace(&mut retransmissions, count) != count || has_attempts {
+                has_attempts = self.forget_attempts_to_removed_endpoints();
+            }
+        }
+    }
+
+    /// Returns whether the pod had unanswered attempts.
+    pub(super) fn forget_attempts_to_removed_endpoints(&self) -> bool {
+        let has_attempts = Cell::new(false);
+        let is_removed = |entry: &ConntrackEntry| {
+            let (_, endpoint) = unanswered_attempt(entry)?;
+            has_attempts.set(true);
+            let service = (
+                entry.original.destination?,
+                entry.original.destination_port?,
+            );
+            Some(
+                !self
+                    .lock_state()
+                    .tcp_endpoints(service.into())?
+                    .contains(&endpoint),
+            )
+        };
+        if let Err(error) = conntrack::delete_matching(|it| is_removed(it) == Some(true)) {
+            tracing::debug!(%error, "cannot redirect the pod's connection attempts");
+        }
+        has_attempts.get()
+    }
+
     /// Never returns.
     pub(crate) async fn skip_silent_endpoints(self) {
         loop {

@@ -131,3 +131,27 @@ fn packets_to_a_cluster_ip_are_dropped_until_its_service_is_known() {
         pod.set_endpoints(Udp, Some("fd00::7"), &[]);
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn an_unanswered_attempt_moves_when_its_endpoint_is_removed() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[]);
+        let _listener = TcpListener::bind(("0.0.0.0", 5300)).expect("a server");
+        nft(
+            "table ip gone { chain c { type filter hook input priority 0; ip daddr 10.244.0.1 drop; }; }",
+        );
+        pod.set_endpoints(Tcp, Some(SERVICE), &[1]);
+        std::thread::scope(|scope| {
+            let service = (address(SERVICE), 53).into();
+            let attempt =
+                scope.spawn(move || TcpStream::connect_timeout(&service, Duration::from_secs(20)));
+            wait_until("the attempt", || {
+                pod.feed.forget_attempts_to_removed_endpoints()
+            });
+            pod.set_endpoints(Tcp, Some(SERVICE), &[2]);
+            pod.feed.forget_attempts_to_removed_endpoints();
+            attempt.join().expect("no panic").expect("connected");
+        });
+    });
+}
