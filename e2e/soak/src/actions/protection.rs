@@ -61,6 +61,11 @@ fn run(world: &World, verb: &str, tiers: &[Tier], interrupt: Option<u32>) -> Res
         if interrupt.is_some() {
             return Ok(false);
         }
+        // A step is rolled back if another event makes a pod unready. Follow the command's advice.
+        if processes::tail_file(&log, 1).contains("migration --retry") {
+            let namespace = Twin::Protected.namespace(Tier::Front);
+            let _ = processes::run(&mut world.getvpn(&["migration", "--retry", "-n", &namespace]));
+        }
         super::sleep(5);
     }
     bail!(
