@@ -120,12 +120,17 @@ fn sleep(seconds: u32) {
     std::thread::sleep(Duration::from_secs(seconds.into()));
 }
 
+/// Runs kubectl for both copies at once, because it can take seconds on a busy machine.
 fn for_both(world: &World, workload: Workload, arguments: &str) -> Result<()> {
-    Twin::BOTH.iter().try_for_each(|twin| {
+    let run = |twin: Twin| {
         let namespace = twin.namespace(workload.tier());
         world
             .kubectl(&format!("-n {namespace} {arguments}"))
             .map(drop)
+    };
+    std::thread::scope(|scope| {
+        let plain = scope.spawn(|| run(Twin::Plain));
+        run(Twin::Protected).and(plain.join().expect("kubectl does not panic"))
     })
 }
 

@@ -110,7 +110,7 @@ impl State {
         self.can_send_control_datagrams && !self.steps.is_empty()
     }
 
-    fn handle_tick(&mut self, socket: Option<&ProbeSocket>, is_due: bool) {
+    pub(super) fn handle_tick(&mut self, socket: Option<&ProbeSocket>, is_due: bool) {
         self.send_keepalives();
         if is_due {
             self.finish_resets();
@@ -193,6 +193,7 @@ impl State {
         let senders = senders.filter(|it| now < it.last_seen + PLAINTEXT_SENDER_WINDOW);
         let senders: BTreeSet<IpAddr> = senders.map(|it| it.source).collect();
         drop(status);
+        let is_ready = running.health.check_readiness().is_ok();
         let reader = &mut running.roster;
         let (flows, seconds_since_overflow) =
             (reader.read_flows()?, reader.seconds_since_last_overflow()?);
@@ -211,6 +212,10 @@ impl State {
         let step = self.rules.step;
         self.monitor.probes.set_migration_step(step);
         self.monitor.probes.add_to_report(&mut report);
+        // Hold the migration, because the next step would make the pod unready and be rolled back.
+        if step == MigrationStep::InboundOnly && !is_ready {
+            report.probe_rounds = 0;
+        }
         let none = NetworkPolicies::default();
         let policies = rules.network_policies.as_ref().unwrap_or(&none);
         report_unencrypted_flows(&mut report, flows, policies, |peer| self.step_with(peer));

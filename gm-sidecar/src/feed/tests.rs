@@ -324,3 +324,31 @@ fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
         assert_eq!(send(member, 8..9).omitted_flows, report.omitted_flows + 1);
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_member_that_is_not_ready_holds_the_migration() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[]);
+        pod.change(|it| it.steps = [(address(OWN), InboundOnly)].into());
+        pod.feed
+            .lock_state()
+            .settings
+            .as_mut()
+            .expect("subscribed")
+            .is_migrating = true;
+        let probe_rounds = || {
+            (0..3).for_each(|_| pod.feed.lock_state().handle_tick(None, false));
+            pod.feed
+                .poll_new_report(&mut None)
+                .expect("a report")
+                .probe_rounds
+        };
+        pod.health.unblock_readiness(ROSTER_READINESS_CHECK);
+        pod.health
+            .block_readiness("activation", "waiting for other members");
+        assert_eq!(probe_rounds(), 0);
+        pod.health.unblock_readiness("activation");
+        assert!(probe_rounds() >= 3, "{:?}", pod.health.check_readiness());
+    });
+}
