@@ -52,6 +52,8 @@ pub(crate) enum Request {
     /// Tells the old node agent to stop starting member processes. During an upgrade, the new agent
     /// sends this request and then replaces those processes with its own.
     HandOver,
+    /// A replacement will soon send `HandOver`. Older agents reject this request.
+    PrepareHandOver,
     /// Keeps a running pod's Service connections open when it joins a group. `pod` is its UID.
     ///
     /// The node cannot apply DNAT to encrypted packets, so the agent moves the conntrack entries

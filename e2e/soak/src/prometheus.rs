@@ -32,11 +32,15 @@ pub(crate) fn watch(world: &World) -> Result<()> {
         "scrape_configs": [{ "job_name": "pods", "file_sd_configs": [{ "files": ["targets.json"] }] }],
     });
     fs::write(directory.join("prometheus.yml"), configuration.to_string())?;
-    let program = world.options.prometheus.to_string_lossy();
-    let mut command = world.cluster.command_on_machine(CONTROL_MACHINE, &program);
+    // Inside the machine, Prometheus ends with the cluster even if this program is killed.
+    let mut command = world.control_machine()?.enter();
+    command.arg(&world.options.prometheus);
     command
-        .current_dir(&directory)
-        .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
+        .arg("--config.file")
+        .arg(directory.join("prometheus.yml"));
+    command
+        .arg("--storage.tsdb.path")
+        .arg(directory.join("data"));
     command.arg(format!(
         "--web.listen-address={}",
         SocketAddr::from(ADDRESS)

@@ -9,10 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use e2e::cluster::{CLUSTER_CONFIG, Cluster, pod_processes};
 use e2e_cluster::flavor::ClusterFlavor;
 use e2e_cluster::kubectl;
+use e2e_cluster::machine::Machine;
+use e2e_cluster::record::ProcessTable;
+use e2e_cluster::topology::CONTROL_MACHINE;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
@@ -146,6 +149,11 @@ impl World {
             .faults
             .push((fault, Span::new(self.now(), f64::INFINITY)));
         Ongoing(self, history.faults.len() - 1)
+    }
+
+    pub(crate) fn control_machine(&self) -> Result<Machine> {
+        let records = ProcessTable::read(&self.cluster.paths.state)?;
+        Machine::find(&records, CONTROL_MACHINE).context("the control plane does not run")
     }
 
     /// Returns a `kubectl getvpn` command.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use gm_core::node::KEY_WAIT_TIMEOUT;
+use gm_core::node::{KEY_WAIT_TIMEOUT, Role, Succession};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::sys::signal::{SigSet, Signal};
 use runtime::{lock, log_event};
@@ -39,28 +39,13 @@ const REPLACEMENT_AGENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// agent then restarts and takes the pods back.
 const REPLACEMENT_AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a terminated agent keeps its members without a sign of a replacement. It exceeds the
-/// time that a replacement spends on one attempt to take over.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    /// The previous agent, if there is one, is still in charge of the node.
-    Successor,
-    InCharge,
-    /// A replacement has sent [`Request::HandOver`].
-    Replaced,
-}
-
 /// State shared by the agent's threads.
 struct Agent {
     members: Members,
     installer: CniInstaller,
     /// Readiness state. The lock also serializes installation and removal of the CNI plugin.
     readiness: Mutex<Readiness>,
-    role: Mutex<Role>,
-    /// When a replacement last checked that this agent runs.
-    replacement_seen_at: Mutex<Instant>,
+    succession: Mutex<Succession>,
     /// The agent's exit result. Setting it begins the shutdown.
     exit: OnceLock<Result<(), Arc<NodeError>>>,
 }
@@ -97,7 +82,7 @@ pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
 
     let result = agent.exit.wait().clone();
     agent.members.stop_all();
-    if uninstall::is_uninstalled(|| *lock(&agent.role) != Role::InCharge) {
+    if uninstall::is_uninstalled(|| lock(&agent.succession).role != Role::InCharge) {
         tracing::info!("getvpn was uninstalled; removing the CNI plugin from this node");
         // Wait for any running CNI plugin installation, which holds the `readiness` lock. No new
         // installation starts during shutdown.
@@ -114,8 +99,7 @@ impl Agent {
             members: Members::default(),
             installer,
             readiness: Mutex::new(Readiness::new()),
-            role: Mutex::new(Role::Successor),
-            replacement_seen_at: Mutex::new(Instant::now()),
+            succession: Mutex::default(),
             exit: OnceLock::new(),
         })
     }
@@ -148,7 +132,7 @@ impl Agent {
         if self.members.is_spawning_disabled() {
             return Ok(());
         }
-        *lock(&self.role) = Role::InCharge;
+        lock(&self.succession).role = Role::InCharge;
         let previous = agent_api::call_node_agent::<()>(&Request::HandOver, SOCKET_READ_TIMEOUT);
         if let Err(error) = previous {
             tracing::debug!(%error, "found no previous agent");
@@ -217,17 +201,11 @@ impl Agent {
     }
 
     /// Keeps the members running until a replacement has taken them over.
-    ///
-    /// Kubernetes deletes an agent before its replacement is ready if a user asks for that, or if
-    /// the agent counts as unready during a rollout, as it does after its node was not ready.
     fn drain(&self) {
-        *lock(&self.replacement_seen_at) = Instant::now();
-        let is_expected = || match *lock(&self.role) {
-            Role::Successor => false,
-            Role::InCharge => lock(&self.replacement_seen_at).elapsed() < DRAIN_TIMEOUT,
-            Role::Replaced => true,
-        };
-        while is_expected() && self.members.has_running_process() {
+        lock(&self.succession).expect_replacement(Instant::now());
+        while lock(&self.succession).should_drain(Instant::now())
+            && self.members.has_running_process()
+        {
             thread::sleep(REPLACEMENT_AGENT_POLL_INTERVAL);
         }
     }
@@ -293,12 +271,6 @@ impl Agent {
         let result = stream
             .set_read_timeout(Some(SOCKET_READ_TIMEOUT))
             .and_then(|()| agent_api::read_message(stream.take(MAX_REQUEST_BYTES)))
-            .inspect_err(|error| {
-                // A replacement connects without a request.
-                if error.kind() == io::ErrorKind::UnexpectedEof {
-                    *lock(&self.replacement_seen_at) = Instant::now();
-                }
-            })
             .map_err(NodeError::InvalidRequest)
             .and_then(|request| self.handle_request(request));
         respond(stream, result);
@@ -317,8 +289,9 @@ impl Agent {
             }
             Request::Check { id } => member::check_has_keys(&id)?,
             Request::Remove { id } => self.members.remove(&id),
+            Request::PrepareHandOver => lock(&self.succession).expect_replacement(Instant::now()),
             Request::HandOver => {
-                *lock(&self.role) = Role::Replaced;
+                lock(&self.succession).role = Role::Replaced;
                 self.members.disable_spawning();
                 self.spawn_critical_thread("successor", |agent| {
                     agent.monitor_replacement_agent();

@@ -16,7 +16,7 @@ use runtime::log_event;
 use super::error::NodeError;
 use super::members::Members;
 use super::state;
-use crate::agent_api::{self, Sandbox};
+use crate::agent_api::{self, Request, Sandbox};
 use crate::control::client;
 use crate::messages;
 
@@ -127,8 +127,10 @@ impl Takeover<'_> {
     }
 }
 
+/// Also asks that agent to keep its members, even if it has been terminated.
 fn has_previous_agent() -> bool {
-    UnixStream::connect(agent_api::socket_path()).is_ok()
+    let stream = UnixStream::connect(agent_api::socket_path());
+    stream.is_ok_and(|it| agent_api::write_message(&it, &Request::PrepareHandOver).is_ok())
 }
 
 fn has_working_member(sandbox: &Sandbox) -> bool {

@@ -1,10 +1,7 @@
 //! Faults of a whole node.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use e2e::cluster::CLUSTER_CONFIG;
-use e2e_cluster::machine::Machine;
-use e2e_cluster::record::ProcessTable;
-use e2e_cluster::topology::CONTROL_MACHINE;
 use e2e_cluster::{network, up};
 
 use super::sleep;
@@ -47,8 +44,7 @@ pub(super) fn power_off(world: &World, node: Node, seconds: u32) -> Result<()> {
 }
 
 pub(super) fn partition(world: &World, node: Node, seconds: u32) -> Result<()> {
-    let records = ProcessTable::read(&world.cluster.paths.state)?;
-    let control = Machine::find(&records, CONTROL_MACHINE).context("no control plane")?;
+    let control = world.control_machine()?;
     let set_attached =
         |is_attached| network::set_attached(&control, &CLUSTER_CONFIG.node(node.0), is_attached);
     let _faults = lose_getvpn_pods(world, node);

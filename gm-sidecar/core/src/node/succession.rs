@@ -1,0 +1,63 @@
+//! Decides how long a terminated node agent keeps its members for its replacement.
+//!
+//! Kubernetes deletes an agent before its replacement is ready if a user asks for that, or if the
+//! agent counts as unready during a rollout, as it does after its node was not ready.
+
+use std::time::{Duration, Instant};
+
+/// How long an agent waits without a sign of a replacement. It exceeds the time that a replacement
+/// spends on one attempt to take over.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// The previous agent, if there is one, is still in charge of the node.
+    #[default]
+    Successor,
+    InCharge,
+    /// A replacement is in charge, and takes the members over one by one.
+    Replaced,
+}
+
+#[derive(Debug, Default)]
+pub struct Succession {
+    pub role: Role,
+    expected_until: Option<Instant>,
+}
+
+impl Succession {
+    /// Records that this agent was terminated, or that a replacement is preparing to take over.
+    pub fn expect_replacement(&mut self, now: Instant) {
+        self.expected_until = Some(now + REPLACEMENT_TIMEOUT);
+    }
+
+    pub fn should_drain(&self, now: Instant) -> bool {
+        match self.role {
+            Role::Successor => false,
+            Role::InCharge => self.expected_until.is_some_and(|until| now < until),
+            Role::Replaced => true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_drains_while_a_replacement_shows_up() {
+        let (mut succession, start) = (Succession::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        succession.expect_replacement(start);
+        assert!(
+            !succession.should_drain(start),
+            "the previous agent restarts its members"
+        );
+        succession.role = Role::InCharge;
+        assert!(succession.should_drain(at(29)) && !succession.should_drain(at(30)));
+        succession.expect_replacement(at(20));
+        assert!(succession.should_drain(at(49)) && !succession.should_drain(at(50)));
+        succession.role = Role::Replaced;
+        assert!(succession.should_drain(at(500)));
+    }
+}
