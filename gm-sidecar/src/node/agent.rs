@@ -203,9 +203,7 @@ impl Agent {
     /// Keeps the members running until a replacement has taken them over.
     fn drain(&self) {
         lock(&self.succession).expect_replacement(Instant::now());
-        while lock(&self.succession).should_drain(Instant::now())
-            && self.members.has_running_process()
-        {
+        while lock(&self.succession).should_drain(Instant::now()) && self.members.serves_any_pod() {
             thread::sleep(REPLACEMENT_AGENT_POLL_INTERVAL);
         }
     }

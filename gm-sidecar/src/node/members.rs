@@ -103,9 +103,12 @@ impl Members {
         Some(Arc::clone(&inner.supervisors.get(id)?.member))
     }
 
-    pub(super) fn has_running_process(&self) -> bool {
+    /// Returns whether a member of this agent runs for a pod that still exists. A replacement
+    /// handles the deletion of pods, so this agent may have members without one.
+    pub(super) fn serves_any_pod(&self) -> bool {
         let inner = lock(&self.0);
-        inner.supervisors.values().any(|it| it.member.is_running())
+        let mut supervisors = inner.supervisors.iter();
+        supervisors.any(|(id, it)| it.member.is_running() && state::member_directory(id).exists())
     }
 
     pub(super) fn list_start_failures(&self) -> Vec<StartFailure> {
