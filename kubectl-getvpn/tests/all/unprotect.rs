@@ -1,6 +1,6 @@
 //! Tests `unprotect` and `unprotect --now` against a mock cluster without an operator.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
@@ -20,6 +20,8 @@ const GATE: &str = crds::node_member::READINESS_GATE;
 struct State {
     objects: BTreeMap<String, Value>,
     forbidden: Vec<&'static str>,
+    /// Patches that a controller applies to an object, one after each request for it.
+    progress: BTreeMap<&'static str, VecDeque<Value>>,
 }
 
 fn merge(object: &mut Value, patch: &Value) {
@@ -82,7 +84,11 @@ impl State {
             "PATCH" => merge(object, body),
             _ => {}
         }
-        Some((200, object.clone()))
+        let response = object.clone();
+        if let Some(patch) = self.progress.get_mut(key).and_then(VecDeque::pop_front) {
+            merge(object, &patch);
+        }
+        Some((200, response))
     }
 }
 
@@ -179,7 +185,8 @@ impl MockCluster {
     fn run(&self, command: &str, expected_code: i32, parts: &[&str]) -> String {
         let mut plugin = Command::new(PLUGIN);
         plugin.args(command.split(' '));
-        plugin.args(["namespace", "shop", "--timeout=1s"]);
+        plugin.args(["namespace", "shop"]);
+        plugin.args((!command.contains("--timeout")).then_some("--timeout=1s"));
         let (code, output, error) =
             run_to_completion(plugin.env("KUBECONFIG", self.server.kubeconfig("")));
         let text = output + &error;
@@ -273,6 +280,52 @@ fn release_restarts_the_workload_of_a_sidecar_that_fails_and_names_bare_pods() {
         lock(&cluster.state).objects.remove(gone);
         cluster.run("unprotect --now", code, &[]);
     }
+}
+
+#[test]
+fn stateful_sets_restart_first_and_one_at_a_time() {
+    let cluster = MockCluster::new();
+    cluster.set_condition("Migrated", "True", "Complete");
+    let rolled_out = json!({
+        "metadata": { "generation": 2 },
+        "spec": { "replicas": 1 },
+        "status": { "observedGeneration": 2, "updatedReplicas": 1, "readyReplicas": 1 },
+    });
+    for (kind, name) in [
+        ("DaemonSet", "logs"),
+        ("StatefulSet", "primary"),
+        ("StatefulSet", "standby"),
+    ] {
+        cluster.set(
+            &format!("{}s/{name}", kind.to_lowercase()),
+            rolled_out.clone(),
+        );
+        cluster.add_sidecar_pod(name, "down");
+        let owner = json!({ "apiVersion": "apps/v1", "kind": kind, "name": name, "uid": name, "controller": true });
+        cluster.set(
+            &format!("pods/{name}"),
+            json!({ "metadata": { "ownerReferences": [owner] } }),
+        );
+    }
+    let steps = [
+        json!({}),
+        json!({ "metadata": { "generation": 3 } }),
+        json!({ "status": { "observedGeneration": 3, "updatedReplicas": 0 } }),
+        json!({ "status": { "updatedReplicas": 1, "readyReplicas": 0 } }),
+        json!({ "status": { "readyReplicas": 1 } }),
+    ];
+    (lock(&cluster.state).progress).insert("statefulsets/primary", steps.into());
+    cluster.run("unprotect --timeout=10m", 0, &[]);
+    let lines = cluster.server.requests.try_iter().map(|it| it.line);
+    let names = lines.filter_map(|line| {
+        let path = line.split_once(" /apis/apps/v1/namespaces/shop/")?.1;
+        Some(path.split(['/', '?', ' ']).nth(1)?.to_owned())
+    });
+    let mut names = Vec::from_iter(names);
+    // The last of these requests finds the rollout complete.
+    assert_eq!(names.iter().filter(|it| *it == "primary").count(), 6);
+    names.dedup();
+    assert_eq!(names, ["primary", "standby", "logs"]);
 }
 
 #[test]

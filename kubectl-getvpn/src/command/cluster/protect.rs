@@ -11,6 +11,7 @@ mod workloads;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
+use std::time::Instant;
 
 use crds::v1alpha1::{
     GetVpnGroup, GroupMember, MemberDirection, MemberPlacement, Rehearsal, SecurityAssociation,
@@ -128,22 +129,10 @@ impl ClusterSession {
                 label_namespace(connection, namespace, Some(labels::INJECTION_ENABLED)).await?;
             }
         }
-        for namespace in namespaces
-            .iter()
-            .filter(|_| plan.placement == MemberPlacement::Sidecar)
+        if plan.placement == MemberPlacement::Sidecar
+            && !add_sidecars(connection, &namespaces, deadline).await?
         {
-            let namespaced = connection.with_namespace(namespace);
-            let is_allowed = async || {
-                Ok(check_condition(
-                    &fetch_current_status::<GroupMember>(&namespaced, DEFAULT_GROUP_MEMBER_NAME)
-                        .await?,
-                    "InjectionAllowed",
-                ))
-            };
-            if !wait_until(&format!("injection in {namespace}"), deadline, is_allowed).await? {
-                return Ok(exit_code_for_checks(false));
-            }
-            restart_workloads(&namespaced, |pod| !runs_member(pod)).await?;
+            return Ok(exit_code_for_checks(false));
         }
         let (mut done, mut nodes) = (true, UnreadyNodes::default());
         for namespace in &namespaces {
@@ -167,6 +156,28 @@ impl ClusterSession {
         done = done && summary::print_summary(connection, &plan.group, &namespaces).await?;
         Ok(exit_code_for_checks(done))
     }
+}
+
+/// Restarts the workloads as soon as the webhook injects their pods. Returns `false` on timeout.
+async fn add_sidecars(
+    connection: &Connection,
+    namespaces: &BTreeSet<String>,
+    deadline: Instant,
+) -> Result<bool, CommandError> {
+    let namespaces = Vec::from_iter(namespaces.iter().map(|it| connection.with_namespace(it)));
+    for namespaced in &namespaces {
+        let is_allowed = async || {
+            let status =
+                fetch_current_status::<GroupMember>(namespaced, DEFAULT_GROUP_MEMBER_NAME).await?;
+            Ok(check_condition(&status, "InjectionAllowed"))
+        };
+        let subject = format!("injection in {}", namespaced.namespace);
+        if !wait_until(&subject, deadline, is_allowed).await? {
+            return Ok(false);
+        }
+    }
+    restart_workloads(namespaces, |pod| !runs_member(pod), deadline).await?;
+    Ok(true)
 }
 
 fn apply_group_flags(spec: &mut Value, arguments: &ProtectArgs) {

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crds::pod::RELEASED_LABEL;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection};
-use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams};
 use kube::{Api, ResourceExt};
@@ -142,16 +142,14 @@ async fn undo(
     }
     // Disable sidecar injection so that new pods do not join the group. The GroupMember is deleted
     // later, after the existing pods have left the group.
-    for work in remaining.iter().filter(|it| it.has_pods_to_remove()) {
-        let namespaced = &work.namespaced;
-        label_namespace(
-            connection,
-            &namespaced.namespace,
-            Some(labels::INJECTION_DISABLED),
-        )
-        .await?;
-        restart_workloads(namespaced, |pod| runs_member(pod) && !uses_node_agent(pod)).await?;
+    let with_pods = remaining.iter().filter(|it| it.has_pods_to_remove());
+    let with_pods = Vec::from_iter(with_pods.map(|it| it.namespaced.clone()));
+    for namespaced in &with_pods {
+        let disabled = Some(labels::INJECTION_DISABLED);
+        label_namespace(connection, &namespaced.namespace, disabled).await?;
     }
+    let has_sidecar = |pod: &Pod| runs_member(pod) && !uses_node_agent(pod);
+    restart_workloads(with_pods, has_sidecar, deadline).await?;
     for work in remaining {
         if work.has_pods_to_remove() && !work.remove_members(deadline).await? {
             return Ok(false);

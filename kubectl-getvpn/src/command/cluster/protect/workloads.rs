@@ -2,6 +2,7 @@
 //! their workloads.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
@@ -29,6 +30,10 @@ const OPTED_OUT_BY_ANNOTATION: &str = "getvpn.dev/opted-out-by";
 
 /// Time within which a new pod is expected to get its address, in seconds.
 const NETWORK_TIMEOUT_SECONDS: i64 = 30;
+
+/// Time after which the next workload restarts, even if a StatefulSet is still rolling out.
+const MAX_STATEFUL_SET_WAIT: Duration = Duration::from_secs(60);
+const ROLLOUT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of pods of a namespace that are changed at the same time.
 pub(super) const MAX_CONCURRENT_PODS: usize = 32;
@@ -167,13 +172,14 @@ pub(super) async fn describe_pod_recreation(connection: &Connection, pod: &Pod) 
     format!("{kind} `{workload}` must replace `{name}`; {remedy}")
 }
 
-/// Returns why a workload does not replace its pods by itself, with the remedy.
 async fn find_rollout_obstacle(connection: &Connection, kind: &str, name: &str) -> Option<String> {
     let workload = workload_api(connection, kind).get(name).await.ok()?;
-    let (spec, strategy) = (
-        &workload.data["spec"],
-        &workload.data["spec"]["updateStrategy"],
-    );
+    describe_rollout_obstacle(&workload.data["spec"])
+}
+
+/// Returns why a workload does not replace its pods by itself, with the remedy.
+fn describe_rollout_obstacle(spec: &Value) -> Option<String> {
+    let strategy = &spec["updateStrategy"];
     let obstacle = if strategy["type"] == "OnDelete" {
         "its `updateStrategy` is `OnDelete`, so delete its pods one at a time"
     } else if spec["paused"] == true {
@@ -193,19 +199,52 @@ fn workload_api(connection: &Connection, kind: &str) -> Api<DynamicObject> {
 
 /// Restarts each Deployment, StatefulSet and DaemonSet if `needs_restart` returns true for any of
 /// its pods.
+///
+/// A StatefulSet's pod is down while it restarts, and takes longer if other pods start beside it.
+/// StatefulSets may also replicate each other. They therefore go first, one at a time. Waiting for
+/// them takes at most half of the time until `deadline`.
 pub(super) async fn restart_workloads(
-    connection: &Connection,
+    namespaces: impl IntoIterator<Item = Connection>,
     needs_restart: impl Fn(&Pod) -> bool,
+    deadline: Instant,
 ) -> Result<(), CommandError> {
-    let pods = list_eligible_pods(connection).await?;
-    let outdated = pods
-        .iter()
-        .filter(|it| !is_finished_or_terminating(it) && needs_restart(it));
-    let workloads: BTreeSet<_> = outdated.filter_map(restartable_workload).collect();
-    for (kind, name) in workloads {
+    let mut workloads = Vec::new();
+    for connection in namespaces {
+        let pods = list_eligible_pods(&connection).await?;
+        let outdated = pods
+            .iter()
+            .filter(|it| !is_finished_or_terminating(it) && needs_restart(it));
+        for (kind, name) in BTreeSet::from_iter(outdated.filter_map(restartable_workload)) {
+            workloads.push((connection.clone(), kind.to_owned(), name.to_owned()));
+        }
+    }
+    let (stateful, stateless): (Vec<_>, Vec<_>) =
+        (workloads.into_iter()).partition(|(_, kind, _)| kind == "StatefulSet");
+    let count = u32::try_from(stateful.len()).unwrap_or(u32::MAX).max(1);
+    let timeout = deadline.saturating_duration_since(clock::now()) / 2 / count;
+    for (connection, kind, name) in &stateful {
+        restart_workload(connection, kind, name).await?;
+        let deadline = clock::now() + timeout.min(MAX_STATEFUL_SET_WAIT);
+        while is_rolling_out(connection, kind, name).await && clock::now() < deadline {
+            tokio::time::sleep(ROLLOUT_POLL_INTERVAL).await;
+        }
+    }
+    for (connection, kind, name) in &stateless {
         restart_workload(connection, kind, name).await?;
     }
     Ok(())
+}
+
+/// Returns whether a StatefulSet is replacing its pods, or `false` if it cannot be read.
+async fn is_rolling_out(connection: &Connection, kind: &str, name: &str) -> bool {
+    let Ok(workload) = workload_api(connection, kind).get(name).await else {
+        return false;
+    };
+    let (spec, status) = (&workload.data["spec"], &workload.data["status"]);
+    let is_complete = status["observedGeneration"].as_i64() == workload.metadata.generation
+        && status["updatedReplicas"] == spec["replicas"]
+        && status["readyReplicas"] == spec["replicas"];
+    !is_complete && describe_rollout_obstacle(spec).is_none()
 }
 
 /// Restarts a workload as `kubectl rollout restart` does.
