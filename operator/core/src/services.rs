@@ -91,6 +91,8 @@ struct DnatCandidatePort {
     /// The endpoints behind this Service port. Of the `PortMapping` fields, only those that
     /// describe the endpoints are set.
     backends: feed::PortMapping,
+    /// The endpoints that kube-proxy does not use.
+    unready: Vec<feed::Endpoint>,
 }
 
 /// Finds a namespace's Services that members must DNAT themselves. A Service qualifies in any of
@@ -276,7 +278,7 @@ pub fn cluster_ips_of_service(service: &Service) -> Vec<IpAddr> {
 fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<DnatCandidatePort> {
     let protocol = parse_protocol(port.protocol.as_deref())?;
     let name = port.name.as_deref().unwrap_or_default();
-    let mut endpoints: Vec<feed::Endpoint> = Vec::new();
+    let (mut endpoints, mut unready) = (Vec::new(), Vec::new());
     for slice in slices {
         let target = slice.ports.iter().flatten().find(|target| {
             target.name.as_deref().unwrap_or_default() == name
@@ -285,8 +287,14 @@ fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<DnatCand
         let Some(target) = target.and_then(|target| port_number(target.port?)) else {
             continue;
         };
-        let slice_endpoints = slice.endpoints.iter();
-        endpoints.extend(slice_endpoints.filter_map(|endpoint| parse_endpoint(endpoint, target)));
+        for endpoint in &slice.endpoints {
+            let list = if is_serving(endpoint) {
+                &mut endpoints
+            } else {
+                &mut unready
+            };
+            list.extend(parse_endpoint(endpoint, target));
+        }
     }
     // Deduplicate the endpoints, preferring ready entries. An endpoint can briefly appear in two
     // EndpointSlices.
@@ -300,19 +308,20 @@ fn parse_service_port(port: &Port, slices: &[&EndpointSlice]) -> Option<DnatCand
             frontends: BTreeSet::new(),
             endpoints: endpoints.into_iter().collect(),
         },
+        unready,
+    })
+}
+
+fn is_serving(endpoint: &SliceEndpoint) -> bool {
+    endpoint.conditions.as_ref().is_none_or(|it| {
+        it.ready != Some(false) || (it.serving != Some(false) && it.terminating == Some(true))
     })
 }
 
 fn parse_endpoint(endpoint: &SliceEndpoint, port: u16) -> Option<feed::Endpoint> {
-    let conditions = endpoint.conditions.clone().unwrap_or_default();
-    let ready = conditions.ready.unwrap_or(true);
-    let serving = conditions.serving.unwrap_or(true);
-    let state = if ready {
-        EndpointState::Ready
-    } else if serving && conditions.terminating == Some(true) {
-        EndpointState::Terminating
-    } else {
-        return None;
+    let state = match endpoint.conditions.as_ref().and_then(|it| it.ready) {
+        Some(false) => EndpointState::Terminating,
+        _ => EndpointState::Ready,
     };
     let hints = endpoint.hints.clone().unwrap_or_default();
     let zones = hints.for_zones.into_iter().flatten();

@@ -315,7 +315,7 @@ impl FeedServer {
             return;
         }
         let cache = &self.context.cache;
-        let outdated = self
+        let mut outdated = self
             .stale_namespaces
             .replace(BTreeSet::new())
             .unwrap_or_else(|| {
@@ -333,13 +333,20 @@ impl FeedServer {
                     .filter_map(|it| it.namespace());
                 pod_namespaces.chain(service_namespaces).collect()
             });
+        let ready = cache.nodes.all().into_iter().filter(|it| is_node_ready(it));
+        let ready = BTreeSet::from_iter(ready.map(|it| it.name_any()));
+        let changed = &ready ^ &self.cluster.ready_nodes;
+        self.cluster.ready_nodes = ready;
+        // Only pods on ready nodes are fallback endpoints.
+        let affected = self.cluster.namespaces.iter().filter(|(_, namespace)| {
+            !changed.is_empty() && namespace.pods.iter().any(|it| changed.contains(&it.node))
+        });
+        outdated.extend(affected.map(|(name, _)| name.clone()));
         for name in outdated {
             self.reader
                 .rebuild_namespace_state(&self.context, &mut self.cluster, name);
         }
         self.cluster.outsiders = cache.outsiders.address_owners();
-        let ready = cache.nodes.all().into_iter().filter(|it| is_node_ready(it));
-        self.cluster.ready_nodes = ready.map(|it| it.name_any()).collect();
         let mut topics = lock(&self.context.topics);
         // Publish each group's updates. If a group was deleted, close its streams without a final
         // update. Its members then keep their current state.

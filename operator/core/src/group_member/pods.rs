@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crds::node_member::{ANNOTATION, PodName, WAIT_CONTAINER};
+use crds::node_member::{ANNOTATION, PodName, READINESS_GATE, WAIT_CONTAINER};
 use crds::pod::{CONTAINER, NO_TUN_DEVICE};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
@@ -164,6 +164,25 @@ pub fn owning_workload(pod: &Pod) -> Option<(&str, &str)> {
 pub fn is_ready(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
     conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+}
+
+/// Returns whether the pod's member is all that keeps the pod from being ready.
+pub fn is_unready_only_for_member(pod: &Pod) -> bool {
+    let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else {
+        return false;
+    };
+    let containers = [&status.init_container_statuses, &status.container_statuses];
+    let containers = containers.into_iter().flatten().flatten();
+    let containers = containers.filter(|it| !it.ready).map(|it| &it.name);
+    let gates = spec.readiness_gates.iter().flatten();
+    let gates = gates.map(|it| &it.condition_type).filter(|gate| {
+        let mut conditions = status.conditions.iter().flatten();
+        !conditions.any(|it| it.type_ == **gate && it.status == "True")
+    });
+    let unready = Vec::from_iter(containers.chain(gates));
+    !is_finished_or_terminating(pod)
+        && status.phase.as_deref() == Some("Running")
+        && matches!(unready[..], [name] if name == CONTAINER || name == READINESS_GATE)
 }
 
 /// Returns whether the node's `Ready` condition is false or unknown.

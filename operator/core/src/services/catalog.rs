@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::feed::{FeedState, PortMapping, Update};
+use crds::services::EndpointState;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -78,9 +79,14 @@ impl ServiceCatalog {
                 continue;
             }
             let known = known.iter().flat_map(|it| &it.endpoints);
+            let mut service = service.clone();
+            // Only the operator knows why a pod is unready, so keep its last choice.
+            service.add_fallback_endpoints(|address| {
+                (known.clone())
+                    .any(|it| it.address.ip() == address && it.state != EndpointState::Ready)
+            });
             let known: BTreeSet<IpAddr> = known.map(|it| it.address.ip()).collect();
-            for (key, port) in &service.ports {
-                let mut port = port.clone();
+            for (key, mut port) in service.ports {
                 if leads_to_members {
                     port.endpoints.retain(|it| {
                         let address = it.address.ip();
@@ -89,7 +95,7 @@ impl ServiceCatalog {
                 } else {
                     port = with_optional_frontends(port);
                 }
-                new.ports.insert(key.clone(), port);
+                new.ports.insert(key, port);
             }
         }
         Update::diff(stale, &new)

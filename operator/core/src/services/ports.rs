@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::feed::{Frontend, PortMapping};
+use crds::feed::{Endpoint, Frontend, PortMapping};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -28,8 +28,26 @@ pub struct StreamedService {
     /// The addresses of all endpoints, ready or not.
     pub(crate) endpoints: Vec<IpAddr>,
     pub(crate) ports: BTreeMap<String, PortMapping>,
+    /// The unready endpoints of the `ports` that have no others.
+    unready: Vec<(String, Endpoint)>,
     /// The Service's name if it exceeds the namespace's budget. `ports` then blocks its addresses.
     pub over_budget: Option<String>,
+}
+
+impl StreamedService {
+    /// Gives each port without endpoints those of its unready ones that `is_usable` selects.
+    ///
+    /// A pod whose member fails becomes unready, so that clients prefer other pods. Without other
+    /// pods, that would only make them wait for the control plane after the member has recovered.
+    pub fn add_fallback_endpoints(&mut self, is_usable: impl Fn(IpAddr) -> bool) {
+        for (key, endpoint) in &self.unready {
+            if let Some(port) = self.ports.get_mut(key)
+                && is_usable(endpoint.address.ip())
+            {
+                port.endpoints.insert(endpoint.clone());
+            }
+        }
+    }
 }
 
 /// Prepares a namespace's Services for streaming to members. `candidates` is the result of
@@ -50,6 +68,7 @@ pub fn build_streamed_services(
         let index = candidates.binary_search_by_key(&&parsed.name, |it| &it.name);
         let listed = index.ok().and_then(|index| candidates.get(index));
         let cluster_addresses = cluster_ips_of_service(service);
+        let mut unready = Vec::new();
         let ports = parsed.ports.iter().map(|port| {
             let addresses = parsed.addresses.iter().map(|it| (Some(*it), port.port));
             let address_ports = addresses.chain(port.node_port.map(|number| (None, number)));
@@ -70,6 +89,9 @@ pub fn build_streamed_services(
                 port.protocol,
                 port.port,
             ));
+            if port.backends.endpoints.is_empty() {
+                unready.extend(port.unready.iter().map(|it| (key.clone(), it.clone())));
+            }
             let frontends = frontends.collect();
             (
                 key,
@@ -90,6 +112,7 @@ pub fn build_streamed_services(
             targets_members: listed.is_some_and(|it| it.targets_members),
             endpoints: endpoint_addresses(slices),
             ports,
+            unready,
             cluster_addresses,
         })
     };

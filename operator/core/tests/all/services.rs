@@ -16,6 +16,7 @@ use operator_core::admissions::NamespaceAdmissions;
 use operator_core::feed::{
     ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
 };
+use operator_core::group_member::pods::is_unready_only_for_member;
 use operator_core::injection::ResourceIndex;
 use operator_core::labels;
 use operator_core::member::MemberEnvironment;
@@ -555,4 +556,34 @@ fn service_that_lost_its_last_member_is_translated_until_an_outsider_serves_it()
     assert!(is_translated(false, Some("10.244.0.3")));
     assert!(is_translated(false, None));
     assert!(!is_translated(false, Some("10.244.0.4")));
+}
+
+#[test]
+fn a_pod_is_a_fallback_only_if_nothing_but_its_member_is_unready() {
+    const GATE: &str = crds::node_member::READINESS_GATE;
+    for (unready, expected) in [
+        (&[][..], false),
+        (&["getvpn"], true),
+        (&[GATE], true),
+        (&["main"], false),
+        (&["getvpn", "main"], false),
+        (&[GATE, "example.com/gate"], false),
+    ] {
+        let container = |name| json!([{ "name": name, "ready": !unready.contains(&name) }]);
+        let gates = [GATE, "example.com/gate"];
+        let conditions = gates.map(|gate| {
+            json!({ "type": gate, "status": if unready.contains(&gate) { "False" } else { "True" } })
+        });
+        let pod = json!({
+            "spec": { "readinessGates": gates.map(|it| json!({ "conditionType": it })) },
+            "status": {
+                "phase": "Running",
+                "conditions": conditions,
+                "initContainerStatuses": container("getvpn"),
+                "containerStatuses": container("main"),
+            },
+        });
+        let pod = serde_json::from_value(pod).expect("a pod");
+        assert_eq!(is_unready_only_for_member(&pod), expected, "{unready:?}");
+    }
 }

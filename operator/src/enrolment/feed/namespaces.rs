@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::admissions::NamespaceAdmissions;
 use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod};
+use operator_core::group_member::pods::is_unready_only_for_member;
 use operator_core::group_sharing::GroupKey;
 use operator_core::services::{StreamedService, build_streamed_services, describe_budget};
 
@@ -71,11 +72,18 @@ impl NamespaceStateBuilder {
         );
         let services: Vec<_> = services.iter().map(AsRef::as_ref).collect();
         let slices: Vec<_> = slices.iter().map(AsRef::as_ref).collect();
-        let services = build_streamed_services(
+        let mut services = build_streamed_services(
             &services,
             &slices,
             &member_config::list_dnat_service_candidates(context, &name),
         );
+        let fallbacks = pods.iter().zip(&sources).filter(|(published, pod)| {
+            is_unready_only_for_member(pod) && cluster.ready_nodes.contains(&published.node)
+        });
+        let fallbacks = BTreeSet::from_iter(fallbacks.flat_map(|(it, _)| &it.addresses));
+        for service in &mut services {
+            service.add_fallback_endpoints(|it| fallbacks.contains(&it));
+        }
         self.report_services_over_budget(context, &name, &services);
         let held_back = validated.borrow_owner().members.iter().flat_map(|member| {
             let all = member.migration().into_iter().flat_map(|it| &it.held_back);

@@ -80,3 +80,31 @@ fn a_deleted_service_goes_and_a_host_port_stays() {
     state.apply(&ServiceCatalog::new([], [], &BTreeSet::new()).refresh(&state));
     assert_eq!(Vec::from_iter(state.ports.keys()), ["host"]);
 }
+
+#[test]
+fn an_unready_endpoint_stays_only_as_the_operators_fallback_for_an_empty_port() {
+    use EndpointState::{Ready, Terminating};
+
+    let unready = json!({ "addresses": [MEMBERS[0]], "conditions": { "ready": false } });
+    let ready = json!({ "addresses": [MEMBERS[1]] });
+    for (published, endpoints, expected) in [
+        (Ready, json!([unready]), &[][..]),
+        (Terminating, json!([unready]), &MEMBERS[..1]),
+        (Terminating, json!([unready, ready]), &MEMBERS[1..]),
+    ] {
+        let mut state = stale_feed();
+        refresh(&mut state, &MEMBERS[..1], true);
+        let known = &mut state.ports.values_mut().next().expect("a port").endpoints;
+        let mut endpoint = known.pop_first().expect("an endpoint");
+        endpoint.state = published;
+        known.insert(endpoint);
+
+        let mut slice = slice("web", endpoints);
+        slice.metadata.namespace = Some("shop".to_owned());
+        let catalog = ServiceCatalog::new([&service("web", json!({}))], [&slice], &BTreeSet::new());
+        state.apply(&catalog.refresh(&state));
+        let used = state.ports.values().flat_map(|it| &it.endpoints);
+        let used = Vec::from_iter(used.map(|it| it.address.ip().to_string()));
+        assert_eq!(used, expected, "{published:?}");
+    }
+}
