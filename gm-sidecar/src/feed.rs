@@ -9,6 +9,7 @@ mod silent_endpoints;
 mod staleness;
 #[cfg(test)]
 mod tests;
+mod unreachable_peers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

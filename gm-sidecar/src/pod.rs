@@ -332,7 +332,7 @@ pub(crate) async fn run(
     tasks.spawn(enrolment.watch_config(sender));
     tasks.spawn(feed.clone().run_timers());
     tasks.spawn(feed.clone().run_flow_monitor());
-    tasks.spawn(feed.clone().redirect_attempts_to_removed_endpoints());
+    tasks.spawn(feed.clone().watch_connection_attempts());
     if pod_env.on_node.is_none() {
         tasks.spawn(feed.clone().skip_silent_endpoints());
     }

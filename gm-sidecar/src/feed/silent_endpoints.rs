@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::Feed;
+use super::unreachable_peers::abort_attempts_to_unreachable_hosts;
 use crate::messages;
 use crate::netfilter::conntrack::{self, ConntrackEntry};
 
@@ -26,17 +27,18 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Feed {
-    /// Never returns.
-    ///
-    /// Without encryption, an ICMP error would end an attempt to a pod that is gone. The error for
-    /// an encrypted packet does not reach the socket, so the attempt would take two minutes.
-    pub(crate) async fn redirect_attempts_to_removed_endpoints(self) {
+    /// Redirects or aborts the connection attempts that cannot succeed. Never returns.
+    pub(crate) async fn watch_connection_attempts(self) {
         let (mut retransmissions, mut has_attempts) = (count_syn_retransmissions(), false);
         loop {
             sleep(RECHECK_INTERVAL).await;
             let count = count_syn_retransmissions();
             if std::mem::replace(&mut retransmissions, count) != count || has_attempts {
                 has_attempts = self.forget_attempts_to_removed_endpoints();
+                match abort_attempts_to_unreachable_hosts().await {
+                    Ok(has_encrypted_attempts) => has_attempts |= has_encrypted_attempts,
+                    Err(error) => tracing::debug!(%error, "cannot abort connection attempts"),
+                }
             }
         }
     }

@@ -75,7 +75,7 @@ impl SocketPair {
         Self::from_tuple(&ConntrackTuple::parse(tuples))
     }
 
-    fn from_tuple(tuple: &ConntrackTuple) -> Option<Self> {
+    pub(crate) fn from_tuple(tuple: &ConntrackTuple) -> Option<Self> {
         Some(Self {
             source: (tuple.source?, tuple.source_port?).into(),
             destination: (tuple.destination?, tuple.destination_port?).into(),

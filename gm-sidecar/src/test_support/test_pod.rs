@@ -55,7 +55,7 @@ pub(crate) struct TestPod {
     items: FeedState,
     reconciler: Option<ReconcilerHandle>,
     data_path: datapath::Handle,
-    runtime: Runtime,
+    pub(crate) runtime: Runtime,
 }
 
 pub(crate) fn address(text: &str) -> IpAddr {

@@ -155,3 +155,34 @@ fn an_unanswered_attempt_moves_when_its_endpoint_is_removed() {
         });
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn an_encrypted_attempt_ends_when_the_network_reports_its_host_unreachable() {
+    use socket2::{SockAddr, Socket, Type};
+
+    in_new_netns(|| {
+        // Only the first of these members exists. Without keys, none of them responds.
+        let mut pod = TestPod::start(&["10.1.0.2", "10.1.0.77", "fd01::77"]);
+        let endpoint = (address("10.1.0.77"), 53).into();
+        pod.set_service(Tcp, Some(SERVICE), [endpoint]);
+        let attempts = ["10.1.0.2", "10.1.0.77", "fd01::77", SERVICE].map(|host| {
+            let server = SockAddr::from(SocketAddr::new(address(host), 53));
+            let socket = Socket::new(server.domain(), Type::STREAM.nonblocking(), None);
+            let socket = socket.expect("a socket");
+            socket.connect(&server).expect_err("in progress");
+            socket
+        });
+        let abort = crate::feed::unreachable_peers::abort_attempts_to_unreachable_hosts;
+        let aborted = Some(ErrorKind::ConnectionAborted);
+        let mut errors = [None; 4];
+        wait_until("the attempts to end", || {
+            pod.runtime.block_on(abort()).expect("aborted");
+            for (error, socket) in errors.iter_mut().zip(&attempts) {
+                *error = error.or(socket.take_error().expect("read").map(|it| it.kind()));
+            }
+            errors[1..].iter().all(Option::is_some)
+        });
+        assert_eq!(errors, [None, aborted, aborted, aborted]);
+    });
+}

@@ -1,0 +1,81 @@
+//! Ends encrypted connection attempts to hosts that the network reports as unreachable.
+//!
+//! The ICMP error for an encrypted SYN quotes ESP, so the kernel cannot pass it to the socket. The
+//! attempt would last two minutes, with a minute between its last retransmissions. A sidecar may
+//! not read ICMP, so the member sends a datagram of its own and waits for the error about that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures::future::join_all;
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
+use netlink_packet_netfilter::conntrack::Protocol;
+use nix::sys::socket::{setsockopt, sockopt};
+use socket2::{Domain, Socket, Type};
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
+
+use crate::netfilter::conntrack::{self, ConntrackEntry};
+use crate::netfilter::conntrack_table::SocketPair;
+use crate::netfilter::layout::{ENCRYPTED_FLOW, Mark};
+use crate::open_connections::abort_attempts;
+
+/// Linux gives up resolving a neighbour after three seconds.
+const ERROR_TIMEOUT: Duration = Duration::from_secs(4);
+const MAX_PROBED_HOSTS: usize = 64;
+/// A datagram that members ignore (RFC 3948 §2.3).
+const NAT_KEEPALIVE: [u8; 1] = [0xff];
+
+/// Returns whether the pod had unanswered attempts that are encrypted.
+pub(super) async fn abort_attempts_to_unreachable_hosts() -> io::Result<bool> {
+    let attempts = list_encrypted_attempts()?;
+    let hosts = BTreeSet::from_iter(attempts.values().copied()).into_iter();
+    let probes = hosts.take(MAX_PROBED_HOSTS).map(async |host| {
+        let error = timeout(ERROR_TIMEOUT, probe(host)).await.ok()?.err()?;
+        let is_unreachable = matches!(
+            error.kind(),
+            io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable
+        );
+        is_unreachable.then_some(host)
+    });
+    let unreachable = BTreeSet::from_iter(join_all(probes).await.into_iter().flatten());
+    if !unreachable.is_empty() {
+        // An attempt may have moved to another endpoint in the meantime.
+        let attempts = list_encrypted_attempts()?;
+        abort_attempts(|it| attempts.get(&it).is_some_and(|it| unreachable.contains(it)))?;
+    }
+    Ok(!attempts.is_empty())
+}
+
+/// Returns the socket addresses of each attempt, with its destination after NAT.
+fn list_encrypted_attempts() -> io::Result<BTreeMap<SocketPair, IpAddr>> {
+    let parse = |entry: &ConntrackEntry| {
+        let is_attempt = entry.original.protocol == Some(Protocol::Tcp) && !entry.has_seen_reply;
+        let attempt = (
+            SocketPair::from_tuple(&entry.original)?,
+            entry.reply.source?,
+        );
+        (is_attempt && entry.mark & ENCRYPTED_FLOW != 0).then_some(attempt)
+    };
+    let mut attempts = BTreeMap::new();
+    conntrack::for_each(|entry| attempts.extend(parse(&entry)))?;
+    Ok(attempts)
+}
+
+/// Sends a datagram on the path of ESP, and waits for an ICMP error.
+async fn probe(host: IpAddr) -> io::Result<()> {
+    let peer = SocketAddr::new(host, NAT_TRAVERSAL_PORT);
+    let socket = Socket::new(Domain::for_address(peer), Type::DGRAM.nonblocking(), None)?;
+    socket.set_mark(Mark::own(None).value)?;
+    match host {
+        IpAddr::V4(_) => setsockopt(&socket, sockopt::Ipv4RecvErr, &true)?,
+        IpAddr::V6(_) => setsockopt(&socket, sockopt::Ipv6RecvErr, &true)?,
+    }
+    let socket = UdpSocket::from_std(socket.into())?;
+    socket.send_to(&NAT_KEEPALIVE, peer).await?;
+    socket.ready(Interest::ERROR).await?;
+    socket.take_error()?.map_or(Ok(()), Err)
+}
