@@ -271,8 +271,7 @@ fn load_all(paths: &ClusterPaths, archives: &[PathBuf]) -> Result<()> {
 
 fn exec(paths: &ClusterPaths, machine: &str, command: &[String]) -> Result<()> {
     let records = ProcessTable::read(&paths.state)?;
-    let machine = Machine::find(&records, machine)
-        .with_context(|| format!("machine `{machine}` is not running"))?;
+    let machine = Machine::find(&records, machine)?;
     let status = machine
         .enter()
         .args(command)

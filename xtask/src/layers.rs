@@ -123,7 +123,15 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "soak",
-        &["e2e", "e2e-cluster", "processes", "runtime", "testbed"],
+        &[
+            "crds",
+            "e2e",
+            "e2e-cluster",
+            "operator-core",
+            "processes",
+            "runtime",
+            "testbed",
+        ],
     ),
     ("xtask", &["e2e-cluster", "processes"]),
 ];

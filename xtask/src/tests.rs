@@ -17,8 +17,8 @@ const NEEDS_ROOT: &str = "needs root for a cluster";
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Also run the long cluster scenarios, the production-like cluster, a short soak test, upgrades from each
-    /// release, the Windows build, the API documentation and instruction counts
+    /// Also run the long cluster scenarios, the production-like cluster, a short soak test,
+    /// upgrades from each release, the Windows build, the API documentation and instruction counts
     #[arg(long)]
     all: bool,
     /// Run only this test suite, including its part of `--all`

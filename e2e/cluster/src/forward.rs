@@ -17,8 +17,7 @@ pub(crate) const PROCESS_NAME: &str = "forward";
 /// Forwards connections to the API server until the process is killed.
 pub fn serve(paths: &ClusterPaths) -> Result<()> {
     let records = ProcessTable::read(&paths.state)?;
-    let control = Machine::find(&records, CONTROL_MACHINE)
-        .context("the control plane machine is not running")?;
+    let control = Machine::find(&records, CONTROL_MACHINE)?;
     let listener = TcpListener::bind(("127.0.0.1", paths.port))
         .with_context(|| format!("port {} of 127.0.0.1 is in use", paths.port))?;
     for connection in listener.incoming() {

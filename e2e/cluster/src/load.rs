@@ -23,11 +23,7 @@ pub fn load(paths: &ClusterPaths, archive: &Path) -> Result<()> {
             .into_iter()
             .map(|node| {
                 let machine = Machine::find(&records, &node.name);
-                scope.spawn(move || {
-                    let machine =
-                        machine.with_context(|| format!("node {} is not running", node.name))?;
-                    load_into(&machine, archive)
-                })
+                scope.spawn(move || load_into(&machine?, archive))
             })
             .collect();
         loads.into_iter().try_for_each(|load| {

@@ -30,9 +30,12 @@ pub struct Machine {
 
 impl Machine {
     /// Returns the machine called `name` if it is running.
-    pub fn find(records: &ProcessTable, name: &str) -> Option<Self> {
-        let init = records.find(INIT_NAME, Some(name))?;
-        init.is_alive().then(|| Self {
+    pub fn find(records: &ProcessTable, name: &str) -> Result<Self> {
+        let init = records
+            .find(INIT_NAME, Some(name))
+            .filter(|it| it.is_alive());
+        let init = init.with_context(|| format!("machine `{name}` is not running"))?;
+        Ok(Self {
             name: name.to_owned(),
             init: init.clone(),
         })

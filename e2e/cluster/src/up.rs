@@ -81,7 +81,7 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
         let all_running = old
             .machine_names()
             .iter()
-            .all(|name| Machine::find(&records, name).is_some());
+            .all(|name| Machine::find(&records, name).is_ok());
         if all_running {
             let reject = |description: String| {
                 bail!(
@@ -124,7 +124,7 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
     }
     let start = Instant::now();
     let mut records = ProcessTable::read(&paths.state)?;
-    if Machine::find(&records, CONTROL_MACHINE).is_none() {
+    if Machine::find(&records, CONTROL_MACHINE).is_err() {
         prepare(paths, topology, options.socket_lb)?;
         start_machines(paths, &mut records, topology)?;
         print_progress(start, "created machines and certificates");
@@ -239,9 +239,9 @@ pub fn reboot(paths: &ClusterPaths, name: &str, while_down: impl FnOnce()) -> Re
     let node = topology.nodes().into_iter().find(|node| node.name == name);
     let node = node.with_context(|| format!("there is no node {name}"))?;
     let records = ProcessTable::read(&paths.state)?;
-    let control = find_machine(&records, CONTROL_MACHINE)?;
+    let control = Machine::find(&records, CONTROL_MACHINE)?;
     disconnect_node(&control, &node)?;
-    find_machine(&records, name)?.init.kill()?;
+    Machine::find(&records, name)?.init.kill()?;
     netns::unregister(paths, std::slice::from_ref(&node.name))?;
     host::remove_pod_cgroups(paths, name)?;
     while_down();
@@ -272,12 +272,8 @@ pub fn restart_component(paths: &ClusterPaths, machine: &str, name: &str) -> Res
         .find(name, Some(machine))
         .map(Process::kill)
         .transpose()?;
-    let machine = find_machine(&records, machine)?;
+    let machine = Machine::find(&records, machine)?;
     component.start(paths, &mut records, &machine).map(drop)
-}
-
-fn find_machine(records: &ProcessTable, name: &str) -> Result<Machine> {
-    Machine::find(records, name).with_context(|| format!("machine {name} is not running"))
 }
 
 /// Starts a helper process on the host unless it is already running. Returns whether it was
@@ -338,7 +334,7 @@ fn start_components(
     name: &str,
     on_started: impl Fn(&Component),
 ) -> Result<()> {
-    let machine = find_machine(records, name)?;
+    let machine = Machine::find(records, name)?;
     for component in components(paths, topology)? {
         if component.machine == name {
             let started = component.start(paths, records, &machine)?;

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use crds::pod::METRICS_PORT;
 use e2e::cluster::{CLUSTER_CONFIG, OPERATOR_NAMESPACE};
 use e2e_cluster::kubectl::helm_path;
 use serde_json::json;
@@ -15,7 +16,7 @@ use serde_json::json;
 use crate::application::{Tier, Twin, Workload};
 use crate::health;
 use crate::history::{Dependency, Fault, State};
-use crate::manifests::{self, METRICS_PORT};
+use crate::manifests;
 use crate::plan::{Action, Keys};
 use crate::windows::Window;
 use crate::world::{GROUP, World, addresses, in_network_of, processes_of, wait_for};
@@ -57,13 +58,9 @@ pub(crate) fn perform(world: &World, action: &Action) -> Result<()> {
         Action::StopOperator { seconds } => stop_operator(world, seconds),
         Action::RolloutGetvpn {} => {
             let _fault = world.begin(Fault::Outage(Dependency::Operator));
-            restart(world, &format!("-n {OPERATOR_NAMESPACE}"), OPERATOR)?;
+            restart(world, OPERATOR)?;
             if !world.has_sidecars() {
-                restart(
-                    world,
-                    &format!("-n {OPERATOR_NAMESPACE}"),
-                    "daemonset/getvpn-node-agent",
-                )?;
+                restart(world, "daemonset/getvpn-node-agent")?;
             }
             Ok(())
         }
@@ -134,9 +131,9 @@ fn for_both(world: &World, workload: Workload, arguments: &str) -> Result<()> {
     })
 }
 
-fn restart(world: &World, namespace: &str, object: &str) -> Result<()> {
+fn restart(world: &World, object: &str) -> Result<()> {
     world
-        .kubectl(&format!("{namespace} rollout restart {object}"))
+        .kubectl(&format!("-n {OPERATOR_NAMESPACE} rollout restart {object}"))
         .map(drop)
 }
 

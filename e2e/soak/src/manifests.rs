@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result};
+use crds::pod::METRICS_PORT;
 use e2e::cluster::{CLUSTER_CONFIG, TOOLS_IMAGE};
 use serde_json::{Value, json};
 
@@ -12,8 +13,6 @@ use crate::world::{Placement, World};
 
 const IMAGE: &str = "getvpn/soak:1";
 const SCRIPT: &str = include_str!("../application.sh");
-/// The port on which members serve their metrics.
-pub(crate) const METRICS_PORT: u16 = 9446;
 
 /// The addresses of each Service, by copy and role. The primary IP version comes first.
 pub(crate) struct Services(BTreeMap<(Twin, String), Vec<SocketAddr>>);

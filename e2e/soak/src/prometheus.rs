@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use crds::pod::METRICS_PORT;
 use e2e_cluster::topology::CONTROL_MACHINE;
 use e2e_cluster::{files, netns};
 use k8s_openapi::api::core::v1::Pod;
@@ -13,7 +14,6 @@ use processes::Daemon;
 use serde_json::{Value, json};
 
 use crate::history::State;
-use crate::manifests::METRICS_PORT;
 use crate::world::{World, addresses, label, phase};
 use crate::{requests, windows};
 

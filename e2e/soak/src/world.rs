@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use e2e::cluster::{CLUSTER_CONFIG, Cluster, pod_processes};
 use e2e_cluster::flavor::ClusterFlavor;
 use e2e_cluster::kubectl;
@@ -19,6 +19,7 @@ use e2e_cluster::topology::CONTROL_MACHINE;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
+use operator_core::group_member::pods::is_ready;
 use processes::ProcessRecord;
 use runtime::lock;
 
@@ -153,7 +154,7 @@ impl World {
 
     pub(crate) fn control_machine(&self) -> Result<Machine> {
         let records = ProcessTable::read(&self.cluster.paths.state)?;
-        Machine::find(&records, CONTROL_MACHINE).context("the control plane does not run")
+        Machine::find(&records, CONTROL_MACHINE)
     }
 
     /// Returns a `kubectl getvpn` command.
@@ -251,9 +252,7 @@ pub(crate) fn phase(pod: &Pod) -> &str {
 
 /// Returns whether Services use the pod.
 pub(crate) fn is_endpoint(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
-    pod.metadata.deletion_timestamp.is_none()
-        && conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+    pod.metadata.deletion_timestamp.is_none() && is_ready(pod)
 }
 
 pub(crate) fn processes_of(pod: &Pod, program: &str) -> Vec<ProcessRecord> {
