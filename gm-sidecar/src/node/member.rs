@@ -78,12 +78,12 @@ struct LogLine {
 impl Supervisor {
     /// Saves the pod sandbox's details to disk and starts a member process for the pod.
     pub(super) fn start(sandbox: Sandbox) -> Result<Self, NodeError> {
-        save_sandbox(&member_directory(&sandbox.id), &sandbox)?;
         let member = Arc::new(Member {
             sandbox,
             state: Mutex::default(),
             restarts_disabled: Condvar::new(),
         });
+        member.save_sandbox()?;
         let shared = Arc::clone(&member);
         let thread = thread::Builder::new()
             .spawn(move || {
@@ -126,6 +126,10 @@ impl Supervisor {
 }
 
 impl Member {
+    pub(super) fn save_sandbox(&self) -> Result<(), NodeError> {
+        save_sandbox(&member_directory(&self.sandbox.id), &self.sandbox)
+    }
+
     /// Disables restarts and leaves the current process running.
     pub(super) fn disable_restarts(&self) {
         lock(&self.state).lifecycle.disable_restarts();

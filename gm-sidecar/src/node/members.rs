@@ -93,6 +93,12 @@ impl Members {
     /// Removes members whose pod sandbox no longer exists. This covers missed CNI DEL calls. A
     /// leftover member process would keep the network namespace alive.
     pub(super) fn remove_orphaned_members(&self) {
+        // During a takeover, the previous agent may have deleted the record of one of our members.
+        for supervisor in lock(&self.0).supervisors.values() {
+            if let Err(error) = supervisor.member.save_sandbox() {
+                tracing::debug!(%error, "cannot restore a member's record");
+            }
+        }
         for sandbox in state::sandboxes().filter(|sandbox| !sandbox.netns.exists()) {
             self.remove(&sandbox.id);
         }
@@ -167,4 +173,30 @@ pub(super) fn move_nat_entries<T: Send>(
             "preserve the pod's open Service connections (conntrack)",
         ))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::mount::{MsFlags, mount};
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+    use crate::agent_api::tests::RELEASED_SANDBOX;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_member_stops_if_another_agent_has_handled_the_deletion_of_its_pod() {
+        let none = None::<&str>;
+        unshare(CloneFlags::CLONE_NEWNS).expect("a mount namespace");
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).expect("private");
+        mount(none, "/run", Some("tmpfs"), MsFlags::empty(), none).expect("an empty /run");
+
+        let sandbox: Sandbox = serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox");
+        let (members, id) = (Members::default(), sandbox.id.clone());
+        members.add(sandbox).expect("added");
+        state::remove_member(&id);
+        members.remove_orphaned_members();
+        assert!(members.get(&id).is_none());
+        assert!(!state::member_directory(&id).exists());
+    }
 }
