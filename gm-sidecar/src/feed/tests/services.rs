@@ -161,12 +161,18 @@ fn an_unanswered_attempt_moves_when_its_endpoint_is_removed() {
 fn an_encrypted_attempt_ends_when_the_network_reports_its_host_unreachable() {
     use socket2::{SockAddr, Socket, Type};
 
+    use crate::test_support::test_netns::ip;
+
     in_new_netns(|| {
         // Only the first of these members exists. Without keys, none of them responds.
-        let mut pod = TestPod::start(&["10.1.0.2", "10.1.0.77", "fd01::77"]);
+        let mut pod = TestPod::start(&["10.1.0.2", "10.2.0.77", "10.1.0.77", "fd01::77"]);
+        pod.far_away(|| {
+            std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("a router");
+            ip("route add unreachable 10.2.0.0/24");
+        });
         let endpoint = (address("10.1.0.77"), 53).into();
         pod.set_service(Tcp, Some(SERVICE), [endpoint]);
-        let attempts = ["10.1.0.2", "10.1.0.77", "fd01::77", SERVICE].map(|host| {
+        let attempts = ["10.1.0.2", "10.2.0.77", "fd01::77", SERVICE].map(|host| {
             let server = SockAddr::from(SocketAddr::new(address(host), 53));
             let socket = Socket::new(server.domain(), Type::STREAM.nonblocking(), None);
             let socket = socket.expect("a socket");
