@@ -7,9 +7,9 @@ mod probes;
 mod roster_reader;
 mod silent_endpoints;
 mod staleness;
+mod stuck_attempts;
 #[cfg(test)]
 mod tests;
-mod unreachable_peers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -27,7 +27,7 @@ use crate::netfilter::set_elements::{SetElementBatch, SetElementClient, set_for_
 use crate::netfilter::{conntrack, has_table};
 use crate::nftables::family_keywords;
 pub(crate) use keepalive::trigger_acks;
-pub(crate) use sockets::{TcpSockets, abort_attempts};
+pub(crate) use sockets::{TcpSockets, abort_attempts, list_exhausted_attempts};
 
 /// Batch size for moving conntrack entries from the node into the pod. The connections in a batch
 /// are paused during the move.

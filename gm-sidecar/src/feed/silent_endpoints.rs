@@ -16,7 +16,9 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::Feed;
-use super::unreachable_peers::abort_attempts_to_unreachable_hosts;
+use super::stuck_attempts::{
+    CONNECT_TIMEOUT, abort_attempts_to_unreachable_hosts, abort_exhausted_attempts,
+};
 use crate::messages;
 use crate::netfilter::conntrack::{self, ConntrackEntry};
 
@@ -24,7 +26,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval for testing whether a skipped endpoint accepts connections again, and for finding
 /// attempts to removed endpoints.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Feed {
     /// Redirects or aborts the connection attempts that cannot succeed. Never returns.
@@ -35,7 +36,11 @@ impl Feed {
             let count = count_syn_retransmissions();
             if std::mem::replace(&mut retransmissions, count) != count || has_attempts {
                 has_attempts = self.forget_attempts_to_removed_endpoints();
-                match abort_attempts_to_unreachable_hosts().await {
+                let (exhausted, unreachable) = (
+                    abort_exhausted_attempts().await,
+                    abort_attempts_to_unreachable_hosts().await,
+                );
+                match exhausted.and(unreachable) {
                     Ok(has_encrypted_attempts) => has_attempts |= has_encrypted_attempts,
                     Err(error) => tracing::debug!(%error, "cannot abort connection attempts"),
                 }

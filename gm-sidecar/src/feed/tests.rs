@@ -1,5 +1,6 @@
 //! Tests what the feed does to real packets. Each test has its own network namespaces.
 
+mod attempts;
 mod services;
 
 use std::io::{ErrorKind, Write};

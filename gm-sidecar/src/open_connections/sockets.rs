@@ -1,15 +1,15 @@
 //! Lists and aborts the TCP sockets of this thread's network namespace.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::SocketAddr;
+use std::{fs, io};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_sock_diag::constants::{
     AF_INET, AF_INET6, IPPROTO_TCP, TCP_CLOSING, TCP_LAST_ACK, TCP_LISTEN,
 };
 use netlink_packet_sock_diag::inet::{
-    ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags,
+    ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags, Timer,
 };
 use netlink_packet_sock_diag::{SockDiagDestroy, SockDiagMessage};
 use netlink_sys::Socket;
@@ -55,6 +55,24 @@ impl TcpSockets {
             self.open.insert(pair);
         }
     }
+}
+
+/// Lists the connection attempts that have sent their last SYN, and only wait for their timeout.
+pub(crate) fn list_exhausted_attempts() -> io::Result<BTreeSet<SocketPair>> {
+    let read = |name| {
+        let text = fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).ok()?;
+        text.trim().parse::<u16>().ok()
+    };
+    // Kernels before 6.5 have no linear timeouts.
+    let limit = read("tcp_syn_retries").unwrap_or(u16::MAX);
+    let limit = limit.saturating_add(read("tcp_syn_linear_timeouts").unwrap_or(0));
+    let (socket, mut attempts) = (netlink::connect(NETLINK_SOCK_DIAG)?, BTreeSet::new());
+    for_each(&socket, StateFlags::SYN_SENT, |it| {
+        if matches!(it.timer, Some(Timer::Retransmit(_, count)) if u16::from(count) >= limit) {
+            attempts.insert(to_pair(&it.socket_id));
+        }
+    })?;
+    Ok(attempts)
 }
 
 /// Fails the selected connection attempts with `ECONNABORTED`. Needs `CONFIG_INET_DIAG_DESTROY`.

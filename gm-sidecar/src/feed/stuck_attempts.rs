@@ -1,8 +1,6 @@
-//! Ends encrypted connection attempts to hosts that the network reports as unreachable.
+//! Aborts encrypted connection attempts that cannot succeed, so that the application can retry.
 //!
-//! The ICMP error for an encrypted SYN quotes ESP, so the kernel cannot pass it to the socket. The
-//! attempt would last two minutes, with a minute between its last retransmissions. A sidecar may
-//! not read ICMP, so the member sends a datagram of its own and waits for the error about that.
+//! An unanswered attempt lasts two minutes, and sends nothing during the second one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,24 +13,45 @@ use netlink_packet_netfilter::conntrack::Protocol;
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::io::Interest;
-use tokio::net::UdpSocket;
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use crate::netfilter::conntrack::{self, ConntrackEntry};
 use crate::netfilter::conntrack_table::SocketPair;
 use crate::netfilter::layout::{ENCRYPTED_FLOW, Mark};
-use crate::open_connections::abort_attempts;
+use crate::open_connections::{abort_attempts, list_exhausted_attempts};
 
 /// Linux gives up resolving a neighbour after three seconds.
 const ERROR_TIMEOUT: Duration = Duration::from_secs(4);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_PROBED_HOSTS: usize = 64;
 /// A datagram that members ignore (RFC 3948 §2.3).
 const NAT_KEEPALIVE: [u8; 1] = [0xff];
 
+/// Aborts attempts that an outage has exhausted, if their server now accepts connections.
+pub(super) async fn abort_exhausted_attempts() -> io::Result<()> {
+    let exhausted = list_exhausted_attempts()?;
+    if exhausted.is_empty() {
+        return Ok(());
+    }
+    let mut attempts = list_encrypted_attempts()?;
+    attempts.retain(|attempt, _| exhausted.contains(attempt));
+    let servers = BTreeSet::from_iter(attempts.values().copied()).into_iter();
+    let probes = servers.take(MAX_PROBED_HOSTS).map(async |server| {
+        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await;
+        connected.ok()?.ok().map(|_| server)
+    });
+    let working = BTreeSet::from_iter(join_all(probes).await.into_iter().flatten());
+    abort_attempts(|it| attempts.get(&it).is_some_and(|it| working.contains(it)))
+}
+
 /// Returns whether the pod had unanswered attempts that are encrypted.
+///
+/// The ICMP error for an encrypted SYN quotes ESP, so the kernel cannot pass it to the socket. A
+/// sidecar may not read ICMP, so this sends a datagram and waits for the error about that.
 pub(super) async fn abort_attempts_to_unreachable_hosts() -> io::Result<bool> {
     let attempts = list_encrypted_attempts()?;
-    let hosts = BTreeSet::from_iter(attempts.values().copied()).into_iter();
+    let hosts = BTreeSet::from_iter(attempts.values().map(SocketAddr::ip)).into_iter();
     let probes = hosts.take(MAX_PROBED_HOSTS).map(async |host| {
         let error = timeout(ERROR_TIMEOUT, probe(host)).await.ok()?.err()?;
         let is_unreachable = matches!(
@@ -45,18 +64,22 @@ pub(super) async fn abort_attempts_to_unreachable_hosts() -> io::Result<bool> {
     if !unreachable.is_empty() {
         // An attempt may have moved to another endpoint in the meantime.
         let attempts = list_encrypted_attempts()?;
-        abort_attempts(|it| attempts.get(&it).is_some_and(|it| unreachable.contains(it)))?;
+        abort_attempts(|it| {
+            attempts
+                .get(&it)
+                .is_some_and(|it| unreachable.contains(&it.ip()))
+        })?;
     }
     Ok(!attempts.is_empty())
 }
 
 /// Returns the socket addresses of each attempt, with its destination after NAT.
-fn list_encrypted_attempts() -> io::Result<BTreeMap<SocketPair, IpAddr>> {
+fn list_encrypted_attempts() -> io::Result<BTreeMap<SocketPair, SocketAddr>> {
     let parse = |entry: &ConntrackEntry| {
         let is_attempt = entry.original.protocol == Some(Protocol::Tcp) && !entry.has_seen_reply;
         let attempt = (
             SocketPair::from_tuple(&entry.original)?,
-            entry.reply.source?,
+            SocketPair::from_tuple(&entry.reply)?.source,
         );
         (is_attempt && entry.mark & ENCRYPTED_FLOW != 0).then_some(attempt)
     };
