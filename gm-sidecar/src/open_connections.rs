@@ -11,6 +11,7 @@ mod keepalive;
 mod sockets;
 #[cfg(test)]
 mod tests;
+mod udp_flows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -18,13 +19,12 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use gm_core::ip::Family;
-use netlink_packet_netfilter::conntrack::Protocol;
 
 use crate::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow};
+use crate::netfilter::has_table;
 use crate::netfilter::layout::{Hook, PAUSED_CONNECTIONS_TABLE, TableId, TableName};
 use crate::netfilter::nft::{FirewallError, remove_table, replace_table};
 use crate::netfilter::set_elements::{SetElementBatch, SetElementClient, set_for_address};
-use crate::netfilter::{conntrack, has_table};
 use crate::nftables::family_keywords;
 pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::{TcpSockets, abort_attempts, list_exhausted_attempts};
@@ -96,12 +96,7 @@ pub(crate) fn list_on_wire() -> io::Result<BTreeMap<SocketPair, u32>> {
 /// an open TCP connection still relies on that DNAT.
 pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError> {
     let is_needed = || {
-        // Delete the conntrack entries of DNATed UDP flows. Each entry pins its flow to one Service
-        // endpoint, and no member process will be left to delete stale entries.
-        conntrack::delete_matching(|it| {
-            it.original.protocol == Some(Protocol::Udp)
-                && it.original.destination != it.reply.source
-        })?;
+        udp_flows::hand_back(|| std::thread::sleep(udp_flows::DRAIN_TIME))?;
         let open = TcpSockets::list()?.open;
         io::Result::Ok(!select_tracked(open.into_iter(), TrackedFlow::has_nat)?.is_empty())
     };

@@ -44,6 +44,8 @@ pub(crate) struct TableName {
 pub(crate) const TABLE_PREFIX: &str = "getvpn_";
 /// Temporary table in which the node agent pauses connections while it moves their NAT.
 pub(crate) const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
+/// Temporary table that takes UDP flows out of conntrack while a pod leaves.
+pub(crate) const DRAINING_FLOWS_TABLE: &str = "getvpn_draining";
 /// Table that counts packets before and after a pod's own firewall.
 pub(crate) const FIREWALL_CHECK_TABLE: &str = "getvpn_check";
 /// Prefix of the temporary table that counts the plaintext of a reachability probe.
