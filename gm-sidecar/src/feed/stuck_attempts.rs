@@ -37,10 +37,7 @@ pub(super) async fn abort_exhausted_attempts() -> io::Result<()> {
     let mut attempts = list_encrypted_attempts()?;
     attempts.retain(|attempt, _| exhausted.contains(attempt));
     let servers = BTreeSet::from_iter(attempts.values().copied()).into_iter();
-    let probes = servers.take(MAX_PROBED_HOSTS).map(async |server| {
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await;
-        connected.ok()?.ok().map(|_| server)
-    });
+    let probes = servers.take(MAX_PROBED_HOSTS).map(keep_if_accepting);
     let working = BTreeSet::from_iter(join_all(probes).await.into_iter().flatten());
     abort_attempts(|it| attempts.get(&it).is_some_and(|it| working.contains(it)))
 }
@@ -52,14 +49,7 @@ pub(super) async fn abort_exhausted_attempts() -> io::Result<()> {
 pub(super) async fn abort_attempts_to_unreachable_hosts() -> io::Result<bool> {
     let attempts = list_encrypted_attempts()?;
     let hosts = BTreeSet::from_iter(attempts.values().map(SocketAddr::ip)).into_iter();
-    let probes = hosts.take(MAX_PROBED_HOSTS).map(async |host| {
-        let error = timeout(ERROR_TIMEOUT, probe(host)).await.ok()?.err()?;
-        let is_unreachable = matches!(
-            error.kind(),
-            io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable
-        );
-        is_unreachable.then_some(host)
-    });
+    let probes = hosts.take(MAX_PROBED_HOSTS).map(keep_if_unreachable);
     let unreachable = BTreeSet::from_iter(join_all(probes).await.into_iter().flatten());
     if !unreachable.is_empty() {
         // An attempt may have moved to another endpoint in the meantime.
@@ -86,6 +76,20 @@ fn list_encrypted_attempts() -> io::Result<BTreeMap<SocketPair, SocketAddr>> {
     let mut attempts = BTreeMap::new();
     conntrack::for_each(|entry| attempts.extend(parse(&entry)))?;
     Ok(attempts)
+}
+
+async fn keep_if_accepting(server: SocketAddr) -> Option<SocketAddr> {
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await;
+    connected.ok()?.ok().map(|_| server)
+}
+
+async fn keep_if_unreachable(host: IpAddr) -> Option<IpAddr> {
+    let error = timeout(ERROR_TIMEOUT, probe(host)).await.ok()?.err()?;
+    let is_unreachable = matches!(
+        error.kind(),
+        io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable
+    );
+    is_unreachable.then_some(host)
 }
 
 /// Sends a datagram on the path of ESP, and waits for an ICMP error.
