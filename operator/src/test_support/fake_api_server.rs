@@ -226,10 +226,19 @@ impl ServerState {
     }
 
     fn list(&self, path: &str, query: &BTreeMap<String, String>) -> Value {
-        let named_path = query.get("fieldSelector").map(|selector| {
-            let name = selector.strip_prefix("metadata.name=").unwrap_or_default();
-            format!("{path}/{name}")
-        });
+        let matches_fields = |object: &Value| {
+            let selector = query.get("fieldSelector").map_or("", String::as_str);
+            let mut terms = selector.split(',').filter_map(|term| term.split_once('='));
+            terms.all(|(key, expected)| {
+                let (field, is_negated) = (key.trim_end_matches('!'), key.ends_with('!'));
+                let is_equal = match field.split('.').fold(object, |value, key| &value[key]) {
+                    Value::Null => ["", "false"].contains(&expected),
+                    Value::Bool(value) => expected.parse() == Ok(*value),
+                    value => value == expected,
+                };
+                is_equal != is_negated
+            })
+        };
         let matches_labels = |object: &Value| {
             let selector = query.get("labelSelector").map_or("", String::as_str);
             let mut required_labels = selector.split(',').filter_map(|pair| pair.split_once('='));
@@ -239,11 +248,7 @@ impl ServerState {
             let in_collection = object_path
                 .strip_prefix(path)
                 .is_some_and(|rest| rest.starts_with('/'));
-            in_collection
-                && named_path
-                    .as_ref()
-                    .is_none_or(|named_path| named_path == *object_path)
-                && matches_labels(object)
+            in_collection && matches_fields(object) && matches_labels(object)
         });
         json!({
             "apiVersion": "v1",

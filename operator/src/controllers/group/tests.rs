@@ -128,7 +128,7 @@ async fn reports_conflicting_enrolment_config_map() {
     });
     let third_party = server.put(
         ENROLMENT_CONFIG_MAP_PATH,
-        json!({ "metadata": {}, "data": { "a": "b" } }),
+        json!({ "metadata": { "name": "getvpn-enrolment" }, "data": { "a": "b" } }),
     );
     let mut tasks = JoinSet::new();
     let state = start_controller_state(&server, &mut tasks).await;

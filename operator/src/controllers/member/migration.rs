@@ -157,7 +157,7 @@ impl AcceptedMember<'_> {
         else {
             return Ok(None);
         };
-        let mut not_joined = Vec::new();
+        let (mut not_joined, mut has_plaintext_pods) = (Vec::new(), false);
         let is_released = is_released(context, member);
         if !unjoined_pods.is_empty()
             && !is_released
@@ -177,13 +177,12 @@ impl AcceptedMember<'_> {
                 .iter()
                 .filter(|it| unready_nodes.contains(&it.node));
             let stranded: BTreeSet<_> = stranded.map(|it| Some(&*it.uid)).collect();
-            not_joined.extend(
-                running
-                    .into_iter()
-                    .filter(|it| !stranded.contains(&it.uid.as_deref()))
-                    .filter_map(|it| it.name)
-                    .filter(|it| unjoined_pods.contains(it)),
-            );
+            for pod in running {
+                if let Some(name) = pod.name.filter(|it| unjoined_pods.contains(it)) {
+                    has_plaintext_pods = true;
+                    not_joined.extend((!stranded.contains(&pod.uid.as_deref())).then_some(name));
+                }
+            }
         }
         let planner = MigrationPlanner {
             spec,
@@ -196,11 +195,18 @@ impl AcceptedMember<'_> {
         let Some(status) = member.migration() else {
             // A gradual migration starts with all pods sending plaintext. Skip the migration if any
             // pod already encrypts. That happens when a GroupMember is recreated.
-            let has_members = self.pods.iter().any(|it| is_active_and_has_ip(it));
+            let unready_nodes = list_unready_nodes(context);
+            // `unprotect` leaves the sidecars on dead nodes behind, but they no longer encrypt.
+            let is_left_behind = |pod: &Pod| {
+                let node = pod.spec.as_ref().and_then(|it| it.node_name.as_ref());
+                node.is_some_and(|it| unready_nodes.contains(it)) && !self.has_encrypted()
+            };
+            let mut members = self.pods.iter();
+            let has_members = members.any(|it| is_active_and_has_ip(it) && !is_left_behind(it));
             let must_wait = is_rehearsal || plugin_policies.is_some();
             return Ok(Some(planner.initial_status(
                 is_released
-                    || (!not_joined.is_empty() && !has_members)
+                    || (has_plaintext_pods && !has_members)
                     || (must_wait && !(has_members && self.has_encrypted())),
             )));
         };

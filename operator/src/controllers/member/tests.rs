@@ -1,4 +1,4 @@
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::*;
@@ -40,4 +40,69 @@ async fn status_names_only_the_pods_on_a_dead_node() {
         registered.expect("a condition").message,
         "the node is not ready, so these pods may be down: `web-dead` on node `dead`"
     );
+}
+
+/// Returns the first step of a new GroupMember. Its namespace has a pod without a member on
+/// `plain_node`, and a sidecar on each of `member_nodes`.
+async fn find_first_step(plain_node: &str, member_nodes: &[&str], admissions: Value) -> Value {
+    const RESOURCES: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
+    let (server, mut tasks) = (FakeApiServer::default(), JoinSet::new());
+    let metadata = |name: &str| json!({ "name": name, "namespace": "wan" });
+    for (name, ready) in [("dead", "Unknown"), ("alive", "True")] {
+        let status = json!({ "conditions": [{ "type": "Ready", "status": ready }] });
+        let node = json!({ "metadata": { "name": name }, "status": status });
+        server.put(&format!("/api/v1/nodes/{name}"), node);
+    }
+    let security = json!({ "capabilities": { "add": ["NET_ADMIN"] } });
+    let sidecars = member_nodes.iter().map(|node| (*node, "getvpn"));
+    for (index, (node, container)) in sidecars.chain([(plain_node, "main")]).enumerate() {
+        let name = format!("web-{index}");
+        let containers = json!([{ "name": container, "securityContext": security }]);
+        let pod = json!({
+            "metadata": metadata(&name),
+            "spec": { "nodeName": node, "containers": containers },
+            "status": { "phase": "Running", "podIP": format!("10.0.0.{}", index + 1) },
+        });
+        server.put(&format!("/api/v1/namespaces/wan/pods/{name}"), pod);
+    }
+    let group = json!({
+        "metadata": metadata("news"),
+        "spec": { "groupID": 7, "authentication": { "mode": "Certificate" }, "migration": {} },
+        "status": { "admissions": admissions },
+    });
+    server.put(&format!("{RESOURCES}/getvpngroups/news"), group);
+    let rule = json!({ "name": "pods", "action": "Permit", "between": "Members" });
+    let spec = json!({ "groupRef": { "name": "news" }, "order": 1, "rules": [rule] });
+    let association = json!({ "metadata": metadata("pods"), "spec": spec });
+    server.put(
+        &format!("{RESOURCES}/securityassociations/pods"),
+        association,
+    );
+    let path = format!("{RESOURCES}/groupmembers/web");
+    let spec = json!({ "groupRef": { "name": "news" }, "podSelector": {} });
+    let member = server.put(&path, json!({ "metadata": metadata("web"), "spec": spec }));
+    let member = serde_json::from_value(member).expect("a GroupMember");
+    let state = start_controller_state(&server, &mut tasks).await;
+    reconcile(Arc::new(member), state)
+        .await
+        .expect("reconciled");
+    let status = server.get(&path).expect("a GroupMember")["status"].take();
+    assert!(status["migration"].is_object(), "{status}");
+    status["migration"]["step"].clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_nodes_do_not_make_a_new_group_member_skip_its_migration() {
+    let encrypted = json!([{ "namespace": "wan", "groupMember": "web" }]);
+    for (plain_node, member_nodes, admissions, expected) in [
+        ("alive", &[][..], json!([]), "InboundOnly"),
+        ("dead", &[], json!([]), "InboundOnly"),
+        ("alive", &["dead"], json!([]), "InboundOnly"),
+        ("alive", &["dead"], encrypted, "Bidirectional"),
+        ("alive", &["dead", "alive"], json!([]), "Bidirectional"),
+    ] {
+        let case = format!("{plain_node} {member_nodes:?} {admissions}");
+        let step = find_first_step(plain_node, member_nodes, admissions).await;
+        assert_eq!(step, expected, "{case}");
+    }
 }
