@@ -4,12 +4,17 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use e2e_cluster::down;
 
-use crate::{programs, root, target_directory, workspace};
+use crate::cluster::{self, TempCluster};
+use crate::{application_image, images, interrupt, programs, root, target_directory, workspace};
 
 /// Options of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
+    /// Measure between pods on two nodes of a new cluster, beside mutual TLS proxies
+    #[arg(long, conflicts_with_all = ["requests", "peers", "chosen"])]
+    pods: bool,
     /// Measure HTTP and Redis requests beside mutual TLS proxies, instead of streams and datagrams
     #[arg(long)]
     requests: bool,
@@ -66,5 +71,29 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if arguments.quick {
         command.arg("--quick");
     }
+    if arguments.pods {
+        return run_on_cluster(command.arg("--pods"));
+    }
     Err(command.exec()).context("cannot start getvpn-bench")
+}
+
+fn run_on_cluster(benchmark: &mut Command) -> Result<()> {
+    cluster::check_prerequisites()?;
+    images::pack_all("release")?;
+    interrupt::install_handlers()?;
+    let cluster = TempCluster::new("bench-cluster")?;
+    let paths = cluster.paths();
+    down::down(paths)?;
+    let mut measure = || {
+        for step in [&["up"][..], &["install", "--packed"]] {
+            programs::run_in_foreground(&mut cluster.xtask(step), "cannot prepare the cluster")?;
+        }
+        application_image::load_image(paths, &application_image::download(paths)?)?;
+        interrupt::check()?;
+        benchmark.env("GETVPN_CLUSTER_DIR", &paths.state);
+        programs::run_in_foreground(benchmark, "the benchmark failed: see above")
+    };
+    let result = measure();
+    down::down(paths)?;
+    result
 }

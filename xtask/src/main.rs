@@ -2,6 +2,7 @@
 //!
 //! `cargo xtask help` lists the commands. Each command prints its steps and is safe to rerun.
 
+mod application_image;
 mod architecture;
 mod bench;
 mod cluster;
@@ -57,6 +58,7 @@ const EXAMPLES: &str = "Examples:
   cargo xtask cluster quickstart  start the cluster, install getvpn and create an encrypted group
   cargo xtask layers            check crate dependencies against the architecture
   cargo xtask generate --check  check that generated files are up to date
+  cargo xtask bench --pods      benchmark pods on a cluster against mutual TLS proxies
   cargo xtask bench --peers     benchmark the data path against other VPNs
   cargo xtask instructions      check instruction counts for regressions
   cargo xtask conformance       map GET VPN behaviours to the tests that cover them";

@@ -1,7 +1,5 @@
 //! `cargo xtask soak`: prepares a cluster for `getvpn-soak`, and runs that program on it.
 
-mod application;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +12,7 @@ use crate::cluster::{self, ClusterArgs, TempCluster};
 use crate::earlier_release::Release;
 use crate::sbom::SHIPPED_BINARIES;
 use crate::stage::TestRun;
-use crate::{images, interrupt, programs, root, workspace};
+use crate::{application_image, images, interrupt, programs, root, workspace};
 
 const PROGRAM: &str = "getvpn-soak";
 const PLUGIN: &str = "kubectl-getvpn";
@@ -121,8 +119,8 @@ fn soak(
     events_file: &Path,
     first_release: Option<&Release>,
 ) -> Result<()> {
-    let packages = application::download(paths)?;
-    application::load_image(paths, &packages)?;
+    let packages = application_image::download(paths)?;
+    application_image::load_image(paths, &packages)?;
     images::load_all(paths)?;
     // Copy the programs, so that a build during the run does not change them.
     let bin_dir = paths.state.join("programs");

@@ -21,6 +21,7 @@ pub mod measure;
 mod nebula;
 mod openvpn;
 pub mod plot;
+pub mod pods;
 mod product;
 mod proxies;
 mod quiet;

@@ -10,6 +10,8 @@ mod certificates;
 mod component;
 /// Chart values required on the test cluster, formatted as one `helm --set` argument.
 pub const CHART_VALUES: &str = "global.imagesOnNodes=true,nodeAgent.enabled=true,nodeAgent.networkConfigurations=/var/lib/cni/net.d,nodeAgent.networkPlugins=/var/lib/cni/bin";
+/// The image with the real programs that the soak test and the benchmark run.
+pub const APPLICATION_IMAGE: &str = "getvpn/application:1";
 
 pub mod addresses;
 pub mod binaries;

@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context, Result};
 use crds::pod::METRICS_PORT;
 use e2e::cluster::{CLUSTER_CONFIG, TOOLS_IMAGE};
+use e2e_cluster::APPLICATION_IMAGE;
 use serde_json::{Value, json};
 
 use crate::application::{Node, OUTSIDE, Tier, Twin, Workload};
 use crate::world::{Placement, World};
 
-const IMAGE: &str = "getvpn/soak:1";
 const SCRIPT: &str = include_str!("../application.sh");
 
 /// The addresses of each Service, by copy and role. The primary IP version comes first.
@@ -195,7 +195,7 @@ fn container(twin: Twin, workload: Workload, services: &Services) -> Value {
     ];
     let mut container = json!({
         "name": "main",
-        "image": IMAGE,
+        "image": APPLICATION_IMAGE,
         "command": ["sh", "-c", SCRIPT, "sh", workload.role()],
         "env": environment.map(|(name, value)| json!({ "name": name, "value": value })),
         "resources": { "requests": { "cpu": "20m" } },

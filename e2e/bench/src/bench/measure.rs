@@ -16,6 +16,7 @@ const MEMORY_UNIT: &str = "MiB";
 /// A metric measured for each data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BenchMetric {
+    InPods(PodLoad),
     RequestRate(RequestLoad),
     /// Median latency at 1,000 requests a second.
     RequestLatency,
@@ -60,8 +61,13 @@ pub enum BenchMetric {
 }
 
 impl BenchMetric {
-    /// All metrics, in the order of the results table.
-    pub const ALL: [Self; 26] = [
+    /// Returns all metrics, in the order of the results table.
+    pub fn all() -> impl Iterator<Item = Self> {
+        let in_pods = PodLoad::ALL.into_iter().map(Self::InPods);
+        in_pods.chain(Self::BETWEEN_NAMESPACES)
+    }
+
+    const BETWEEN_NAMESPACES: [Self; 26] = [
         Self::RequestRate(RequestLoad::ManyConnections),
         Self::RequestRate(RequestLoad::OneConnection),
         Self::RequestRate(RequestLoad::NewConnections),
@@ -93,6 +99,7 @@ impl BenchMetric {
     /// Returns the metric's key in the JSON report.
     pub fn name(self) -> &'static str {
         match self {
+            Self::InPods(load) => load.name,
             Self::RequestRate(load) => load.name_and_title().0,
             Self::RequestLatency => "requestLatency",
             Self::RequestDaemonCpu => "requestDaemonCpu",
@@ -120,6 +127,7 @@ impl BenchMetric {
     /// Returns the metric's human-readable title.
     pub fn title(self) -> &'static str {
         match self {
+            Self::InPods(load) => load.title,
             Self::RequestRate(load) => load.name_and_title().1,
             Self::RequestLatency => "median latency at 1,000 requests/s",
             Self::RequestDaemonCpu => "CPU of both daemons for each of them",
@@ -156,7 +164,8 @@ impl BenchMetric {
             Self::RttMedian | Self::RttP99 => "µs",
             Self::LoadedRttMedian | Self::LoadedRttP99 => "µs",
             Self::Memory | Self::LoadedMemory => MEMORY_UNIT,
-            Self::RequestRate(_) => REQUEST_RATE_UNIT,
+            Self::InPods(load) if load.traffic == PodTraffic::Stream => THROUGHPUT_UNIT,
+            Self::InPods(_) | Self::RequestRate(_) => REQUEST_RATE_UNIT,
             Self::RequestLatency | Self::RequestDaemonCpu | Self::RequestMachineCpu => "µs",
             Self::TimeToFirstPacket => "ms",
         }
@@ -181,10 +190,14 @@ impl BenchMetric {
     }
 }
 
-/// Formats a packet rate with thousands separators, rounded to the nearest hundred to match the
-/// measurement's precision.
+/// Formats a packet rate with thousands separators, rounded to match the measurement's precision.
 fn format_packet_rate(value: f64) -> String {
-    let rounded = (value / 100.0).round() * 100.0;
+    let step = match value {
+        10_000.0.. => 100.0,
+        1_000.0.. => 10.0,
+        _ => 1.0,
+    };
+    let rounded = (value / step).round() * step;
     let digits = format!("{rounded:.0}");
     let mut formatted = String::new();
     for (position, digit) in digits.chars().enumerate() {
@@ -232,6 +245,64 @@ impl RequestLoad {
             Self::Redis => ("redis50Clients", "Redis, 50 clients"),
             Self::Paced => ("httpPaced", "HTTP, 1,000 requests/s"),
             Self::ThousandConnections => ("http1000Connections", "HTTP, 1,000 connections"),
+        }
+    }
+}
+
+/// A load between pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PodLoad {
+    name: &'static str,
+    pub(super) title: &'static str,
+    pub(super) traffic: PodTraffic,
+    pub(super) neighbours: Neighbours,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PodTraffic {
+    Http { connections: u8 },
+    Stream,
+    Pgbench,
+}
+
+/// What the other pods of both nodes do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Neighbours {
+    Idle,
+    Busy,
+    Flooding,
+}
+
+impl PodLoad {
+    /// All loads, in the order in which they are applied.
+    pub(super) const ALL: [Self; 9] = {
+        use Neighbours::{Busy, Flooding, Idle};
+        use PodTraffic::{Http, Pgbench, Stream};
+        let (one, many) = (Http { connections: 1 }, Http { connections: 64 });
+        [
+            Self::new("idleHttp1", "idle, 1 connection", one, Idle),
+            Self::new("idleHttp64", "idle, 64 connections", many, Idle),
+            Self::new("idleStream", "idle, one stream", Stream, Idle),
+            Self::new("idlePgbench", "idle, pgbench", Pgbench, Idle),
+            Self::new("busyHttp1", "busy, 1 connection", one, Busy),
+            Self::new("busyHttp64", "busy, 64 connections", many, Busy),
+            Self::new("busyStream", "busy, one stream", Stream, Busy),
+            Self::new("busyPgbench", "busy, pgbench", Pgbench, Busy),
+            Self::new("floodHttp1", "beside a flood, 1 connection", one, Flooding),
+        ]
+    };
+
+    const fn new(
+        name: &'static str,
+        title: &'static str,
+        traffic: PodTraffic,
+        neighbours: Neighbours,
+    ) -> Self {
+        Self {
+            name,
+            title,
+            traffic,
+            neighbours,
         }
     }
 }
@@ -293,7 +364,8 @@ impl Load {
 /// The results of one load on one data path in one round.
 #[derive(Debug, Clone)]
 pub struct Sample {
-    pub load: Load,
+    /// The load's title.
+    pub title: String,
     pub values: Vec<(BenchMetric, f64)>,
     /// The fraction of total CPU capacity, from 0 to 1, that unrelated processes used during the
     /// sample.
@@ -352,18 +424,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_shown_in_hundreds_with_commas() {
+    fn rates_are_rounded_and_have_commas() {
         assert_eq!(BenchMetric::Flood.format_value(1_234_567.0), "1,234,600");
         assert_eq!(BenchMetric::Flood.format_value(96_049.0), "96,000");
-        assert_eq!(BenchMetric::Flood.format_value(320.0), "300");
+        assert_eq!(BenchMetric::Flood.format_value(54.3), "54");
         assert_eq!(BenchMetric::TcpOneStream.format_value(8.844), "8.84");
     }
 
     #[test]
     fn metric_names_are_unique() {
-        let mut names: Vec<_> = BenchMetric::ALL.iter().map(|it| it.name()).collect();
+        let mut names: Vec<_> = BenchMetric::all().map(BenchMetric::name).collect();
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), BenchMetric::ALL.len());
+        assert_eq!(names.len(), BenchMetric::all().count());
     }
 }

@@ -29,8 +29,7 @@ const MUTED_TEXT_COLOUR: &str = "#5c666f";
 
 pub fn render_svg(machine: &Machine, rounds: &Rounds) -> String {
     let paths = rounds.paths();
-    let panels: Vec<BenchMetric> = BenchMetric::ALL
-        .into_iter()
+    let panels: Vec<BenchMetric> = BenchMetric::all()
         .filter(|metric| {
             paths
                 .iter()

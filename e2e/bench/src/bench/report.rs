@@ -48,7 +48,7 @@ fn medians(rounds: &Rounds) -> Value {
     let mut all = json!({});
     for path in rounds.paths() {
         let mut metrics = json!({});
-        for metric in BenchMetric::ALL {
+        for metric in BenchMetric::all() {
             if let Some(spread) = rounds.summary(path, metric) {
                 metrics[metric.name()] = json!({
                     "unit": metric.unit(),
@@ -80,7 +80,7 @@ fn sample_to_json(sample: &Sample) -> Value {
         .map(|(metric, value)| (metric.name().to_owned(), json!(value)))
         .collect();
     json!({
-        "load": sample.load.title(),
+        "load": sample.title,
         "values": values,
         "shareOfOthers": sample.background_cpu,
         "repeated": sample.retried,

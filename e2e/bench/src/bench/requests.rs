@@ -55,16 +55,9 @@ impl<'a> Servers<'a> {
         let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
         setrlimit(Resource::RLIMIT_NOFILE, max_files, max_files)?;
         for (endpoint, _) in ENDPOINT_PAIRS {
-            // Reno is allowed in every namespace, and does not pace packets as BBR does.
-            for (name, value) in [
-                ("tcp_tw_reuse", "1"),
-                ("ip_local_port_range", "10000 65000"),
-                ("tcp_congestion_control", "reno"),
-            ] {
-                testbed::namespace::run_in(endpoint.namespace, || {
-                    Ok(fs::write(format!("/proc/sys/net/ipv4/{name}"), value))
-                })??;
-            }
+            disable_pacing(endpoint.namespace)?;
+            set_ipv4_option(endpoint.namespace, "tcp_tw_reuse", "1")?;
+            set_ipv4_option(endpoint.namespace, "ip_local_port_range", "10000 65000")?;
         }
         let mut processes = Daemons::new()?;
         let directory = processes.directory().display().to_string();
@@ -256,6 +249,16 @@ impl<'a> Servers<'a> {
             origin.elapsed().as_secs_f64() * cpus as f64 - idle,
         ])
     }
+}
+
+/// Selects Reno, which is allowed in every namespace, and does not pace packets as BBR does.
+pub(super) fn disable_pacing(namespace: &str) -> Result<()> {
+    set_ipv4_option(namespace, "tcp_congestion_control", "reno")
+}
+
+fn set_ipv4_option(namespace: &str, name: &str, value: &str) -> Result<()> {
+    let write = || Ok(fs::write(format!("/proc/sys/net/ipv4/{name}"), value));
+    Ok(testbed::namespace::run_in(namespace, write)??)
 }
 
 fn run_client(line: &str, shutdown: &Shutdown) -> Result<String> {

@@ -42,19 +42,39 @@ pub struct BenchPlan {
 /// the run.
 pub fn run(plan: &BenchPlan, progress: &mut Progress, shutdown: &Shutdown) -> Result<Rounds> {
     let _lock = BenchLock::acquire()?;
+    let paths = Vec::from_iter(plan.paths.iter().map(|(path, _)| *path));
+    alternate(
+        &paths,
+        plan.rounds,
+        progress,
+        shutdown,
+        |index, round, progress| {
+            let installed = plan.paths[index].1.as_ref();
+            measure_data_path(plan, installed, round, progress, shutdown)
+        },
+    )
+}
+
+/// Calls `measure` with the index of each path in turn, `count` times.
+pub(super) fn alternate(
+    paths: &[DataPath],
+    count: u32,
+    progress: &mut Progress,
+    shutdown: &Shutdown,
+    measure: impl Fn(usize, &mut Round, &Progress) -> Result<()>,
+) -> Result<Rounds> {
     let mut rounds = Rounds::default();
-    for number in 1..=plan.rounds {
-        for (path, installed) in &plan.paths {
+    for number in 1..=count {
+        for (index, path) in paths.iter().enumerate() {
             check_interrupted(shutdown)?;
-            progress.begin_step(&format!("round {number} of {}: {path}", plan.rounds));
+            progress.begin_step(&format!("round {number} of {count}: {path}"));
             let mut round = Round {
                 path: *path,
                 number,
                 samples: Vec::new(),
                 failure: None,
             };
-            let outcome =
-                measure_data_path(plan, installed.as_ref(), &mut round, progress, shutdown);
+            let outcome = measure(index, &mut round, progress);
             check_interrupted(shutdown)?;
             match outcome {
                 Ok(()) => progress.finish_step(&format_summary(&round)),
@@ -110,7 +130,7 @@ fn sample_when_idle(
             continue;
         }
         return Ok(Sample {
-            load,
+            title: load.title(),
             values,
             background_cpu: share,
             retried,
@@ -227,7 +247,7 @@ fn percentiles(times: &Latencies, [median, p99]: [BenchMetric; 2]) -> Vec<(Bench
 
 /// Formats a one-line summary of `round` for the progress output.
 fn format_summary(round: &Round) -> String {
-    let results = BenchMetric::ALL.into_iter().filter_map(|metric| {
+    let results = BenchMetric::all().filter_map(|metric| {
         Some(format!(
             "{}: {} {}",
             metric.title(),

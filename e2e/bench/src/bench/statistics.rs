@@ -64,8 +64,7 @@ impl Rounds {
 
     /// Returns the metrics that any round measured.
     pub(super) fn metrics(&self) -> impl Iterator<Item = BenchMetric> {
-        BenchMetric::ALL
-            .into_iter()
+        BenchMetric::all()
             .filter(|metric| self.all.iter().any(|round| round.value(*metric).is_some()))
     }
 
@@ -146,7 +145,7 @@ pub(super) mod tests {
                     path,
                     number,
                     samples: vec![Sample {
-                        load: Load::Tcp(1),
+                        title: Load::Tcp(1).title(),
                         values: vec![
                             (BenchMetric::TcpOneStream, *rate),
                             (BenchMetric::RttMedian, *time),

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use super::install::ThirdPartyVpn;
 use super::rounds::Rounds;
-use super::tunnel::DataPath;
+use super::tunnel::{DataPath, PodPath};
 
 /// The placeholder for a table cell without a value.
 const EMPTY_CELL: &str = "–";
@@ -22,6 +22,9 @@ pub struct SkippedPath {
 pub fn render(rounds: &Rounds, missing: &[SkippedPath]) -> String {
     let mut text = render_medians(rounds);
     let baselines = [
+        DataPath::Pods(PodPath::Proxies),
+        DataPath::Pods(PodPath::SmallProxies),
+        DataPath::Pods(PodPath::Plain),
         DataPath::TcpProxies,
         DataPath::HttpProxies,
         DataPath::ThirdParty(ThirdPartyVpn::WireguardGo),
@@ -80,10 +83,15 @@ fn render_medians(rounds: &Rounds) -> String {
 /// not measured.
 fn render_ratios(rounds: &Rounds, baseline: DataPath) -> Option<String> {
     let paths = rounds.paths();
-    let getvpn_paths: Vec<DataPath> = [DataPath::Getvpn, DataPath::GetvpnRaw]
-        .into_iter()
-        .filter(|path| paths.contains(path))
-        .collect();
+    let getvpn_paths: Vec<DataPath> = [
+        DataPath::Getvpn,
+        DataPath::GetvpnRaw,
+        DataPath::Pods(PodPath::NodeAgent),
+        DataPath::Pods(PodPath::Sidecar),
+    ]
+    .into_iter()
+    .filter(|path| paths.contains(path))
+    .collect();
     if !paths.contains(&baseline) || getvpn_paths.is_empty() {
         return None;
     }

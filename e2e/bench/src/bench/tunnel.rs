@@ -35,6 +35,37 @@ pub enum DataPath {
     KernelWireguard,
     KernelIpsec,
     ThirdParty(ThirdPartyVpn),
+    Pods(PodPath),
+}
+
+/// A path between pods of a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PodPath {
+    Plain,
+    NodeAgent,
+    Sidecar,
+    /// A proxy container in each pod, which requests as much CPU as a node agent.
+    Proxies,
+    /// The same with the request of a sidecar.
+    SmallProxies,
+}
+
+impl PodPath {
+    pub(super) const ALL: [Self; 5] = [
+        Self::Plain,
+        Self::NodeAgent,
+        Self::Proxies,
+        Self::Sidecar,
+        Self::SmallProxies,
+    ];
+
+    pub(super) fn proxy_cpu(self) -> Option<&'static str> {
+        match self {
+            Self::Plain | Self::NodeAgent | Self::Sidecar => None,
+            Self::Proxies => Some("200m"),
+            Self::SmallProxies => Some("50m"),
+        }
+    }
 }
 
 impl DataPath {
@@ -59,6 +90,11 @@ impl DataPath {
             Self::KernelWireguard => "kernel WireGuard",
             Self::KernelIpsec => "kernel IPsec",
             Self::ThirdParty(peer) => peer.name(),
+            Self::Pods(PodPath::Plain) => "unencrypted",
+            Self::Pods(PodPath::NodeAgent) => "node agents",
+            Self::Pods(PodPath::Sidecar) => "sidecars",
+            Self::Pods(PodPath::Proxies) => "proxies at 200m",
+            Self::Pods(PodPath::SmallProxies) => "proxies at 50m",
         }
     }
 }
@@ -89,6 +125,7 @@ impl Tunnel {
             |encapsulation, queues| MemberPair::start(bin_dir, encapsulation, queues, shutdown);
         let tunnel = match path {
             DataPath::Veth => Self::None,
+            DataPath::Pods(_) => anyhow::bail!("{path} needs a cluster"),
             DataPath::KernelIpsec => kernel::start_ipsec(shutdown).map(|()| Self::None)?,
             DataPath::KernelWireguard => Self::ThirdParty(wireguard::start_tunnel(None, shutdown)?),
             DataPath::TcpProxies | DataPath::HttpProxies => {

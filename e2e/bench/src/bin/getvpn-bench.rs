@@ -17,7 +17,7 @@ use benchmarks::bench::machine::Machine;
 use benchmarks::bench::measure::{Load, RequestLoad, SampleSettings};
 use benchmarks::bench::rounds::{self, BenchPlan};
 use benchmarks::bench::table::{self, SkippedPath};
-use benchmarks::bench::{DataPath, ThirdPartyVpn, install, plot, report, requests};
+use benchmarks::bench::{DataPath, ThirdPartyVpn, install, plot, pods, report, requests};
 use clap::{Parser, ValueEnum as _};
 use e2e::program;
 use runtime::shutdown::Shutdown;
@@ -30,6 +30,9 @@ use testbed::progress::Progress;
     after_help = "Exit codes: 0 everything was measured, 1 error, 2 usage, 3 some measurements failed (listed below the table)."
 )]
 struct Arguments {
+    /// Measure between pods of the running cluster, beside mutual TLS proxies
+    #[arg(long, conflicts_with_all = ["requests", "peers", "chosen"])]
+    pods: bool,
     /// Measure HTTP and Redis requests beside mutual TLS proxies, instead of streams and datagrams
     #[arg(long)]
     requests: bool,
@@ -103,7 +106,11 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
         bin_dir: resolve_bin_dir(arguments.programs.as_deref())?,
     };
     let machine = Machine::detect(shutdown)?;
-    let rounds = rounds::run(&plan, &mut Progress::with_stderr_output(), shutdown)?;
+    let rounds = if arguments.pods {
+        pods::run(plan.rounds, &plan.settings, &plan.bin_dir, shutdown)?
+    } else {
+        rounds::run(&plan, &mut Progress::with_stderr_output(), shutdown)?
+    };
     println!(
         "\n{}, {} processors, {}, {}, getvpn {}\n",
         machine.cpu_model, machine.cpu_count, machine.kernel, machine.iperf3, machine.commit
@@ -113,7 +120,9 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
         let report = report::report(&machine, &plan.paths, &rounds, &missing);
         let json = serde_json::to_string_pretty(&report)?;
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
-        if arguments.requests {
+        if arguments.pods {
+            write(directory, "pods.json", &format!("{json}\n"))?;
+        } else if arguments.requests {
             write(directory, "requests.json", &format!("{json}\n"))?;
         } else {
             write(directory, "latest.json", &format!("{json}\n"))?;

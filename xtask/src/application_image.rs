@@ -1,32 +1,44 @@
-//! Builds the image of the soak test's application from Debian's packages.
+//! Builds the image for the soak test and the benchmark in pods, from Debian's packages.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use e2e_cluster::files;
 use e2e_cluster::image::Image;
 use e2e_cluster::load::load;
 use e2e_cluster::paths::ClusterPaths;
 use e2e_cluster::tar::{Entry, Tree};
+use e2e_cluster::{APPLICATION_IMAGE, files};
 
 use crate::debian::Sysroot;
 use crate::images::{NONROOT_USER, busybox_files, system_files};
 
-const PACKAGES: [&str; 7] = [
+const PACKAGES: [&str; 10] = [
     "busybox",
     "etcd-server",
+    "haproxy",
+    "iperf3",
     "nginx",
     "pgbouncer",
     "postgresql",
     "prometheus",
     "util-linux",
+    "wrk",
 ];
-const PROGRAMS: [&str; 4] = ["etcd", "flock", "nginx", "pgbouncer"];
+const PROGRAMS: [&str; 7] = [
+    "etcd",
+    "flock",
+    "haproxy",
+    "iperf3",
+    "nginx",
+    "pgbouncer",
+    "wrk",
+];
 /// The files of PostgreSQL that the application runs or loads.
-const POSTGRES_FILES: [&str; 7] = [
+const POSTGRES_FILES: [&str; 8] = [
     "bin/initdb",
     "bin/pg_basebackup",
+    "bin/pgbench",
     "bin/postgres",
     "bin/psql",
     "lib/dict_snowball.so",
@@ -35,12 +47,12 @@ const POSTGRES_FILES: [&str; 7] = [
 ];
 
 /// Unpacks the packages into the cache. Installs nothing on the host.
-pub(super) fn download(paths: &ClusterPaths) -> Result<Sysroot> {
+pub(crate) fn download(paths: &ClusterPaths) -> Result<Sysroot> {
     let home = paths.cache_dir_for("debian", PACKAGES.join(" ").as_bytes());
     Sysroot::with_packages(&PACKAGES, &home).context("cannot download the application's packages")
 }
 
-pub(super) fn load_image(paths: &ClusterPaths, packages: &Sysroot) -> Result<()> {
+pub(crate) fn load_image(paths: &ClusterPaths, packages: &Sysroot) -> Result<()> {
     let mut tree = system_files();
     tree.extend(busybox_files(packages)?);
     for program in PROGRAMS {
@@ -57,13 +69,13 @@ pub(super) fn load_image(paths: &ClusterPaths, packages: &Sysroot) -> Result<()>
         add(&mut tree, packages.root(), Path::new(path))?;
     }
     let image = Image {
-        reference: "docker.io/getvpn/soak:1".to_owned(),
+        reference: format!("docker.io/{APPLICATION_IMAGE}"),
         files: tree,
         user: NONROOT_USER.to_owned(),
         environment: vec![format!("PATH=/usr/bin:/bin:/{}/bin", postgres.display())],
         ..Image::default()
     };
-    let file = paths.state.join("images/soak.tar");
+    let file = paths.state.join("images/application.tar");
     image.write(&file)?;
     load(paths, &file)
 }
