@@ -277,10 +277,17 @@ impl Application<'_> {
             load.check("rolled back with one namespace");
             drop(blocked);
             let _blocked = block("");
-            self.wait_for_step(0, "InboundOnly", "RolledBack", pair);
+            // The first report causes the rollback, and either pod can send it.
+            let parts = ["do not pass", "`pod-0`", "`pod-1`"];
+            for part in parts {
+                self.wait_for_step(0, "InboundOnly", "RolledBack", part);
+            }
             load.check("rolled back");
             let (code, error) = protect.join().expect("no panic");
-            assert!(code == 3 && error.contains(pair), "{error}");
+            assert!(
+                code == 3 && parts.iter().all(|it| error.contains(it)),
+                "{error}"
+            );
         });
         self.wait_for_step(1, "Bidirectional", "Complete", "");
         configure(json!({ "holdSeconds": 1 }));
