@@ -12,12 +12,11 @@ use futures::future::join_all;
 use gm_core::feed::ReplicaChanges;
 use netlink_packet_netfilter::conntrack::Protocol;
 use runtime::log_event;
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::Feed;
 use super::stuck_attempts::{
-    CONNECT_TIMEOUT, abort_attempts_to_unreachable_hosts, abort_exhausted_attempts,
+    abort_attempts_to_unreachable_hosts, abort_exhausted_attempts, keep_if_accepting,
 };
 use crate::messages;
 use crate::netfilter::conntrack::{self, ConntrackEntry};
@@ -117,7 +116,7 @@ impl Feed {
             sleep(RECHECK_INTERVAL).await;
             let silent = self.lock_state().translations.silent_endpoints.clone();
             join_all(silent.into_iter().map(async |endpoint| {
-                if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint)).await {
+                if keep_if_accepting(endpoint).await.is_some() {
                     self.change_silent_endpoints(|it| _ = it.remove(&endpoint));
                 }
             }))

@@ -23,7 +23,7 @@ use crate::open_connections::{abort_attempts, list_exhausted_attempts};
 
 /// Linux gives up resolving a neighbour after three seconds.
 const ERROR_TIMEOUT: Duration = Duration::from_secs(4);
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_PROBED_HOSTS: usize = 64;
 /// A datagram that members ignore (RFC 3948 §2.3).
 const NAT_KEEPALIVE: [u8; 1] = [0xff];
@@ -78,7 +78,7 @@ fn list_encrypted_attempts() -> io::Result<BTreeMap<SocketPair, SocketAddr>> {
     Ok(attempts)
 }
 
-async fn keep_if_accepting(server: SocketAddr) -> Option<SocketAddr> {
+pub(super) async fn keep_if_accepting(server: SocketAddr) -> Option<SocketAddr> {
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await;
     connected.ok()?.ok().map(|_| server)
 }
