@@ -128,6 +128,15 @@ impl<'a> NamespaceAdmissions<'a> {
         }
     }
 
+    fn encrypts(&self, member: &GroupMember, group: &GetVpnGroup) -> bool {
+        let migrates = group.spec.migration.is_some() && self.catalog.has_member_rule(group);
+        match member.migration() {
+            Some(status) => status.step > MigrationStep::InboundOnly,
+            // The first step depends on the record, so the record must not anticipate it.
+            None => !migrates || has_encrypted(group, self.namespace),
+        }
+    }
+
     /// Returns this namespace's entries for the group's `status.admissions`.
     ///
     /// Pods at the step `InboundOnly` are left out. They encrypt nothing, so they may leave.
@@ -155,7 +164,7 @@ impl<'a> NamespaceAdmissions<'a> {
                     .extend(pod.metadata.uid.clone().filter(|_| is_adopted));
             };
             for member in accepted {
-                if refers_to(member, group) && current_step(member) > MigrationStep::InboundOnly {
+                if refers_to(member, group) && self.encrypts(member, group) {
                     let name = group_member_name(member);
                     let is_adopted = !injected.contains(&name);
                     record(name, is_adopted, None);
@@ -183,6 +192,12 @@ pub fn truncate_for_status(mut entries: Vec<Admission>) -> Vec<Admission> {
         remaining -= entry.adopted_pods.len();
     }
     entries
+}
+
+/// Returns whether the group has seen pods of `namespace` encrypt, or keeps no such record yet.
+pub fn has_encrypted(group: &GetVpnGroup, namespace: &str) -> bool {
+    let admissions = group.status.as_ref().and_then(|it| it.admissions.as_ref());
+    admissions.is_none_or(|all| all.iter().any(|it| it.namespace == namespace))
 }
 
 pub(crate) fn current_step(member: &GroupMember) -> MigrationStep {

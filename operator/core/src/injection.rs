@@ -98,6 +98,14 @@ impl<'a> ResourceIndex<'a> {
         self
     }
 
+    /// Returns whether the group has a rule with `between: Members`.
+    pub(crate) fn has_member_rule(&self, group: &GetVpnGroup) -> bool {
+        (self.associations.iter())
+            .filter(|it| GroupKey::from_association(it) == GroupKey::from_group(group))
+            .flat_map(|it| &it.spec.rules)
+            .any(|rule| rule.between.is_some())
+    }
+
     /// Returns the group that `member` references. Returns `None` if the group does not exist or
     /// does not permit the reference.
     pub fn find_referenced_group(&self, member: &GroupMember) -> Option<&'a GetVpnGroup> {

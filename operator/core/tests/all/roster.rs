@@ -11,7 +11,7 @@ use crds::feed::{FeedState, JoinRequest, Request, Response};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStep};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::admissions::NamespaceAdmissions;
+use operator_core::admissions::{NamespaceAdmissions, has_encrypted};
 use operator_core::conditions::time_from_millis;
 use operator_core::feed::{
     AddressOwner, ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
@@ -137,7 +137,11 @@ impl Fixture {
         } else {
             &[]
         };
-        let associations: [crds::v1alpha1::SecurityAssociation; 0] = [];
+        let rule = json!({ "name": "pods", "action": "Permit", "between": "Members" });
+        let associations: [crds::v1alpha1::SecurityAssociation; 1] = [parse(&json!({
+            "metadata": { "namespace": "platform", "name": "pods" },
+            "spec": { "groupRef": { "name": "wan" }, "order": 1, "rules": [rule] },
+        }))];
         let catalog = ResourceIndex::new(allowed, &associations, &members);
         let admissions = NamespaceAdmissions::new("shop", &catalog, &self.groups);
         let namespace = NamespaceState {
@@ -301,4 +305,18 @@ fn pod_leaves_a_group_that_it_joined_later_only_through_a_migration() {
     fixture.members[0]["status"] = json!({ "migration": migration });
     assert_eq!(fixture.reconcile().steps.len(), 1);
     fixture.assert_roster(&[]);
+}
+
+#[test]
+fn a_group_member_without_a_first_step_does_not_change_the_record() {
+    let mut fixture = Fixture::new();
+    fixture.groups[0].spec.migration = parse(&json!({}));
+    fixture.reconcile();
+    fixture.add_member(2, "web");
+    let migration = json!({ "step": "Bidirectional", "sinceTime": fixture.time() });
+    for (migration, expected) in [(Value::Null, false), (migration, true), (Value::Null, true)] {
+        fixture.members[0]["status"] = json!({ "migration": migration });
+        fixture.assert_roster(&[2]);
+        assert_eq!(has_encrypted(&fixture.groups[0], "shop"), expected);
+    }
 }

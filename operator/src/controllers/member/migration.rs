@@ -12,6 +12,7 @@ use crds::v1alpha1::{
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
+use operator_core::admissions::has_encrypted;
 use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
 use operator_core::feed::is_node_ready;
 use operator_core::group_member::pods::is_active_and_has_ip;
@@ -193,22 +194,14 @@ impl AcceptedMember<'_> {
         let is_rehearsal = member.spec.rehearsal == Rehearsal::Enabled;
         let plugin_policies = plugin_policies.filter(|it| it.reason == REASON_NOT_ENFORCED);
         let Some(status) = member.migration() else {
-            // A gradual migration starts with all pods sending plaintext. Skip the migration if any
-            // pod already encrypts. That happens when a GroupMember is recreated.
-            let unready_nodes = list_unready_nodes(context);
-            // `unprotect` leaves the sidecars on dead nodes behind, but they no longer encrypt.
-            let is_left_behind = |pod: &Pod| {
-                let node = pod.spec.as_ref().and_then(|it| it.node_name.as_ref());
-                node.is_some_and(|it| unready_nodes.contains(it)) && !self.has_encrypted()
-            };
-            let mut members = self.pods.iter();
-            let has_members = members.any(|it| is_active_and_has_ip(it) && !is_left_behind(it));
-            let must_wait = is_rehearsal || plugin_policies.is_some();
-            return Ok(Some(planner.initial_status(
-                is_released
-                    || (has_plaintext_pods && !has_members)
-                    || (must_wait && !(has_members && self.has_encrypted())),
-            )));
+            // A migration starts with plaintext, so a recreated GroupMember whose pods encrypt skips
+            // it. A member alone proves nothing: `unprotect` leaves sidecars on dead nodes behind.
+            let encrypts = self.pods.iter().any(|it| is_active_and_has_ip(it))
+                && has_encrypted(group, &member.namespace().unwrap_or_default());
+            let needs_steps = has_plaintext_pods || is_rehearsal || plugin_policies.is_some();
+            return Ok(Some(
+                planner.initial_status(is_released || (needs_steps && !encrypts)),
+            ));
         };
         if !is_released
             && labels::annotation(&group.metadata, labels::RECONCILE_ANNOTATION)
@@ -244,17 +237,6 @@ impl AcceptedMember<'_> {
             true => inputs.follow_release(),
             false => inputs.advance(),
         }))
-    }
-
-    /// Returns whether the group has seen pods of this namespace encrypt, or keeps no such record.
-    fn has_encrypted(&self) -> bool {
-        let admissions = self
-            .group
-            .status
-            .as_ref()
-            .and_then(|it| it.admissions.as_ref());
-        let namespace = self.member.metadata.namespace.as_ref();
-        admissions.is_none_or(|all| all.iter().any(|it| Some(&it.namespace) == namespace))
     }
 
     /// Builds the conditions that name the namespaces with which the pods cannot encrypt.

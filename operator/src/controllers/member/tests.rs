@@ -92,14 +92,15 @@ async fn find_first_step(plain_node: &str, member_nodes: &[&str], admissions: Va
 }
 
 #[tokio::test(start_paused = true)]
-async fn dead_nodes_do_not_make_a_new_group_member_skip_its_migration() {
+async fn a_new_group_member_skips_its_migration_only_if_its_pods_encrypt() {
     let encrypted = json!([{ "namespace": "wan", "groupMember": "web" }]);
     for (plain_node, member_nodes, admissions, expected) in [
         ("alive", &[][..], json!([]), "InboundOnly"),
         ("dead", &[], json!([]), "InboundOnly"),
         ("alive", &["dead"], json!([]), "InboundOnly"),
         ("alive", &["dead"], encrypted, "Bidirectional"),
-        ("alive", &["dead", "alive"], json!([]), "Bidirectional"),
+        ("alive", &["dead", "alive"], json!([]), "InboundOnly"),
+        ("alive", &["alive"], json!(null), "Bidirectional"),
     ] {
         let case = format!("{plain_node} {member_nodes:?} {admissions}");
         let step = find_first_step(plain_node, member_nodes, admissions).await;
