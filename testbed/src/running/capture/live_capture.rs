@@ -1,6 +1,6 @@
 //! Captures all packets that enter the core router, on a background thread.
 
-use std::io::{PipeReader, PipeWriter};
+use std::io::{IoSliceMut, PipeReader, PipeWriter};
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::socket::{LinkAddr, recvfrom};
+use nix::sys::socket::{ControlMessageOwned, LinkAddr, MsgFlags, recvmsg, setsockopt, sockopt};
+use nix::sys::time::TimeSpec;
 use socket2::{SockFilter, Socket};
 
 use super::super::packet_socket::{self, MAX_FRAME_LEN, PACKET_OUTGOING};
@@ -25,7 +26,7 @@ const RECEIVE_BUFFER_BYTES: i32 = 256 << 20;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Frame<'a> {
-    /// Capture time since the UNIX epoch.
+    /// Arrival time since the UNIX epoch. A busy machine can read a frame much later.
     pub time: Duration,
     /// Kernel index of the ingress interface.
     pub interface: usize,
@@ -60,6 +61,8 @@ impl<J: Send + 'static> LiveCapture<J> {
                 namespace::enter(&namespace)?;
                 let socket = packet_socket::open(RECEIVE_BUFFER_BYTES)
                     .map_err(LabError::wrap_syscall_error("capture packets"))?;
+                setsockopt(&socket, sockopt::ReceiveTimestampns, &true)
+                    .map_err(LabError::wrap_syscall_error("enable packet timestamps"))?;
                 let socket = Arc::new(socket);
                 let _ = ready.send(Arc::clone(&socket));
                 run_capture_loop(&socket, &stopped, state, on_frame)
@@ -133,7 +136,7 @@ fn process_queued_packets<J>(
     on_frame: &mut impl FnMut(&mut J, &Frame<'_>) -> Result<(), LabError>,
 ) -> Result<(), LabError> {
     loop {
-        let (length, from) = match recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer) {
+        let (length, from, time) = match receive(socket, buffer) {
             Ok(received) => received,
             Err(Errno::EAGAIN) => return Ok(()),
             // Skip transient errors. `EINVAL` means that `virtio_net_hdr` cannot represent the
@@ -148,7 +151,6 @@ fn process_queued_packets<J>(
         let Some(from) = from.filter(|from| from.pkttype() != PACKET_OUTGOING) else {
             continue;
         };
-        let time = runtime::clock::since_epoch();
         let interface = from.ifindex();
         let captured = buffer.get(..length).unwrap_or_default();
         let mut result = Ok(());
@@ -166,6 +168,18 @@ fn process_queued_packets<J>(
     }
 }
 
+/// Returns the length, the link and the arrival time of the next packet.
+fn receive(socket: &Socket, buffer: &mut [u8]) -> nix::Result<(usize, Option<LinkAddr>, Duration)> {
+    let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(TimeSpec));
+    let flags = MsgFlags::empty();
+    let message = recvmsg::<LinkAddr>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
+    let time = message.cmsgs()?.find_map(|it| match it {
+        ControlMessageOwned::ScmTimestampns(time) => Some(time.into()),
+        _ => None,
+    });
+    Ok((message.bytes, message.address, time.ok_or(Errno::ENODATA)?))
+}
+
 /// Returns the number of packets that the kernel dropped because the receive buffer was full.
 fn read_dropped_packet_count(socket: &Socket) -> u64 {
     // Read `tp_drops` from `struct tpacket_stats { unsigned int tp_packets, tp_drops; }`.
@@ -173,4 +187,31 @@ fn read_dropped_packet_count(socket: &Socket) -> u64 {
         socket_option::get(socket, libc::SOL_PACKET, PACKET_STATISTICS).unwrap_or_default();
     let [_, _, _, _, drops @ ..] = statistics;
     u64::from(u32::from_ne_bytes(drops))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use runtime::clock::since_epoch;
+
+    use super::*;
+
+    #[test]
+    fn a_packet_that_is_read_late_has_its_arrival_time() {
+        let sender = UdpSocket::bind("127.0.0.1:0").expect("a socket");
+        let address = sender.local_addr().expect("an address");
+        let socket = Socket::from(sender.try_clone().expect("a copy"));
+        setsockopt(&socket, sockopt::ReceiveTimestampns, &true).expect("enabled");
+        // The kernel enables timestamps in the background, and uses the time of the read until then.
+        let deadline = since_epoch() + Duration::from_secs(30);
+        loop {
+            sender.send_to(b"x", address).expect("sent");
+            let sent = since_epoch();
+            if receive(&socket, &mut [0]).expect("a packet").2 < sent {
+                break;
+            }
+            assert!(sent < deadline, "no packet has its arrival time");
+        }
+    }
 }
