@@ -38,12 +38,24 @@ pub(crate) struct Arguments {
     /// Test the programs of this release in `e2e/releases`, and never upgrade them
     #[arg(long, value_name = "COMMIT")]
     release: Option<String>,
+    /// Cargo profile of the programs. Optimised ones leave CPU time for more runs at once
+    #[arg(long, default_value = "dev", value_parser = ["dev", "release"])]
+    profile: String,
     /// Leave the cluster running
     #[arg(long)]
     keep: bool,
     /// Skip the build and use the most recently built programs and images
     #[arg(long, hide = true)]
     packed: bool,
+}
+
+impl Arguments {
+    fn program(&self, name: &str) -> PathBuf {
+        match &*self.profile {
+            "dev" => workspace::dev_bin_dir().join(name),
+            _ => workspace::production_bin_dir().join(name),
+        }
+    }
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
@@ -54,12 +66,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         .map(Release::find)
         .transpose()?;
     if !arguments.packed {
-        workspace::build(&[&SHIPPED_BINARIES[..], &[PROGRAM]].concat())?;
+        if arguments.profile == "dev" {
+            workspace::build(&[&SHIPPED_BINARIES[..], &[PROGRAM]].concat())?;
+        }
+        images::pack_all(&arguments.profile)?;
     }
     let events = plan(arguments)?;
-    if !arguments.packed {
-        images::pack_all("dev")?;
-    }
     // Runs of different seeds do not share a cluster or a directory.
     let name = match arguments.seed {
         Some(seed) => format!("soak-{seed}"),
@@ -103,7 +115,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
 
 /// Returns the validated events, one in each line.
 fn plan(arguments: &Arguments) -> Result<String> {
-    let mut command = Command::new(workspace::dev_bin_dir().join(PROGRAM));
+    let mut command = Command::new(arguments.program(PROGRAM));
     match &arguments.events {
         Some(file) => command.arg("validate").arg(file),
         None => command
@@ -126,7 +138,7 @@ fn soak(
     let bin_dir = paths.state.join("programs");
     files::create_dir_all(&bin_dir)?;
     for name in [PROGRAM, PLUGIN] {
-        fs::copy(workspace::dev_bin_dir().join(name), bin_dir.join(name))
+        fs::copy(arguments.program(name), bin_dir.join(name))
             .with_context(|| format!("cannot copy {name}"))?;
     }
 
