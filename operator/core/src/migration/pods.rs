@@ -164,8 +164,10 @@ impl MemberMigrationInputs<'_> {
         let states: HashMap<_, _> = self.roster.iter().map(|it| (it.uid, it)).collect();
         let find_state = |pod: &Pod| states.get(pod.metadata.uid.as_deref()?).copied();
         let running = self.pods.iter().filter(|pod| {
-            let is_skipped = find_state(pod)
-                .map_or_else(|| self.is_on_unready_node(pod), |it| self.is_skipped(it));
+            let is_skipped = find_state(pod).map_or_else(
+                || self.is_turning_off() && self.is_on_unready_node(pod),
+                |it| self.is_skipped(it),
+            );
             is_active_and_has_ip(pod) && !is_skipped
         });
         let skips_new = is_overdue && !running.clone().all(|it| is_new(it));

@@ -158,7 +158,7 @@ impl AcceptedMember<'_> {
         else {
             return Ok(None);
         };
-        let (mut not_joined, mut has_plaintext_pods) = (Vec::new(), false);
+        let mut not_joined = Vec::new();
         let is_released = is_released(context, member);
         if !unjoined_pods.is_empty()
             && !is_released
@@ -171,19 +171,9 @@ impl AcceptedMember<'_> {
                 &member.namespace().unwrap_or_default(),
             )
             .await?;
-            // A pod on a dead node cannot join until the node returns.
-            let unready_nodes = list_unready_nodes(context);
-            let outsiders = context.cache.outsiders.address_owners();
-            let stranded = outsiders
-                .iter()
-                .filter(|it| unready_nodes.contains(&it.node));
-            let stranded: BTreeSet<_> = stranded.map(|it| Some(&*it.uid)).collect();
-            for pod in running {
-                if let Some(name) = pod.name.filter(|it| unjoined_pods.contains(it)) {
-                    has_plaintext_pods = true;
-                    not_joined.extend((!stranded.contains(&pod.uid.as_deref())).then_some(name));
-                }
-            }
+            // A pod on an unready node counts too. It may still run, and would join without steps.
+            let names = running.into_iter().filter_map(|it| it.name);
+            not_joined.extend(names.filter(|it| unjoined_pods.contains(it)));
         }
         let planner = MigrationPlanner {
             spec,
@@ -198,7 +188,7 @@ impl AcceptedMember<'_> {
             // it. A member alone proves nothing: `unprotect` leaves sidecars on dead nodes behind.
             let encrypts = self.pods.iter().any(|it| is_active_and_has_ip(it))
                 && has_encrypted(group, &member.namespace().unwrap_or_default());
-            let needs_steps = has_plaintext_pods || is_rehearsal || plugin_policies.is_some();
+            let needs_steps = !not_joined.is_empty() || is_rehearsal || plugin_policies.is_some();
             return Ok(Some(
                 planner.initial_status(is_released || (needs_steps && !encrypts)),
             ));

@@ -42,9 +42,14 @@ async fn status_names_only_the_pods_on_a_dead_node() {
     );
 }
 
-/// Returns the first step of a new GroupMember. Its namespace has a pod without a member on
+/// Returns a GroupMember's migration after `status`. Its namespace has a pod without a member on
 /// `plain_node`, and a sidecar on each of `member_nodes`.
-async fn find_first_step(plain_node: &str, member_nodes: &[&str], admissions: Value) -> Value {
+async fn plan_migration(
+    plain_node: &str,
+    member_nodes: &[&str],
+    admissions: Value,
+    status: Value,
+) -> Value {
     const RESOURCES: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
     let (server, mut tasks) = (FakeApiServer::default(), JoinSet::new());
     let metadata = |name: &str| json!({ "name": name, "namespace": "wan" });
@@ -80,7 +85,10 @@ async fn find_first_step(plain_node: &str, member_nodes: &[&str], admissions: Va
     );
     let path = format!("{RESOURCES}/groupmembers/web");
     let spec = json!({ "groupRef": { "name": "news" }, "podSelector": {} });
-    let member = server.put(&path, json!({ "metadata": metadata("web"), "spec": spec }));
+    let member = server.put(
+        &path,
+        json!({ "metadata": metadata("web"), "spec": spec, "status": status }),
+    );
     let member = serde_json::from_value(member).expect("a GroupMember");
     let state = start_controller_state(&server, &mut tasks).await;
     reconcile(Arc::new(member), state)
@@ -88,7 +96,7 @@ async fn find_first_step(plain_node: &str, member_nodes: &[&str], admissions: Va
         .expect("reconciled");
     let status = server.get(&path).expect("a GroupMember")["status"].take();
     assert!(status["migration"].is_object(), "{status}");
-    status["migration"]["step"].clone()
+    status["migration"].clone()
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,7 +111,15 @@ async fn a_new_group_member_skips_its_migration_only_if_its_pods_encrypt() {
         ("alive", &["alive"], json!(null), "Bidirectional"),
     ] {
         let case = format!("{plain_node} {member_nodes:?} {admissions}");
-        let step = find_first_step(plain_node, member_nodes, admissions).await;
-        assert_eq!(step, expected, "{case}");
+        let first = plan_migration(plain_node, member_nodes, admissions, Value::Null).await;
+        assert_eq!(first["step"], expected, "{case}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_migration_waits_for_a_pod_without_a_member_on_an_unready_node() {
+    let (step, since) = ("InboundOnly", "2020-01-01T00:00:00Z");
+    let status = json!({ "migration": { "step": step, "from": step, "sinceTime": since } });
+    let next = plan_migration("dead", &[], json!([]), status).await;
+    assert!(next["waitingFor"].to_string().contains("`web-0`"), "{next}");
 }

@@ -249,7 +249,8 @@ pub(super) async fn check_all_pods_registered(
         fetch_current_status::<GroupMember>(connection, DEFAULT_GROUP_MEMBER_NAME).await?,
     );
     let stranded = pods.extract_if(.., |it| {
-        unready_nodes.has_pod(it) || is_stuck_without_network(it)
+        let must_join = !runs_member(it) && !is_finished_or_terminating(it);
+        (unready_nodes.has_pod(it) && !must_join) || is_stuck_without_network(it)
     });
     let stranded: Vec<String> = stranded.map(|it| it.name_any()).collect();
     // The count of registered pods may include stranded ones, and so hide a pod without keys.
@@ -283,6 +284,11 @@ pub(super) async fn check_all_pods_registered(
         (Some(pod), _) if is_finished_or_terminating(pod) => {
             format!("`{}` is terminating", pod.name_any())
         }
+        (Some(pod), _) if unready_nodes.has_pod(pod) => format!(
+            "`{}` cannot join while node `{}` is not ready; if the node is dead, delete the pod",
+            pod.name_any(),
+            node_name(pod)
+        ),
         (_, Some((name, reason))) => describe_unhealthy_pod(connection, name, reason).await,
         (Some(pod), _) if placement == MemberPlacement::Sidecar => {
             describe_pod_recreation(connection, pod).await

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crds::v1alpha1::MigrationStep::InboundOnly;
+use crds::v1alpha1::MigrationStep::{InboundOnly, InboundOptional};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::MemberMigrationInputs;
@@ -15,8 +15,14 @@ impl MemberMigrationInputs<'_> {
     /// Returns whether the migration continues without `pod`. If its member returns, it receives
     /// the current step in a snapshot.
     pub(super) fn is_skipped(&self, pod: &PodState<'_>) -> bool {
-        (pod.is_silent() && self.unready_nodes.contains(pod.node))
-            || (self.is_turning_off() && pod.silent_for > MAX_SILENCE)
+        let is_dead = pod.is_silent() && self.unready_nodes.contains(pod.node);
+        if self.is_turning_off() {
+            return is_dead || pod.silent_for > MAX_SILENCE;
+        }
+        // The node may only be cut off. Its pods must not count as migrated while they send plaintext.
+        let may_send_plaintext = pod.step == InboundOnly
+            || (pod.step == InboundOptional && pod.applied < pod.step_since);
+        is_dead && !(may_send_plaintext && pod.namespace == self.namespace())
     }
 
     pub(super) fn is_turning_off(&self) -> bool {

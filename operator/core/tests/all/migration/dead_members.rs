@@ -102,3 +102,17 @@ fn released_namespace_does_not_hold_later_waves() {
     sim.release(DB);
     assert_eq!(sim.run(25), [Bidirectional, InboundOnly]);
 }
+
+#[test]
+fn dead_member_that_may_still_send_plaintext_holds_only_its_own_migration() {
+    let mut sim = Simulation::new("");
+    assert_eq!(sim.run(1), [InboundOnly; 2]);
+    let report = sim.reports[DB].take();
+    sim.unready_nodes.insert("db".to_owned());
+    let [web, db] = sim.run(60);
+    let message = sim.message(DB);
+    assert!(web == Bidirectional && db < Bidirectional, "{message}");
+    assert!(message.contains("no contact with node `db`"), "{message}");
+    (sim.reports[DB], sim.topic) = (report, None);
+    assert_eq!(sim.run(30), [Bidirectional; 2]);
+}
