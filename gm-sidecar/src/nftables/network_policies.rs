@@ -40,35 +40,34 @@ pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
             &policies.egress,
         ),
     ] {
+        let _ = writeln!(text, "\tcounter {chain} {{ }}");
+        // Every packet would pass the chain twice, before and after encryption.
+        let Some(allowed) = allowed else { continue };
         let _ = write!(
             text,
-            "\tcounter {chain} {{ }}\n\tchain {chain} {{\n\t\t{hook}\n\
+            "\tchain {chain} {{\n\t\t{hook}\n\
              \t\t{interface} != \"{tun_device}\" accept\n\t\tct state established,related accept\n"
         );
-        if let Some(allowed) = allowed {
-            // Always accept the control packets that members send each other on `HELLO_PORT`. They
-            // never reach an application.
-            let _ = writeln!(text, "\t\tudp dport {HELLO_PORT} {} accept", Mark::MEMBER);
-            // Accept TCP connectivity probes. This is safe, because the firewall never lets a
-            // connection from `PROBE_PORT` to `PROBE_PORT` be established.
-            let _ = writeln!(
-                text,
-                "\t\ttcp sport {PROBE_PORT} tcp dport {PROBE_PORT} ct state untracked accept"
-            );
-            for allowed in allowed {
-                for peers in render_peer_expressions(allowed, address) {
-                    if allowed.ports.is_empty() {
-                        let _ = writeln!(text, "\t\t{peers}accept");
-                    }
-                    for ports in &allowed.ports {
-                        let _ =
-                            writeln!(text, "\t\t{peers}{} accept", render_port_expression(ports));
-                    }
+        // Always accept the control packets that members send each other on `HELLO_PORT`. They
+        // never reach an application.
+        let _ = writeln!(text, "\t\tudp dport {HELLO_PORT} {} accept", Mark::MEMBER);
+        // Accept TCP connectivity probes. This is safe, because the firewall never lets a
+        // connection from `PROBE_PORT` to `PROBE_PORT` be established.
+        let _ = writeln!(
+            text,
+            "\t\ttcp sport {PROBE_PORT} tcp dport {PROBE_PORT} ct state untracked accept"
+        );
+        for allowed in allowed {
+            for peers in render_peer_expressions(allowed, address) {
+                if allowed.ports.is_empty() {
+                    let _ = writeln!(text, "\t\t{peers}accept");
+                }
+                for ports in &allowed.ports {
+                    let _ = writeln!(text, "\t\t{peers}{} accept", render_port_expression(ports));
                 }
             }
-            let _ = writeln!(text, "\t\tcounter name {chain} drop");
         }
-        text.push_str("\t}\n");
+        let _ = writeln!(text, "\t\tcounter name {chain} drop\n\t}}");
     }
     text
 }
@@ -146,7 +145,7 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line}\n{text}");
         }
-        assert_eq!(text.matches("drop").count(), 1, "{text}");
+        assert_eq!(text.matches("hook").count(), 1, "{text}");
     }
 
     #[test]
