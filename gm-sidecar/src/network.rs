@@ -29,7 +29,7 @@ use std::net::IpAddr;
 
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
-use gm_core::sad::MAX_LEN_FOR_ONE_BATCH;
+use gm_core::sad::GsoLimit;
 
 use crate::config::NetworkConfig;
 use crate::nftables::Firewall;
@@ -363,8 +363,8 @@ impl RoutingManager {
     ///
     /// A larger packet would need a second send, which costs as much as the first. A failure to set
     /// the limit only reduces throughput.
-    pub async fn limit_gso_size(&self, tun_index: u32) {
-        self.set_gso_max_size(tun_index, MAX_LEN_FOR_ONE_BATCH)
+    pub async fn limit_gso_size(&self, tun_index: u32, uplink: GsoLimit) {
+        self.set_gso_max_size(tun_index, uplink.max_plaintext_len())
             .await;
     }
 

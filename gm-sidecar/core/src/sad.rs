@@ -20,7 +20,7 @@ mod route;
 mod sa_counters;
 mod send_stats;
 
-pub use gso_batch::{MAX_GSO_SEGMENTS, MAX_LEN_FOR_ONE_BATCH};
+pub use gso_batch::{GsoLimit, MAX_GSO_SEGMENTS};
 pub use inbound::{Inbound, RejectedPacket};
 pub use installed_data_plane::{InstallError, InstalledDataPlane, InstalledSa};
 pub use outbound::{Outbound, OutboundOutcome};

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use gm_core::sad::QueueCount;
+use gm_core::sad::{GsoLimit, QueueCount};
 
 /// Data path settings that are fixed for the lifetime of the process.
 #[derive(Debug, Clone)]
@@ -12,6 +12,7 @@ pub struct Config {
     /// MTU of the interface that carries ESP, in bytes. The TUN MTU is derived by subtracting the
     /// ESP overhead of the installed SAs.
     pub link_mtu: u16,
+    pub gso_limit: GsoLimit,
     /// Firewall mark (`SO_MARK`) for all ESP sockets, or 0 to set no mark. Policy routing uses it
     /// to keep ESP packets from looping back into the TUN device.
     pub mark: u32,
@@ -37,6 +38,7 @@ impl Default for Config {
         Self {
             tun_name: "getvpn0".to_owned(),
             link_mtu: 1500,
+            gso_limit: GsoLimit::MAX,
             mark: 0,
             udp_port: 4500,
             udp: true,

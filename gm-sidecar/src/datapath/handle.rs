@@ -186,6 +186,7 @@ impl Handle {
                 tun,
                 sockets,
                 udp_port: config.udp_port,
+                gso_limit: config.gso_limit,
                 multicast_interface: config.multicast_interface,
             };
             let what = "packet";

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gm_core::backlog::SendBacklog;
-use gm_core::sad::Outbound;
+use gm_core::sad::{GsoLimit, Outbound};
 use nix::errno::Errno;
 
 use super::busy_poll::BatchStats;
@@ -32,6 +32,7 @@ pub(super) struct Sender {
     pub(super) tun: Arc<OwnedFd>,
     pub(super) sockets: Arc<Sockets>,
     pub(super) udp_port: u16,
+    pub(super) gso_limit: GsoLimit,
     pub(super) multicast_interface: u32,
 }
 
@@ -62,7 +63,8 @@ impl Sender {
                 Arc::clone(&self.shared.drops),
                 self.sockets.source_port_count(),
             )
-            .with_queue(self.queue),
+            .with_queue(self.queue)
+            .with_gso_limit(self.gso_limit),
             wire: Transmitter::new(
                 &self.shared,
                 &self.sockets,

@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use gm_core::sad::GsoLimit;
+
 use super::host_routes::HostRule;
 use super::routing_plan::{NextHop, RouteKind};
 use super::{NetworkError, RoutingInputs, RoutingManager, StackedDevices, interface_address};
@@ -39,6 +41,17 @@ impl RoutingManager {
             }
         }
         Ok(smallest)
+    }
+
+    /// Returns the lowest GSO limit of the protected interfaces.
+    pub async fn gso_limit(&self) -> Result<GsoLimit, NetworkError> {
+        let mut lowest = GsoLimit::MAX;
+        for interface in &self.params.interfaces {
+            if let Some(bytes) = self.kernel.gso_max_size(interface).await? {
+                lowest = lowest.min(GsoLimit::new(bytes));
+            }
+        }
+        Ok(lowest)
     }
 
     /// Returns the index of the first protected interface, which is used to send encrypted

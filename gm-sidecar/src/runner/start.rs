@@ -382,9 +382,11 @@ async fn start_data_path(
         0 => network.link_mtu().await?,
         bytes => bytes,
     };
+    let gso_limit = network.gso_limit().await?;
     let settings = datapath::Config {
         tun_name: config.tun_device.clone(),
         link_mtu,
+        gso_limit,
         mark: config.network.mark,
         raw: true,
         multicast_interface: network.first_interface_index().await?,
@@ -396,7 +398,9 @@ async fn start_data_path(
         None => datapath::start(settings),
     }
     .map_err(RunError::DataPath)?;
-    network.limit_gso_size(data_path.tun_index()).await;
+    network
+        .limit_gso_size(data_path.tun_index(), gso_limit)
+        .await;
     data_path.set_multicast_replication(config.multicast_replication());
     Ok(data_path)
 }

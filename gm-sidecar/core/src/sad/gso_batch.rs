@@ -8,12 +8,8 @@ use super::Route;
 
 /// Maximum number of packets in a batch. This is the kernel's limit for UDP GSO.
 pub const MAX_GSO_SEGMENTS: usize = 64;
-/// Maximum size in bytes of a GSO batch with several packets. This is the largest UDP payload over
-/// IPv4.
-const MAX_BATCH_LEN: usize = 65_507;
-/// Maximum size in bytes of a packet that fits one GSO batch after segmentation and encryption.
-/// This holds for link MTUs of 800 and above.
-pub const MAX_LEN_FOR_ONE_BATCH: u32 = 61_000;
+/// Bytes that a batch leaves for its Ethernet, IP and UDP headers, and for those of an overlay.
+const HEADROOM: u32 = 160;
 /// Buffer size of a GSO batch. It must fit the largest IP packet.
 const BUFFER_LEN: usize = 65_535;
 /// Maximum number of packets to process before all GSO batches are flushed. Without a limit, a
@@ -22,6 +18,35 @@ const BUFFER_LEN: usize = 65_535;
 const MAX_PACKETS_BETWEEN_FLUSHES: usize = 512;
 /// Maximum number of GSO batches that are being filled at the same time.
 const MAX_OPEN_BATCHES: usize = 8;
+
+/// The uplink's `gso_max_size`. The kernel splits a larger batch into single packets, which is
+/// several times slower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GsoLimit(u32);
+
+impl GsoLimit {
+    /// The default of Linux. UDP cannot use more.
+    pub const MAX: Self = Self(65_536);
+
+    pub fn new(bytes: u32) -> Self {
+        // Below this, few packets fit, and one system call for many still beats one for each.
+        const MIN_USEFUL: u32 = 8192;
+        match bytes {
+            MIN_USEFUL.. => Self(bytes).min(Self::MAX),
+            _ => Self::MAX,
+        }
+    }
+
+    /// Returns the size in bytes of a packet that fills about one batch once it is segmented and
+    /// encrypted.
+    pub fn max_plaintext_len(self) -> u32 {
+        self.0 * 61_000 / Self::MAX.0
+    }
+
+    fn max_batch_len(self) -> usize {
+        (self.0 - HEADROOM) as usize
+    }
+}
 
 pub(super) struct GsoBatch {
     bytes: Box<[u8]>,
@@ -48,11 +73,11 @@ impl GsoBatch {
         }
     }
 
-    fn can_append(&self, length: usize) -> bool {
+    fn can_append(&self, length: usize, limit: GsoLimit) -> bool {
         !self.closed
             && length <= self.segment
             && self.count < MAX_GSO_SEGMENTS
-            && self.length + length <= MAX_BATCH_LEN
+            && self.length + length <= limit.max_batch_len()
     }
 
     /// Returns the route that all packets in this batch share, or `None` if the batch is empty.
@@ -106,6 +131,7 @@ impl GsoBatch {
 }
 
 pub(super) struct GsoBatchPool {
+    pub(super) limit: GsoLimit,
     batches: Vec<GsoBatch>,
     /// Index into `batches` of the most recently used GSO batch. Most packets are added to this
     /// batch.
@@ -122,6 +148,7 @@ pub(super) struct GsoBatchPool {
 impl GsoBatchPool {
     pub(super) fn new() -> Self {
         Self {
+            limit: GsoLimit::MAX,
             batches: vec![GsoBatch::new()],
             recent: 0,
             oldest: 0,
@@ -145,7 +172,7 @@ impl GsoBatchPool {
         let index = self.select_batch(route, &mut send);
         self.recent = index;
         let batch = &mut self.batches[index];
-        if batch.route.is_some() && !batch.can_append(length) {
+        if batch.route.is_some() && !batch.can_append(length, self.limit) {
             send(batch);
             batch.clear();
         }
@@ -179,7 +206,7 @@ impl GsoBatchPool {
     pub(super) fn cork_recent_batch(&mut self) {
         let batch = &self.batches[self.recent];
         self.corked_at = batch
-            .can_append(batch.segment)
+            .can_append(batch.segment, self.limit)
             .then_some(self.packets_since_flush);
     }
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::gso_batch::{GsoBatchPool, MAX_LEN_FOR_ONE_BATCH};
+use super::gso_batch::{GsoBatchPool, GsoLimit};
 use super::icmp_rate_limit::{IPV6_MIN_MTU, IcmpRateLimiter};
 use super::pmtu_black_hole::{
     BlackHoleDetector, LARGE_PACKET_THRESHOLD, SegmentAction, TcpSequenceRange,
@@ -103,6 +103,11 @@ impl Outbound {
         Self { queue, ..self }
     }
 
+    pub fn with_gso_limit(mut self, limit: GsoLimit) -> Self {
+        self.batches.limit = limit;
+        self
+    }
+
     /// Returns the number of packets and inner bytes sent since the last call.
     pub fn take_sent_totals(&mut self) -> (u64, u64) {
         (
@@ -195,7 +200,7 @@ impl Outbound {
         let segments = Segments::new(packet, &header, &virtio, mtu).map_err(|_| malformed)?;
         if segments.segment_length(0) <= mtu {
             let sealed = self.seal_segments(&context, now, sink, &segments)?;
-            if is_large_tcp && packet.len() > MAX_LEN_FOR_ONE_BATCH as usize {
+            if is_large_tcp && packet.len() > self.batches.limit.max_plaintext_len() as usize {
                 self.batches.cork_recent_batch();
             }
             return Ok(sealed);

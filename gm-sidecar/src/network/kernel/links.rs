@@ -55,6 +55,17 @@ impl RtnetlinkClient {
         Ok(mtu.unwrap_or(1500))
     }
 
+    pub(in crate::network) async fn gso_max_size(
+        &self,
+        interface: &str,
+    ) -> Result<Option<u32>, NetworkError> {
+        let link = self.link_by_name(interface).await?;
+        Ok(link.attributes.iter().find_map(|it| match it {
+            LinkAttribute::GsoMaxSize(bytes) => Some(*bytes),
+            _ => None,
+        }))
+    }
+
     /// Returns whether the interface supports multicast (`IFF_MULTICAST`, netdevice(7)).
     pub(in crate::network) async fn supports_multicast(
         &self,
