@@ -180,6 +180,9 @@ nodeAgent:
     requests:
       cpu: 200m
       memory: 384Mi
+  # Let all members of a node share the agent's CPU request, instead of giving each the CPU weight of its pod. The agent
+  # then needs neither the node's `/sys/fs/cgroup` nor `SYS_NICE`.
+  fixedCpuWeight: false
   # Node selector for the agents. New pods with `placement: Node` inherit it.
   nodeSelector: {}
   # Tolerations for the agents. The default tolerates all taints.

@@ -100,6 +100,25 @@ pub struct NodeAgentArguments {
     /// CNI plugin binary directory of the node
     #[arg(long, value_name = "DIRECTORY", default_value = "/opt/cni/bin")]
     pub network_plugins: PathBuf,
+    /// Mount point of the node's /sys/fs/cgroup. If set, each member gets the CPU weight of its pod
+    #[arg(
+        long,
+        env = "GETVPN_CGROUPS",
+        value_name = "DIRECTORY",
+        requires = "agent_uid"
+    )]
+    pub cgroups: Option<PathBuf>,
+    /// `metadata.uid` of the agent's own pod
+    #[arg(long, env = "GETVPN_AGENT_UID", value_name = "UID")]
+    pub agent_uid: Option<String>,
+    /// CPU request of the agent's own pod
+    #[arg(
+        long,
+        env = "GETVPN_AGENT_CPU",
+        value_name = "MILLICORES",
+        default_value_t = 200
+    )]
+    pub agent_cpu: u32,
     /// Check whether the running node agent is ready for new pods, then exit
     #[arg(long)]
     pub check: bool,

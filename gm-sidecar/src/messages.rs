@@ -365,6 +365,14 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    NODE_CPU_WEIGHT_FAILED {
+        code: "node_cpu_weight_failed",
+        severity: Warning,
+        text: "cannot give members the CPU weight of their pods; encryption may be slow on a busy node",
+        advice: "Let the agent write to the node's cgroups, or set `nodeAgent.fixedCpuWeight` and raise the agent's CPU request.",
+        cisco: "",
+        kubernetes: "",
+    }
     NODE_SYNC_FAILED {
         code: "node_sync_failed",
         severity: Warning,

@@ -12,6 +12,7 @@
 pub(crate) mod agent;
 mod api_server;
 mod cni;
+mod cpu_weight;
 mod error;
 mod feed_relay;
 mod installer;

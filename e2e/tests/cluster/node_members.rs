@@ -95,6 +95,30 @@ pub(crate) fn wait_for_registered_pods(namespace: &Namespace<'_>, name: &str, po
     .expect("registered");
 }
 
+/// Returns the nice value of a pod's member, and the weight of its agent's pod in millicores.
+fn read_cpu_weights(namespace: &Namespace<'_>, pod: &str) -> (i32, u32) {
+    let read = |path: String| std::fs::read_to_string(path).unwrap_or_default();
+    let netns = PodNetns::attach(namespace.cluster, &namespace.name, pod).expect("a namespace");
+    let pids = processes::run(Command::new("ip").args(["netns", "pids", &netns.name]));
+    let pids = pids.expect("the pod's processes");
+    let is_member = |pid: &&str| read(format!("/proc/{pid}/cmdline")).ends_with("\0pod\0");
+    let pid = pids.lines().find(is_member).expect("a member");
+    let stat = read(format!("/proc/{pid}/stat"));
+    let nice = stat.split(' ').nth(18).and_then(|it| it.parse().ok());
+    let millicores = read(format!("/proc/{pid}/cgroup"))
+        .lines()
+        .find_map(|line| {
+            let (controller, path) = line.split_once(':')?.1.split_once(':')?;
+            [("shares", 1024), ("weight", 39)]
+                .iter()
+                .find_map(|(file, per_cpu)| {
+                    let weight = read(format!("/sys/fs/cgroup/{controller}{path}/../cpu.{file}"));
+                    Some((weight.trim().parse::<u32>().ok()? * 1000).div_ceil(*per_cpu))
+                })
+        });
+    (nice.expect("a nice value"), millicores.expect("a weight"))
+}
+
 #[test]
 #[ignore = "needs a cluster"]
 fn services_probes_metrics_and_plugin_work_for_unprivileged_pods() {
@@ -114,6 +138,7 @@ fn services_probes_metrics_and_plugin_work_for_unprivileged_pods() {
         let mut spec = restricted_pod_spec(node, &["probe", "tcp-serve", "8080"]);
         let probe = json!({ "tcpSocket": { "port": 8080 }, "periodSeconds": 1 });
         spec["containers"][0]["readinessProbe"] = probe;
+        spec["containers"][0]["resources"] = json!({ "requests": { "cpu": "320m" } });
         namespace
             .apply(&pod_manifest(name, &spec))
             .expect("the pod passes Pod Security `restricted`");
@@ -132,6 +157,9 @@ fn services_probes_metrics_and_plugin_work_for_unprivileged_pods() {
     .expect("translated");
 
     wait_for_registered_pods(&namespace, "wan", 2);
+    let (nice, agent_millicores) = read_cpu_weights(&namespace, "left");
+    assert_eq!(nice, -2, "the pod requests 1.6 times as much as the agent");
+    assert!(agent_millicores >= 200 + 320, "{agent_millicores}");
     let plugin = Plugin::new(&namespace);
     let status = plugin.json(&["encrypt-status", "left"]);
     assert_eq!(status["ready"], true, "{status:#}");

@@ -1,11 +1,12 @@
-//! System calls that have no safe wrapper: TUN offloads, and socket I/O with fixed-size control
-//! message buffers that avoid per-packet allocation.
+//! System calls that have no safe wrapper: TUN offloads, scheduling, and socket I/O with fixed-size
+//! control message buffers that avoid per-packet allocation.
 //!
 //! This is the only module of the crate with unsafe code.
 #![allow(unsafe_code)]
 
 mod descriptors;
 mod receive;
+mod scheduler;
 mod send;
 mod source_specific_multicast;
 mod tun;
@@ -18,6 +19,8 @@ pub(super) use descriptors::{receive_fd, send_fd};
 pub(super) use receive::{
     MAX_RECV_BATCH, RecvMeta, bind_ipv4_packet_socket, receive, receive_batch,
 };
+pub(crate) use scheduler::set_nice;
+pub(super) use scheduler::set_time_slice;
 pub(crate) use send::send_ike;
 pub(super) use send::{SendOptions, send, send_frames, send_without_gso};
 pub(crate) use source_specific_multicast::join_source_specific_multicast;

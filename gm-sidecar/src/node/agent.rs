@@ -15,6 +15,7 @@ use nix::sys::signal::{SigSet, Signal};
 use runtime::{lock, log_event};
 use serde::Serialize;
 
+use super::cpu_weight::{AgentCgroup, ok_or_warn};
 use super::error::NodeError;
 use super::installer::CniInstaller;
 use super::members::{self, Members};
@@ -69,6 +70,11 @@ pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
         config_directory: arguments.network_configurations.clone(),
         binary_directory: arguments.network_plugins.clone(),
     });
+    if let (Some(mount), Some(uid)) = (&arguments.cgroups, &arguments.agent_uid)
+        && let Some(cgroup) = ok_or_warn(AgentCgroup::find(mount, uid, arguments.agent_cpu))
+    {
+        agent.members.set_cgroup(cgroup);
+    }
     agent.start()?;
     agent.spawn_critical_thread("signals", move |agent| {
         let signal = signals

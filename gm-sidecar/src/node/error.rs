@@ -59,6 +59,8 @@ pub(crate) enum NodeError {
     NetnsNotFound(&'static str),
     #[error("several network namespaces have the pod's IP addresses; restart the pod")]
     NetnsAmbiguous,
+    #[error("{} has no cgroup for the pod with UID {uid}", root.display())]
+    CgroupNotFound { uid: String, root: PathBuf },
     #[error("interrupted while waiting for the member to become ready")]
     Interrupted,
     #[error(transparent)]

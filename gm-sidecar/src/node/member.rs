@@ -19,6 +19,7 @@ use nix::unistd::Pid;
 use runtime::{lock, log_event};
 use serde::Deserialize;
 
+use super::cpu_weight::{CpuShare, ok_or_warn};
 use super::error::NodeError;
 use super::netns;
 use super::state::{control_socket, member_directory, save_sandbox};
@@ -26,7 +27,7 @@ use crate::agent_api::Sandbox;
 use crate::control::client;
 use crate::pod::probe::{self, Probe};
 use crate::pod::{POD_JOINS_INBOUND_ONLY_ENV_VAR, POD_WAS_RUNNING_ENV_VAR, heartbeat, log_file};
-use crate::{messages, privileges};
+use crate::{datapath, messages, privileges};
 
 /// Interval for polling whether a member has keys or has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -42,6 +43,7 @@ const EXIT_MESSAGE_PREFIX: &str = "gm-sidecar: ";
 /// The thread that keeps a member running.
 pub(super) struct Supervisor {
     pub(super) member: Arc<Member>,
+    pub(super) cpu_share: CpuShare,
     thread: JoinHandle<()>,
 }
 
@@ -77,7 +79,7 @@ struct LogLine {
 
 impl Supervisor {
     /// Saves the pod sandbox's details to disk and starts a member process for the pod.
-    pub(super) fn start(sandbox: Sandbox) -> Result<Self, NodeError> {
+    pub(super) fn start(sandbox: Sandbox, cpu_share: CpuShare) -> Result<Self, NodeError> {
         let member = Arc::new(Member {
             sandbox,
             state: Mutex::default(),
@@ -87,12 +89,20 @@ impl Supervisor {
         let shared = Arc::clone(&member);
         let thread = thread::Builder::new()
             .spawn(move || {
+                if cpu_share.nice != 0 {
+                    let result = datapath::set_nice(cpu_share.nice);
+                    ok_or_warn(result.map_err(NodeError::with_operation("set a nice value")));
+                }
                 if shared.enter_sandbox() {
                     shared.supervise(build_member_command, heartbeat::INTERVAL);
                 }
             })
             .map_err(NodeError::with_operation("spawn a thread"))?;
-        Ok(Self { member, thread })
+        Ok(Self {
+            member,
+            cpu_share,
+            thread,
+        })
     }
 
     /// Stops the member process. The firewall rules stay until the pod's network namespace is
@@ -391,7 +401,12 @@ mod tests {
             thread::sleep(POLL_INTERVAL);
         }
         let problem = lock(&member.state).last_problem.clone();
-        Supervisor { member, thread }.stop();
+        Supervisor {
+            member,
+            cpu_share: CpuShare::default(),
+            thread,
+        }
+        .stop();
         assert_eq!(problem.as_deref(), Some("restarted"));
     }
 }

@@ -9,6 +9,7 @@ use crds::node_member::{PodName, StartFailure};
 use crds::pod::{MEMBER_NAME, TUN_NAME};
 use runtime::lock;
 
+use super::cpu_weight::{AgentCgroup, ok_or_warn};
 use super::error::NodeError;
 use super::member::{Member, Supervisor};
 use super::{netns, state};
@@ -28,9 +29,23 @@ struct Inner {
     is_spawning_disabled: bool,
     /// The namespaces in which no member may start.
     released_namespaces: BTreeSet<String>,
+    cgroup: Option<AgentCgroup>,
+}
+
+impl Inner {
+    fn write_cpu_weight(&self) {
+        if let Some(cgroup) = &self.cgroup {
+            ok_or_warn(cgroup.set_members(self.supervisors.values().map(|it| it.cpu_share)));
+        }
+    }
 }
 
 impl Members {
+    /// Gives the members that start from now on the CPU weight of their pods.
+    pub(super) fn set_cgroup(&self, cgroup: AgentCgroup) {
+        lock(&self.0).cgroup = Some(cgroup);
+    }
+
     /// Returns the member of a sandbox, starting it if necessary.
     pub(super) fn add(&self, sandbox: Sandbox) -> Result<Arc<Member>, NodeError> {
         // Hold the lock until the sandbox is saved to disk. Otherwise, a concurrent handover to a
@@ -46,9 +61,12 @@ impl Members {
         if let Some(supervisor) = inner.supervisors.get(&id) {
             return Ok(Arc::clone(&supervisor.member));
         }
-        let supervisor = Supervisor::start(sandbox)?;
+        let share =
+            (inner.cgroup.as_ref()).and_then(|it| ok_or_warn(it.read_share(&sandbox.pod.uid)));
+        let supervisor = Supervisor::start(sandbox, share.unwrap_or_default())?;
         let member = Arc::clone(&supervisor.member);
         inner.supervisors.insert(id, supervisor);
+        inner.write_cpu_weight();
         Ok(member)
     }
 
@@ -64,7 +82,12 @@ impl Members {
         let supervisor = lock(&self.0).supervisors.remove(id);
         if let Some(supervisor) = supervisor {
             supervisor.stop();
+            self.write_cpu_weight();
         }
+    }
+
+    pub(super) fn write_cpu_weight(&self) {
+        lock(&self.0).write_cpu_weight();
     }
 
     /// Switches a running pod back to plaintext. Stops the pod's member and removes the firewall

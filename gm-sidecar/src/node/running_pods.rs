@@ -33,6 +33,8 @@ pub(super) fn sync_with_operator(members: &Members) -> Result<(), NodeError> {
     while !members.is_spawning_disabled() {
         let started = Instant::now();
         members.remove_orphaned_members();
+        // systemd restores the kubelet's value when it reloads.
+        members.write_cpu_weight();
         let request = RunningPods {
             pods: state::sandboxes().map(|sandbox| sandbox.pod).collect(),
             start_failures: members.list_start_failures(),

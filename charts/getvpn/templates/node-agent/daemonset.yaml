@@ -65,6 +65,20 @@ spec:
             - --network-configurations=/host/cni/net.d
             - --network-plugins=/host/cni/bin
             - --log-format=json
+          {{- if not .Values.nodeAgent.fixedCpuWeight }}
+          env:
+            - name: GETVPN_CGROUPS
+              value: /host/cgroup
+            - name: GETVPN_AGENT_UID
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.uid
+            - name: GETVPN_AGENT_CPU
+              valueFrom:
+                resourceFieldRef:
+                  resource: requests.cpu
+                  divisor: 1m
+          {{- end }}
           # Probe often only at startup, because each exec probe costs the container runtime about 50 ms of CPU time.
           startupProbe:
             exec:
@@ -98,13 +112,16 @@ spec:
             capabilities:
               drop:
                 - ALL
-              # The agent needs SYS_ADMIN to enter pod network namespaces, and DAC_OVERRIDE if another user owns the
-              # CNI directories. Members run without both.
+              # The agent needs SYS_ADMIN to enter pod network namespaces, SYS_NICE for the members' CPU weights, and
+              # DAC_OVERRIDE if another user owns the CNI directories. Members run without all three.
               add:
                 - DAC_OVERRIDE
                 - NET_ADMIN
                 - NET_RAW
                 - SYS_ADMIN
+                {{- if not .Values.nodeAgent.fixedCpuWeight }}
+                - SYS_NICE
+                {{- end }}
             seccompProfile:
               type: RuntimeDefault
             {{- with .Values.nodeAgent.seLinuxOptions }}
@@ -123,6 +140,10 @@ spec:
               mountPath: /host/cni/net.d
             - name: network-plugins
               mountPath: /host/cni/bin
+            {{- if not .Values.nodeAgent.fixedCpuWeight }}
+            - name: cgroups
+              mountPath: /host/cgroup
+            {{- end }}
             # Container runtimes refer to network namespaces under either /run/netns or /var/run/netns.
             - name: networks
               mountPath: /run/netns
@@ -166,6 +187,12 @@ spec:
           hostPath:
             path: {{ include "getvpn.cniDirectory" (list . "networkPlugins") }}
             type: DirectoryOrCreate
+        {{- if not .Values.nodeAgent.fixedCpuWeight }}
+        - name: cgroups
+          hostPath:
+            path: /sys/fs/cgroup
+            type: Directory
+        {{- end }}
         - name: networks
           hostPath:
             path: {{ $netns }}
