@@ -106,7 +106,7 @@ pub(crate) struct History {
     /// Whether the cluster's network enforces NetworkPolicies.
     pub(crate) enforces_policies: bool,
     pub(crate) has_sidecars: bool,
-    /// The time at which both copies first worked.
+    /// The time from which requests count: when both copies first worked, or the upgrade began.
     pub(crate) ready_at: f64,
     pub(crate) requests: Vec<Request>,
     pub(crate) plaintext: Vec<Plaintext>,
@@ -160,7 +160,7 @@ impl History {
         self.states.get(state).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the failed requests of a copy since both first worked.
+    /// Returns the failed requests of a copy since [`Self::ready_at`].
     pub(crate) fn failures(&self, twin: Twin) -> impl Iterator<Item = &Request> {
         let requests = self.requests.iter();
         requests.filter(move |it| {

@@ -74,6 +74,10 @@ fn perform(world: &World, events: &[Event], are_events_over: &AtomicBool) -> Res
     if let [first, rest @ ..] = events
         && first.action == (Action::Upgrade {})
     {
+        if world.options.new_chart.is_some() {
+            // That release's `protect` can lose a datagram. `--release` tests it.
+            world.history().ready_at = world.now();
+        }
         perform_event(world, first);
         (start, events) = (rest.first().map_or(0, |next| next.at), rest);
     }
