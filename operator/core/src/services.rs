@@ -10,6 +10,7 @@ mod catalog;
 mod node_ports;
 mod ports;
 mod rules;
+mod stale_endpoints;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -33,6 +34,7 @@ pub use node_ports::build_node_port_bypass_flows;
 pub(crate) use ports::with_optional_frontends;
 pub use ports::{StreamedService, build_streamed_services};
 pub use rules::{ALL_NETWORKS, dnat_exempt_addresses, rule_networks};
+pub use stale_endpoints::find_stale_endpoints;
 
 /// The label that links an EndpointSlice to its Service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";

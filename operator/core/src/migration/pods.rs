@@ -8,6 +8,7 @@ mod release;
 mod silence;
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::feed::TrafficReport;
@@ -90,6 +91,8 @@ pub struct MemberMigrationInputs<'a> {
     pub pods: &'a [&'a Pod],
     /// Names of the running pods that the GroupMember selects but that are not members yet.
     pub not_joined: &'a [String],
+    /// Service endpoints of the namespace whose pods are gone. They would get plaintext.
+    pub stale_endpoints: &'a BTreeSet<IpAddr>,
     /// All pods of the group.
     pub roster: &'a [PodState<'a>],
     /// Names of the nodes that are not ready.
@@ -187,7 +190,13 @@ impl MemberMigrationInputs<'_> {
             InboundOnly => self.find_blocker_before_encrypting(own, findings),
             InboundOptional => (self.describe_breakage(&findings.own, InboundOptional))
                 .or_else(|| self.describe_pods_without_probes(own))
-                .or_else(|| findings.own.describe_pending_probes()),
+                .or_else(|| findings.own.describe_pending_probes())
+                .or_else(|| {
+                    format_problem_and_affected_objects(
+                        "Services still list deleted pods; check kube-controller-manager",
+                        self.stale_endpoints.iter().map(|it| format!("`{it}`")),
+                    )
+                }),
             Bidirectional | Strict => self.find_strict_mode_blocker(&own.states),
         };
         let plugin_policies = self

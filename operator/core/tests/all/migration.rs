@@ -46,6 +46,7 @@ struct Simulation {
     /// Each member's report. `None` simulates a member that has stopped following the feed.
     reports: [Option<TrafficReport>; 2],
     unready_nodes: BTreeSet<String>,
+    stale_endpoints: BTreeSet<IpAddr>,
     network_policies: Vec<NetworkPolicy>,
     plugin_policies: Option<&'static str>,
     /// The feed as members have it.
@@ -86,6 +87,7 @@ impl Simulation {
             pods,
             reports,
             unready_nodes: BTreeSet::new(),
+            stale_endpoints: BTreeSet::new(),
             network_policies: Vec::new(),
             plugin_policies: None,
             feed: FeedState::default(),
@@ -146,6 +148,7 @@ impl Simulation {
             members: &self.members.each_ref(),
             pods: &[&self.pods[index]],
             not_joined: &[],
+            stale_endpoints: &self.stale_endpoints,
             roster: &self
                 .topic
                 .as_ref()

@@ -2,6 +2,7 @@
 //! the unencrypted flows.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,12 +16,14 @@ use kube::ResourceExt;
 use operator_core::admissions::has_encrypted;
 use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
 use operator_core::feed::is_node_ready;
-use operator_core::group_member::pods::is_active_and_has_ip;
+use operator_core::group_member::pods::{is_active_and_has_ip, pod_ip_addresses};
 use operator_core::group_member::status::CONDITION_INJECTION_ALLOWED;
 use operator_core::group_sharing::GroupKey;
 use operator_core::labels;
 use operator_core::migration::{self, MigrationPlanner, pods};
+use operator_core::node_context::pod_location_for_node;
 use operator_core::plugin_policies::{NamespacePods, PluginPolicies, REASON_NOT_ENFORCED};
+use operator_core::services::find_stale_endpoints;
 use runtime::{clock, lock};
 
 use crate::cache::sharing;
@@ -62,6 +65,22 @@ fn list_unready_nodes(context: &Context) -> BTreeSet<String> {
     let nodes = context.cache.nodes.all().into_iter();
     let unready = nodes.filter(|it| !is_node_ready(it));
     unready.map(|it| it.name_any()).collect()
+}
+
+fn list_stale_endpoints(context: &Context, namespace: &str) -> BTreeSet<IpAddr> {
+    let (cache, mut in_use) = (&context.cache, BTreeSet::new());
+    for pod in cache.pods.in_namespace(namespace) {
+        in_use.extend(pod_ip_addresses(&pod));
+    }
+    let outsiders = cache.outsiders.address_owners();
+    for pod in outsiders.iter().filter(|it| it.namespace == namespace) {
+        in_use.extend(&pod.addresses);
+    }
+    for node in cache.nodes.all() {
+        in_use.extend(pod_location_for_node(&node).node_addresses);
+    }
+    let slices = cache.endpoint_slices.in_namespace(namespace);
+    find_stale_endpoints(slices.iter().map(AsRef::as_ref), &in_use)
 }
 
 impl AcceptedMember<'_> {
@@ -206,6 +225,8 @@ impl AcceptedMember<'_> {
         let policies =
             (context.cache.network_policies).in_namespace(&member.namespace().unwrap_or_default());
         let unready_nodes = list_unready_nodes(context);
+        let stale_endpoints =
+            list_stale_endpoints(context, &member.namespace().unwrap_or_default());
         let topics = lock(&context.topics);
         let topic = topics.get(&GroupKey::from_group(group).to_string());
         let inputs = pods::MemberMigrationInputs {
@@ -215,6 +236,7 @@ impl AcceptedMember<'_> {
             members: &members.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
             pods: self.pods,
             not_joined: &not_joined,
+            stale_endpoints: &stale_endpoints,
             roster: &topic
                 .map(|it| it.pod_states(clock::now()))
                 .unwrap_or_default(),

@@ -116,3 +116,13 @@ fn dead_member_that_may_still_send_plaintext_holds_only_its_own_migration() {
     (sim.reports[DB], sim.topic) = (report, None);
     assert_eq!(sim.run(30), [Bidirectional; 2]);
 }
+
+#[test]
+fn endpoint_of_a_deleted_pod_holds_the_last_step() {
+    let mut sim = Simulation::new("");
+    sim.stale_endpoints.insert(address(7));
+    assert_eq!(sim.run(60), [InboundOptional; 2]);
+    assert!(sim.message(WEB).contains("`10.1.0.7`"));
+    sim.stale_endpoints.clear();
+    assert_eq!(sim.run(3), [Bidirectional; 2]);
+}
