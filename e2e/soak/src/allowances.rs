@@ -45,6 +45,11 @@ impl Allowances {
                 Fault::Outage(_) => {}
             }
         }
+        for workload in Workload::ALL {
+            for span in history.spans(&State::MarkedUnready(workload)) {
+                this.add(span.widen(WATCH_DELAY, WATCH_DELAY), &[workload], None);
+            }
+        }
         if history.has_sidecars {
             this.add_restarts(history);
         }

@@ -87,6 +87,9 @@ pub(crate) enum State {
     Strict(Tier),
     /// The pod with this address has a sidecar of the last release, and is being restarted.
     OldSidecar(IpAddr),
+    /// Kubernetes has emptied this protected workload's Service, because it considers a node dead.
+    /// It does so pod by pod, and can reach the plain twin much later or never.
+    MarkedUnready(Workload),
     /// A condition that reports a problem.
     Condition(String),
     Alert(String),

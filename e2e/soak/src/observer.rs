@@ -112,6 +112,29 @@ fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
         }
         _ => {}
     }
+    if let (Some(Twin::Protected), Some(workload)) = (twin, workload) {
+        record_marked_pods(world, workload);
+    }
+}
+
+fn record_marked_pods(world: &World, changed: Workload) {
+    let servers =
+        || Workload::lasting().filter(|it| it.port().is_some() && it.role() == changed.role());
+    let pods = Vec::from_iter(servers().flat_map(|it| world.pods_of(Twin::Protected, it)));
+    let holds = pods.iter().any(is_marked_unready) && !pods.iter().any(is_endpoint);
+    for workload in servers() {
+        world
+            .history()
+            .set(State::MarkedUnready(workload), holds, world.now());
+    }
+}
+
+/// Returns whether the node controller has made a pod unready. The kubelet gives a reason, and a
+/// failed member also shows in another condition.
+fn is_marked_unready(pod: &Pod) -> bool {
+    let conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+    let failed = Vec::from_iter(conditions.filter(|it| it.status != "True"));
+    matches!(failed[..], [it] if it.type_ == "Ready" && it.reason.is_none())
 }
 
 fn record_job(world: &World, twin: Twin, pod: Option<&Pod>) -> Option<()> {
@@ -195,6 +218,29 @@ pub(crate) fn keep_logs(world: &World) {
                 // The link exists from the second time on.
                 let _ = fs::hard_link(&file, output.join(name.replace('/', "_")));
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    #[test]
+    fn a_pod_that_getvpn_makes_unready_does_not_count_as_marked() {
+        let failed = |kind, reason: Option<&str>| json!({ "type": kind, "status": "False", "reason": reason });
+        for (conditions, expected) in [
+            (vec![failed("Ready", None)], true),
+            (vec![failed("Ready", Some("ReadinessGatesNotReady"))], false),
+            (
+                vec![failed("Ready", None), failed("ContainersReady", None)],
+                false,
+            ),
+        ] {
+            let pod = from_value(json!({ "status": { "conditions": conditions } }));
+            assert_eq!(is_marked_unready(&pod.expect("a pod")), expected);
         }
     }
 }

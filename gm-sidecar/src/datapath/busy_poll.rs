@@ -36,10 +36,6 @@ const RECEIVE_COALESCING_DELAY: Duration = Duration::from_micros(50);
 /// Timer slack of the packet threads, in nanoseconds. The kernel's default is 50,000.
 const TIMER_SLACK_NS: libc::c_ulong = 1_000;
 
-/// Time slice of the packet threads. A waking thread preempts one with a longer slice, instead of
-/// waiting milliseconds for it on a busy host.
-const TIME_SLICE: Duration = Duration::from_micros(300);
-
 /// Threshold for sparse traffic, such as requests and responses. If packets arrive at least this
 /// far apart, batching does not help. The thread then forwards each packet as soon as it is read.
 const SPARSE_TRAFFIC_MIN_GAP: Duration = Duration::from_micros(30);
@@ -163,12 +159,11 @@ pub(super) struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// Creates the wait strategy for the calling thread, and shortens its timer slack and slice.
+    /// Creates the wait strategy for the calling thread and lowers that thread's timer slack.
     pub(super) fn new() -> Self {
         // With the default timer slack, the short sleeps between reads take twice as long, so
         // reduce the slack. Ignore a failure, because its only effect is higher latency.
         let _ = nix::sys::prctl::set_timerslack(TIMER_SLACK_NS);
-        let _ = super::sys::set_time_slice(TIME_SLICE);
         let now = Instant::now();
         Self {
             budget: PollBudget::new(now),

@@ -187,3 +187,12 @@ fn a_denied_connection_must_not_succeed_while_its_rule_applies() {
         [(Check::Denied, 150.0), (Check::Denied, 300.0)]
     );
 }
+
+#[test]
+fn a_service_that_kubernetes_has_emptied_may_fail_only_meanwhile() {
+    let mut history = protected();
+    history
+        .state(State::MarkedUnready(Workload::Echo), 100.0, 105.0)
+        .fail(Twin::Protected, 100..110);
+    assert_eq!(history.failed(), [(Check::Outage, 108.0)]);
+}
