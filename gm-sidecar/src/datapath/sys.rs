@@ -6,7 +6,6 @@
 
 mod descriptors;
 mod receive;
-mod scheduler;
 mod send;
 mod source_specific_multicast;
 mod tun;
@@ -19,8 +18,6 @@ pub(super) use descriptors::{receive_fd, send_fd};
 pub(super) use receive::{
     MAX_RECV_BATCH, RecvMeta, bind_ipv4_packet_socket, receive, receive_batch,
 };
-pub(crate) use scheduler::set_nice;
-pub(super) use scheduler::set_time_slice;
 pub(crate) use send::send_ike;
 pub(super) use send::{SendOptions, send, send_frames, send_without_gso};
 pub(crate) use source_specific_multicast::join_source_specific_multicast;
@@ -55,6 +52,13 @@ pub(super) fn set_option(
         )
     };
     check_syscall(result).map(drop)
+}
+
+/// Sets the nice value of the calling thread, which its child processes inherit. A negative value
+/// needs `CAP_SYS_NICE`.
+pub(crate) fn set_nice(nice: i32) -> io::Result<()> {
+    // SAFETY: the call takes no pointers.
+    check_syscall(unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, nice) }).map(drop)
 }
 
 /// Returns the path MTU of a connected socket.
