@@ -291,6 +291,11 @@ fn an_update_beyond_the_netlink_buffers_is_not_mistaken_for_damage() {
         let mut pod = start_with_service();
         let socket_for_queries = crate::netfilter::connect().expect("a socket");
         let generation = || read_generation(&socket_for_queries).expect("a generation");
+        // The observer counts as the pod's own firewall, for which a timer adds one more table.
+        wait_until("the firewall check", || {
+            let tables = run_nft_list("tables").expect("nft");
+            tables.contains(crate::netfilter::layout::FIREWALL_CHECK_TABLE)
+        });
         let before = generation();
         let many = (0..50_000).map(|it| IpAddr::V4((0x0a02_0000 + it).into()));
         pod.change(|it| it.members.extend(many));
