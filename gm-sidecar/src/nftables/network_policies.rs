@@ -145,6 +145,7 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line}\n{text}");
         }
+        assert_eq!(text.matches("drop").count(), 1, "{text}");
         assert_eq!(text.matches("hook").count(), 1, "{text}");
     }
 
