@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -67,11 +66,6 @@ impl<K: StaticResource> WorkQueue<K> {
 /// batched.
 const MIN_RECOUNT_DELAY: Duration = Duration::from_millis(500);
 
-/// Delay after a recount of at least [`MIN_BURST_CHANGES`] pod changes. Status updates would
-/// otherwise compete with the starting pods for the API server.
-const BURST_RECOUNT_DELAY: Duration = Duration::from_secs(3);
-const MIN_BURST_CHANGES: usize = 6;
-
 /// Time that each watched pod adds to the delay before members are recounted. A recount visits
 /// every pod, so larger clusters wait longer: 20 seconds with 5,000 pods.
 const RECOUNT_DELAY_PER_POD: Duration = Duration::from_millis(4);
@@ -86,7 +80,6 @@ type NamespacedNames = BTreeSet<(String, String)>;
 #[derive(Default)]
 pub(super) struct PendingPodCountUpdates {
     pending: Mutex<(NamespacedNames, NamespacedNames)>,
-    changes: AtomicUsize,
     notify: Notify,
 }
 
@@ -97,7 +90,6 @@ impl PendingPodCountUpdates {
         let group = GroupKey::from_member(member);
         members.insert((member.namespace().unwrap_or_default(), member.name_any()));
         groups.insert((group.namespace.to_owned(), group.name.to_owned()));
-        self.changes.fetch_add(1, Ordering::Relaxed);
         self.notify.notify_one();
     }
 }
@@ -133,9 +125,6 @@ impl WorkQueues {
                 if delay > MIN_RECOUNT_DELAY {
                     tokio::time::sleep(MAX_RECOUNT_SPACING.min(delay / count)).await;
                 }
-            }
-            if self.recounts.changes.swap(0, Ordering::Relaxed) >= MIN_BURST_CHANGES {
-                tokio::time::sleep(BURST_RECOUNT_DELAY.saturating_sub(delay)).await;
             }
         }
     }
@@ -173,20 +162,5 @@ mod tests {
             counted.push(group.name);
         }
         assert_eq!(counted, ["data", "voice"]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn recounts_less_often_while_many_pods_change() {
-        let queues = Arc::new(WorkQueues::default());
-        let (groups, counting) = (queues.groups.subscribe(), queues.clone());
-        tokio::spawn(async move { counting.run_member_recount_loop(|| 4).await });
-        let spec = serde_json::json!({ "groupRef": { "name": "data" } });
-        let member = GroupMember::new("all", serde_json::from_value(spec).expect("a spec"));
-        for _ in 0..180 {
-            queues.recounts.schedule_recount(&member);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        let end = tokio::time::sleep(Duration::from_secs(60));
-        assert_eq!(groups.take_until(end).count().await, 4);
     }
 }
