@@ -65,6 +65,11 @@ pub struct MemberConfig {
     /// each flow, `source` is the local side.
     #[serde(default)]
     pub allow_clear: Vec<FlowEntry>,
+    /// Predefined exceptions for a gateway or VM. `RoutingProtocols`: its own BGP, OSPF, RIP, BFD
+    /// and VRRP packets with neighbours in the subnets of `interfaces` are never blocked or
+    /// encrypted. `NetworkTime`: its own NTP and NTS requests pass until it first registers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub presets: Vec<HostPreset>,
     /// Whether the flows in `groups[].bypass`, which are never encrypted, can pass before the
     /// member first registers with a key server.
     #[serde(default)]
@@ -86,6 +91,16 @@ pub struct MemberConfig {
     pub network_policies: Option<NetworkPolicies>,
     /// The groups to join, in order of precedence.
     pub groups: Vec<GroupConfig>,
+}
+
+/// A predefined exception for traffic that a gateway or VM needs in order to register.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
+pub enum HostPreset {
+    /// BGP, OSPF, RIP, BFD and VRRP with neighbours on a protected link.
+    RoutingProtocols,
+    /// NTP and NTS, until the first registration.
+    NetworkTime,
 }
 
 /// HTTP endpoint for health probes and metrics.

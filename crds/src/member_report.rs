@@ -3,9 +3,11 @@
 mod group;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::feed::FlowDirection;
 pub use group::{DropSourceReport, GroupReport, KeyPhase, TrafficKeyReport};
 
 /// The output of `gm-sidecar status --output json`.
@@ -30,6 +32,9 @@ pub struct Report {
     /// members without a feed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feed_stale_seconds: Option<u64>,
+    /// Settings of a gateway or VM that are probably mistakes, each with its remedy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// State of the firewall rules.
     pub guard: FirewallReport,
     /// The TUN device.
@@ -85,6 +90,22 @@ pub struct FirewallReport {
     /// rule but not its source. These packets passed unencrypted.
     #[serde(default)]
     pub unmatched_examples: Vec<String>,
+    /// Samples of the flows that a gateway or VM blocks because it has not registered yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub blocked: Vec<BlockedFlow>,
+}
+
+/// Packets that were dropped before the first registration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BlockedFlow {
+    /// Whether the packets arrived or were about to leave.
+    pub direction: FlowDirection,
+    /// The remote address.
+    pub peer: IpAddr,
+    /// The IP protocol number.
+    pub protocol: u8,
+    /// The destination port, or 0 if the protocol has no ports.
+    pub port: u16,
 }
 
 /// The member's TUN device.

@@ -24,6 +24,7 @@ use crate::cli::{
 use crate::config::{Config, FailureMode};
 use crate::control::{client, status_text};
 use crate::credential_reload::CredentialWatcher;
+use crate::host_warnings::check_route_dependency;
 use crate::kernel::KernelError;
 use crate::metrics::LatestReport;
 use crate::network::{NetworkError, list_other_tunnels};
@@ -288,6 +289,9 @@ fn run_check(path: &Path, files_only: bool) -> Result<(), ExitError> {
         print_output(format_args!(
             "warning: `run` would fail on this host: {obstacle}\n"
         ))?;
+    }
+    if let Some(warning) = build_tokio_runtime()?.block_on(check_route_dependency(&config)) {
+        print_output(format_args!("warning: {warning}\n"))?;
     }
     if config.failure_mode == FailureMode::FailClosed {
         // Ignore errors: failing to list the tunnels does not make the configuration invalid.

@@ -19,6 +19,7 @@ pub mod credentials;
 pub mod datapath;
 pub mod entry_point;
 pub mod feed;
+mod host_warnings;
 pub mod ike;
 mod kernel;
 mod key_server_names;

@@ -191,6 +191,14 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    HOST_MISCONFIGURED {
+        code: "host_misconfigured",
+        severity: Warning,
+        text: "this gateway or VM encrypts nothing, or would not register after a boot",
+        advice: "The field `warning` gives the cause and the remedy. `gm-sidecar status` repeats it.",
+        cisco: "",
+        kubernetes: "",
+    }
     PACKET_SOCKETS_OPEN {
         code: "packet_sockets_open",
         severity: Warning,

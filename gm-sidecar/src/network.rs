@@ -86,6 +86,16 @@ pub async fn list_next_hops() -> Result<Vec<IpAddr>, NetworkError> {
     RtnetlinkClient::open()?.next_hops().await
 }
 
+/// Returns the name of a routing daemon if the routes to all `addresses` come from one. Requires a
+/// tokio runtime.
+pub(crate) async fn find_routing_daemon(addresses: &[IpAddr], mark: u32) -> Option<&'static str> {
+    let (kernel, mut daemon) = (RtnetlinkClient::open().ok()?, None);
+    for address in addresses {
+        daemon = Some(kernel.routing_daemon_for(*address, mark).await?);
+    }
+    daemon
+}
+
 /// Manager of the member's routes and routing rules.
 pub struct RoutingManager {
     kernel: RtnetlinkClient,

@@ -206,6 +206,7 @@ pub(crate) async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result
     let endpoint = read_endpoint(&pod_env.enrolment_dir);
     let firewall = Firewall {
         operator: endpoint.as_ref().ok().copied(),
+        is_pod: true,
         restrict_mark_to_ports: pod_env.on_node.as_ref().map(|_| BTreeSet::new()),
         ..Firewall::new(
             pod_layout::MEMBER_NAME,

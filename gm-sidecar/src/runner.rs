@@ -124,6 +124,7 @@ struct Runner {
     latest: LatestReport,
     started: Instant,
     drop_log: DropLogLimiter,
+    warnings: Vec<String>,
 }
 
 impl Runner {
@@ -191,6 +192,7 @@ impl Runner {
         match command {
             Command::Status(reply) => {
                 reconciler.read_statistics().await;
+                self.update_warnings().await;
                 drop(reply.send(self.build_status_report()));
             }
             Command::Reregister {
@@ -286,7 +288,7 @@ impl Runner {
             .kernel
             .desired_rules()
             .plan
-            .can_delay_switch_to(&self.member.build_traffic_plan())
+            .can_delay_switch_to(&self.build_traffic_plan())
         {
             self.install_data_plane();
             self.enforce_at = Some(now + KERNEL_UPDATE_BATCH_DELAY);
@@ -301,9 +303,18 @@ impl Runner {
         self.member.set_forced_open(self.open_until.is_some());
     }
 
+    fn build_traffic_plan(&self) -> TrafficPlan {
+        let (mut plan, rules) = (
+            self.member.build_traffic_plan(),
+            self.kernel.desired_rules(),
+        );
+        plan.add_presets(&self.config.presets, &rules.firewall.uplinks.subnets);
+        plan
+    }
+
     /// Returns the policy for the kernel, and adds what it needs from the feed.
     fn prepare_policy(&mut self) -> TrafficPlan {
-        let mut plan = self.member.build_traffic_plan();
+        let mut plan = self.build_traffic_plan();
         if !self.feed.prepare_policy(&plan) {
             if self.open_until.is_some() {
                 plan = TrafficPlan::for_unregistered_member(false, Vec::new());

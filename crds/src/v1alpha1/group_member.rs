@@ -19,6 +19,7 @@ use super::exposure::{ExposureStatus, Outsiders};
 use super::migration::MigrationStatus;
 use super::pod_flow::PodFlow;
 use super::security_association::Protocol;
+use crate::member_config::HostPreset;
 pub use crate::member_config::{FailureMode, LocalBypass, MemberDirection, NatTraversal};
 
 /// Desired group membership of a set of pods.
@@ -317,12 +318,14 @@ pub struct FailClosed {
     #[schemars(length(max = 64))]
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES_RULE)]
     pub allow_clear: Vec<Flow>,
-    /// Predefined exceptions for traffic that a pod needs at startup. `KubeletProbes`: probes from
+    /// Predefined exceptions for traffic that a member needs at startup. `KubeletProbes`: probes from
     /// the node. `ClusterDNS`: name resolution. `KubernetesAPI`: requests to the API server.
     /// `RegistrationTransit`: registrations that a gateway forwards for other members. The
-    /// destination must be one of the gateway's key servers.
+    /// destination must be one of the gateway's key servers. Gateways and VMs can add two more.
+    /// `RoutingProtocols`: BGP, OSPF, RIP, BFD and VRRP with neighbours on a protected link.
+    /// `NetworkTime`: NTP and NTS, only until the first registration.
     #[serde(default = "default_presets")]
-    #[schemars(length(max = 4))]
+    #[schemars(length(max = 6))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub presets: Vec<Preset>,
     /// Whether the flows in `bypass` are also allowed before the first registration: `Include` or
@@ -350,10 +353,23 @@ pub enum Preset {
     KubernetesApi,
     /// Registration traffic that this member forwards on behalf of other members.
     RegistrationTransit,
+    /// See [`HostPreset::RoutingProtocols`].
+    RoutingProtocols,
+    /// See [`HostPreset::NetworkTime`].
+    NetworkTime,
 }
 
 impl Preset {
-    /// All presets.
+    /// Returns the preset that a gateway or VM expands by itself, because only it knows its links.
+    pub const fn for_host(self) -> Option<HostPreset> {
+        match self {
+            Self::RoutingProtocols => Some(HostPreset::RoutingProtocols),
+            Self::NetworkTime => Some(HostPreset::NetworkTime),
+            _ => None,
+        }
+    }
+
+    /// All presets that are on by default.
     pub const ALL: [Self; 4] = [
         Self::KubeletProbes,
         Self::ClusterDns,

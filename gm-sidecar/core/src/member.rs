@@ -15,6 +15,7 @@ mod clock_skew;
 pub mod event;
 pub mod flow;
 pub mod group_member;
+pub mod host_presets;
 pub mod jitter;
 mod key_servers;
 pub mod membership;

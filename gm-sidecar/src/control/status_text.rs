@@ -1,21 +1,13 @@
 //! Renders a member's status as human-readable text.
 
+use crds::feed::FlowDirection;
 use crds::member_config::KeyProtocol;
+use crds::member_config::Protocol;
+use crds::member_report::BlockedFlow;
+use gm_core::member::host_presets::PresetFlow;
 use gm_core::member::{DropSourceReport, GroupReport, TrafficKeyReport};
 
 use super::report::{DeviceReport, PacketTotals, ReplayWindowReport, Report};
-
-/// Names of common IP protocols, by IANA protocol number.
-const IP_PROTOCOL_NAMES: [(&str, &str); 8] = [
-    ("1", "ICMP"),
-    ("2", "IGMP"),
-    ("6", "TCP"),
-    ("17", "UDP"),
-    ("47", "GRE"),
-    ("50", "ESP"),
-    ("58", "ICMPv6"),
-    ("89", "OSPF"),
-];
 
 /// Renders `report` as multi-line text.
 pub fn render(report: &Report) -> String {
@@ -42,6 +34,13 @@ pub fn render(report: &Report) -> String {
         format!("packets         {sent} sent encrypted, {received} received encrypted"),
         format!("replay windows  {kept} kept, {evicted} evicted"),
     ];
+    lines.extend(
+        report
+            .warnings
+            .iter()
+            .map(|it| format!("warning         {it}")),
+    );
+    lines.extend(report.guard.blocked.iter().map(format_blocked_flow));
     if !report.without_multicast.is_empty() {
         let interfaces = report.without_multicast.join(", ");
         lines.push(format!("no multicast    {interfaces}"));
@@ -71,6 +70,27 @@ pub fn render(report: &Report) -> String {
     lines.join("\n") + "\n"
 }
 
+fn protocol_name(number: u8) -> Option<&'static str> {
+    let mut names = Protocol::NAMES.into_iter();
+    names.find_map(|(name, it)| (it == number).then_some(name))
+}
+
+fn format_blocked_flow(flow: &BlockedFlow) -> String {
+    let mut text = protocol_name(flow.protocol)
+        .map_or_else(|| format!("protocol {}", flow.protocol), str::to_owned);
+    if flow.port != 0 {
+        text += &format!(" port {}", flow.port);
+    }
+    text += &match flow.direction {
+        FlowDirection::Inbound => format!(" from {}", flow.peer),
+        FlowDirection::Outbound => format!(" to {}", flow.peer),
+    };
+    if let Some(PresetFlow { name, preset, .. }) = PresetFlow::find(flow.protocol, flow.port) {
+        text += &format!(" ({name}; see the preset {preset:?})");
+    }
+    format!("blocked         {text}")
+}
+
 /// Formats a flow for display, for example as `IPv4 any -> 10.0.0.0/8 TCP destination port 22`.
 /// Replaces protocol numbers with names, and shortens port ranges such as `22-22`.
 fn format_flow(raw: &str) -> String {
@@ -78,10 +98,10 @@ fn format_flow(raw: &str) -> String {
     let mut rest = raw.split(' ').peekable();
     while let Some(word) = rest.next() {
         let next = rest.peek().copied().unwrap_or_default();
-        let name = IP_PROTOCOL_NAMES.iter().find(|(number, _)| *number == next);
+        let name = next.parse().ok().and_then(protocol_name);
         match (word, name, next.split_once('-')) {
-            ("protocol", Some((_, name)), _) => {
-                words.push((*name).to_owned());
+            ("protocol", Some(name), _) => {
+                words.push(name.to_owned());
                 rest.next();
             }
             ("ports", _, Some((first, last))) if first == last => {

@@ -57,6 +57,8 @@ pub struct Handle {
     ike: Mutex<Option<mpsc::Receiver<IkeDatagram>>>,
     fast_path: Arc<RxFastPath>,
     pmtu_listener_started: bool,
+    /// Closing this wakes the listener. Unlike with an eventfd, no thread can consume that event.
+    pmtu_listener_stop: Option<std::io::PipeWriter>,
 }
 
 /// A handle for sending IKE messages from the NAT-T port (UDP 4500).
@@ -120,7 +122,9 @@ impl Handle {
             return;
         }
         let result = PmtuListener::open(Arc::clone(&self.shared)).and_then(|listener| {
-            self.spawn("getvpn-paths", "path report", move || listener.run())
+            let (stop, writer) = std::io::pipe()?;
+            self.pmtu_listener_stop = Some(writer);
+            self.spawn("getvpn-paths", "path report", move || listener.run(&stop))
                 .map_err(std::io::Error::other)
         });
         if let Err(error) = result {
@@ -168,6 +172,7 @@ impl Handle {
             ike: Mutex::new(Some(ike_receiver)),
             fast_path: Arc::new(fast_path),
             pmtu_listener_started: false,
+            pmtu_listener_stop: None,
         };
         for (queue, (tun, sockets)) in tuns.into_iter().zip(sockets).enumerate() {
             let receiver = Receiver {
@@ -437,6 +442,7 @@ impl Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         self.shared.stop();
+        self.pmtu_listener_stop = None;
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 tracing::error!("a packet thread panicked");

@@ -7,7 +7,7 @@
 //! Capturing requires `CAP_NET_RAW`. If no errors are captured, the member infers the path MTU from
 //! TCP retransmissions.
 
-use std::io::{self, Read};
+use std::io::{self, PipeReader, Read};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use gm_core::sad::IcmpPacketTooBig;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::shared_state::{DatapathState, ThreadRole};
+use super::shared_state::DatapathState;
 use super::socket_filter::{
     JUMP_UNLESS_EQUAL, LOAD_16_BITS_INDEXED, LOAD_BYTE, LOAD_IPV4_HEADER_LEN, build_filter,
 };
@@ -55,16 +55,13 @@ impl PmtuListener {
         Ok(Self { shared, sockets })
     }
 
-    /// Captures ICMP errors until the data path is stopped.
-    pub(super) fn run(&self) {
-        // Also poll the eventfd of receive thread 0, which signals shutdown. Never read that
-        // eventfd here, or the receive thread would miss its wakeup.
-        let wake = self.shared.wake_fd(0, ThreadRole::In).as_fd();
+    /// Captures ICMP errors until the data path has stopped and closed the other end of `stop`.
+    pub(super) fn run(&self, stop: &PipeReader) {
         let mut sources: Vec<PollFd<'_>> = self
             .sockets
             .iter()
             .map(AsFd::as_fd)
-            .chain([wake])
+            .chain([stop.as_fd()])
             .map(|source| PollFd::new(source, PollFlags::POLLIN))
             .collect();
         let mut report = [0; MAX_ICMP_ERROR_LEN];

@@ -224,7 +224,7 @@ impl Reconciler {
     fn check_own_firewall(&mut self) {
         let firewall = &self.kernel.desired_rules().firewall;
         // The firewall of a gateway or VM is its administrator's, and usually drops something.
-        if firewall.operator.is_some() {
+        if firewall.is_pod {
             let result = self.firewall_check.run(&self.writer.socket, firewall);
             self.firewall_cut_off = result.unwrap_or_else(|error| {
                 tracing::debug!(%error, "cannot check the pod's own firewall");

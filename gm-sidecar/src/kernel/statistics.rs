@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use crds::member_report::BlockedFlow;
 use netlink_sys::Socket;
 use runtime::{clock, log_event};
 
@@ -28,6 +29,7 @@ pub(crate) struct Statistics {
     /// source. Each is logged once.
     pub(crate) unmatched: BTreeSet<(IpAddr, IpAddr)>,
     pub(crate) plaintext_sources: PlaintextSourceTracker,
+    pub(crate) blocked: BTreeSet<BlockedFlow>,
 }
 
 impl Statistics {
@@ -50,6 +52,7 @@ impl Statistics {
             let recorded = RecordedAddresses::parse(&listing);
             self.plaintext_sources
                 .update(clock::now(), &recorded.plaintext_sources);
+            self.blocked = recorded.blocked.into_iter().collect();
             for (source, destination) in recorded.unmatched {
                 if self.unmatched.len() < MAX_UNMATCHED_FLOW_SAMPLES
                     && self.unmatched.insert((source, destination))

@@ -53,7 +53,7 @@ impl Backend for Writer {
     }
 
     async fn write_routes(&mut self, rules: &Rules) {
-        self.network.pod_has_nat = rules.firewall.host_has_nat && rules.firewall.operator.is_some();
+        self.network.pod_has_nat = rules.firewall.host_has_nat && rules.firewall.is_pod;
         self.routing_error = self
             .network
             .install_routing(&rules.plan, self.tun_index)

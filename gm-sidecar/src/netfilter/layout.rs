@@ -145,6 +145,7 @@ impl Hook {
     pub(crate) const SERVICES_OUT: Self = Self("nat", "output", -99);
     pub(crate) const RESET_CONNECTIONS: Self = Self("filter", "output", -95);
     pub(crate) const ROSTER_OUT: Self = Self("route", "output", -90);
+    pub(crate) const ICMP_ERROR_SOURCE: Self = Self("route", "output", -85);
 
     // Leaving packets, local or forwarded, to the TUN device or an interface.
     pub(crate) const NETWORK_POLICIES_OUT: Self = Self("filter", "postrouting", 0);

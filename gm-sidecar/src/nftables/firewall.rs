@@ -6,6 +6,7 @@
 //! crashes, until `gm-sidecar cleanup` removes them. The member's own packets are identified by
 //! their socket mark, never by port.
 
+mod blocked_flows;
 mod fragments;
 mod host_rules;
 mod icmp_errors;
@@ -18,6 +19,8 @@ pub(super) mod service_guard;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+
+use crds::member_report::BlockedFlow;
 
 use crate::netfilter::layout::Mark;
 
@@ -65,6 +68,8 @@ pub struct Firewall {
     /// Address of the Kubernetes operator, which supplies certificates and configuration. The
     /// firewall accepts replies from this address.
     pub operator: Option<SocketAddr>,
+    /// Whether the member runs for a pod, and not on a gateway or VM.
+    pub is_pod: bool,
     /// Key server ports to which the member may send plaintext, or `None` for no restriction.
     ///
     /// The firewall normally accepts every packet with the member's `SO_MARK` value. Set this field
@@ -95,6 +100,7 @@ impl Firewall {
             ike_ports: vec![ike_port],
             rekey_groups: Vec::new(),
             operator: None,
+            is_pod: false,
             restrict_mark_to_ports: None,
             host_has_nat: false,
             uplinks: UplinkAddresses::default(),
@@ -114,6 +120,7 @@ pub(crate) struct RecordedAddresses {
     pub(crate) unmatched: Vec<(IpAddr, IpAddr)>,
     /// Hosts that recently sent protected traffic in plaintext.
     pub(crate) plaintext_sources: Vec<PlaintextSource>,
+    pub(crate) blocked: Vec<BlockedFlow>,
 }
 
 impl RecordedAddresses {
@@ -128,6 +135,8 @@ impl RecordedAddresses {
                 recorded.plaintext_sources.extend(sources);
             } else if name.starts_with(UNMATCHED_SOURCE_NAME_PREFIX) {
                 recorded.unmatched.extend(parse_address_pairs(body));
+            } else {
+                recorded.blocked.extend(blocked_flows::parse(name, body));
             }
         }
         recorded
@@ -166,7 +175,9 @@ pub(crate) fn is_unmatched_source_counter(counter: &str) -> bool {
 
 /// Returns whether the firewall also records source addresses for this counter.
 pub(crate) fn has_source_address_tracking(counter: &str) -> bool {
-    is_unmatched_source_counter(counter) || counter == "clear_inbound"
+    is_unmatched_source_counter(counter)
+        || counter == "clear_inbound"
+        || counter.starts_with("closed_")
 }
 
 /// Returns whether `counter` tracks fail-open traffic: plaintext packets that passed before the

@@ -8,7 +8,7 @@ use gm_core::member::SaUsage;
 use runtime::{clock, entropy};
 
 use super::Runner;
-use crate::messages;
+use crate::{host_warnings, messages};
 
 /// Interval for refreshing multicast memberships, counters and the status report.
 pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,6 +35,10 @@ impl Runner {
         if rules.is_forwarding {
             self.data_path.start_pmtu_listener();
         }
+        // Presets depend on the host's addresses, which appear after the member at boot.
+        if !self.config.presets.is_empty() && self.build_traffic_plan() != rules.plan {
+            self.enforce_at.get_or_insert(clock::now());
+        }
         self.multicast.sync_memberships();
         let operator = self.operator.as_ref().map(|it| *it.borrow());
         if let Some(operator) = operator.filter(|it| *it != rules.firewall.operator) {
@@ -51,9 +55,28 @@ impl Runner {
             // address disappears briefly while it is renewed, and netlink would report that as a
             // change.
             self.refresh_source_addresses().await;
+            self.update_warnings().await;
         }
         self.process_packet_counters();
         self.latest.set(self.build_status_report());
+    }
+
+    pub(super) async fn update_warnings(&mut self) {
+        let rules = self.kernel.desired_rules();
+        if rules.firewall.is_pod {
+            return;
+        }
+        let old = std::mem::take(&mut self.warnings);
+        let dependency = host_warnings::check_route_dependency(&self.config).await;
+        for warning in dependency
+            .into_iter()
+            .chain(host_warnings::check_coverage(&rules))
+        {
+            if !old.contains(&warning) {
+                runtime::log_event!(&messages::HOST_MISCONFIGURED, warning);
+            }
+            self.warnings.push(warning);
+        }
     }
 
     /// Looks up the local address used to reach each group's key server. Passes the result to the

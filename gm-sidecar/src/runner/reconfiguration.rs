@@ -67,6 +67,9 @@ impl Runner {
         if services_changed {
             self.feed.load_configured_services(&config);
         }
+        if config.presets != self.config.presets {
+            self.enforce_at = Some(clock::now());
+        }
         self.config = config;
         self.join_rekey_groups();
         if self.configure_rules() {

@@ -30,6 +30,9 @@ impl Runner {
             bypassed: counted(is_bypass_counter),
             unmatched: counted(is_unmatched_source_counter),
             unmatched_examples: kernel.statistics.unmatched.iter().map(example).collect(),
+            blocked: (kernel.statistics.blocked.iter().copied())
+                .filter(|_| self.member.is_failing_closed())
+                .collect(),
         }
     }
 
@@ -56,6 +59,7 @@ impl Runner {
             not_ready: ready.err(),
             cut_off: kernel.cut_off.as_ref().map(|it| it.cause.clone()),
             feed_stale_seconds: stale_since.map(|it| now.saturating_duration_since(it).as_secs()),
+            warnings: self.warnings.clone(),
             guard: self.build_firewall_report(&kernel),
             device: DeviceReport {
                 name: self.data_path.tun_name().to_owned(),
@@ -72,7 +76,7 @@ impl Runner {
                 .filter(|(_, count)| *count > 0)
                 .collect(),
             replay_windows: build_replay_window_report(self.data_path.replay_window_usage()),
-            access_list: build_access_list_report(&self.member.build_traffic_plan()),
+            access_list: build_access_list_report(&self.build_traffic_plan()),
             groups,
         }
     }

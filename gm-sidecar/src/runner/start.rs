@@ -284,6 +284,7 @@ pub(crate) async fn run(
         latest: inputs.latest,
         started: now,
         drop_log: DropLogLimiter::default(),
+        warnings: Vec::new(),
     };
     runner.update_forced_open();
     // Notify systemd now, without waiting for registration. At boot, networking starts only after

@@ -128,6 +128,7 @@ impl TestPod {
             TrafficPlan::for_unregistered_member(true, Vec::new()),
         );
         rules.firewall.operator = Some(([10, 96, 0, 9], 9443).into());
+        rules.firewall.is_pod = true;
         (self.feed, self.kernel) = (Feed::default(), Kernel::new(rules.into()));
         self.feed.set_settings(Some(SubscriptionSettings {
             groups: vec![SubscribedGroup {

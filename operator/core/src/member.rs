@@ -107,6 +107,8 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
         destination_ports: ports(remote_ports),
     };
     match preset {
+        // See `Preset::for_host`.
+        Preset::RoutingProtocols | Preset::NetworkTime => Vec::new(),
         // A flow describes outbound packets, and implicitly allows the reverse direction. Kubelet
         // probes are inbound, so this flow describes the pod's responses to them.
         Preset::KubeletProbes if environment.probe_ports.is_empty() => Vec::new(),
@@ -183,6 +185,8 @@ fn preset_name(preset: Preset) -> &'static str {
         Preset::ClusterDns => "cluster-dns",
         Preset::KubernetesApi => "kubernetes-api",
         Preset::RegistrationTransit => "registration-transit",
+        Preset::RoutingProtocols => "routing-protocols",
+        Preset::NetworkTime => "network-time",
     }
 }
 

@@ -9,7 +9,9 @@ use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressMessage, AddressScope};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
+use rtnetlink::packet_route::route::{
+    RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteType,
+};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
 use super::routing::{has_preference_in_range, is_getvpn_rule, route_destination, route_table_id};
@@ -110,6 +112,9 @@ impl RtnetlinkClient {
             looping_route,
             uplinks: UplinkAddresses {
                 subnets: addresses.iter().map(|(_, subnet)| *subnet).collect(),
+                lan_addresses: (other_addresses.iter().map(|(_, it)| it.addr()))
+                    .filter(|it| !it.is_loopback() && !is_link_local(*it))
+                    .collect(),
                 masquerade_sources: build_source_address_map(&egress_routes, |route| {
                     route.masquerade_source
                 }),
@@ -170,21 +175,9 @@ impl RtnetlinkClient {
         remote: IpAddr,
         mark: u32,
     ) -> Result<IpAddr, NetworkError> {
-        let action = || format!("find a route to {remote}");
-        let mut request = RouteMessageBuilder::<IpAddr>::new().mark(mark);
-        let length = if remote.is_ipv4() { 32 } else { 128 };
-        request = request
-            .destination_prefix(remote, length)
-            .map_err(|error| NetworkError::Rejected {
-                action: action(),
-                cause: error.to_string(),
-            })?;
-        let mut response = std::pin::pin!(self.handle.route().get(request.build()).execute());
-        let route = match response.next().await {
-            Some(Ok(route)) => route,
-            Some(Err(error)) => return Err(to_network_error(action(), &error)),
-            None => RouteMessage::default(),
-        };
+        let route = self
+            .look_up_route(remote, mark, RouteFlags::empty())
+            .await?;
         let source = route
             .attributes
             .iter()
@@ -193,9 +186,49 @@ impl RtnetlinkClient {
                 _ => None,
             });
         source.ok_or_else(|| NetworkError::Rejected {
-            action: action(),
+            action: format!("find a route to {remote}"),
             cause: "the route has no source address".to_owned(),
         })
+    }
+
+    /// Returns the routing daemon or protocol that installed the route to `remote`, if any did.
+    pub(in crate::network) async fn routing_daemon_for(
+        &self,
+        remote: IpAddr,
+        mark: u32,
+    ) -> Option<&'static str> {
+        let route = self.look_up_route(remote, mark, RouteFlags::FibMatch).await;
+        match route.ok()?.header.protocol {
+            RouteProtocol::Bird => Some("BIRD"),
+            RouteProtocol::Zebra => Some("Zebra"),
+            RouteProtocol::Bgp => Some("BGP"),
+            RouteProtocol::Ospf => Some("OSPF"),
+            RouteProtocol::Rip => Some("RIP"),
+            _ => None,
+        }
+    }
+
+    async fn look_up_route(
+        &self,
+        remote: IpAddr,
+        mark: u32,
+        flags: RouteFlags,
+    ) -> Result<RouteMessage, NetworkError> {
+        let action = || format!("find a route to {remote}");
+        let mut request = RouteMessageBuilder::<IpAddr>::new()
+            .mark(mark)
+            .destination_prefix(remote, IpNet::from(remote).prefix_len())
+            .map_err(|error| NetworkError::Rejected {
+                action: action(),
+                cause: error.to_string(),
+            })?
+            .build();
+        request.header.flags |= flags;
+        let mut response = std::pin::pin!(self.handle.route().get(request).execute());
+        let route = response.next().await.transpose();
+        Ok(route
+            .map_err(|error| to_network_error(action(), &error))?
+            .unwrap_or_default())
     }
 }
 

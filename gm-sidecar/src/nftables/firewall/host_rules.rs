@@ -18,6 +18,8 @@ use crate::nftables::match_expressions::{format_selector_match, has_ports, witho
 pub struct UplinkAddresses {
     /// The addresses of the protected interfaces, with their prefix lengths.
     pub subnets: Vec<IpNet>,
+    /// The host's routable addresses on its other interfaces.
+    pub lan_addresses: Vec<IpAddr>,
     /// The IPv4 source address that masquerading would choose for each destination network if the
     /// member were not running.
     pub masquerade_sources: BTreeMap<IpNet, IpAddr>,

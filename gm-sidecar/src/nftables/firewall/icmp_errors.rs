@@ -11,8 +11,10 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, TrafficPlan};
 use gm_core::spd::Selector;
 
+use super::host_rules::UplinkAddresses;
 use super::rule_order::{Direction, access_list_in_match_order};
-use crate::netfilter::layout::Mark;
+use crate::netfilter::layout::{Hook, Mark};
+use crate::nftables::match_expressions::family_keywords;
 
 /// Name of the chain that checks the packet quoted in an ICMP error.
 pub(super) const QUOTED_PACKET_CHAIN: &str = "quoted";
@@ -85,6 +87,40 @@ pub(super) fn build_quoted_packet_rules(plan: &TrafficPlan) -> Vec<String> {
         .iter()
         .map(rule)
         .collect()
+}
+
+/// Builds the chains that give a gateway's own errors about protected packets a source address that
+/// the policy covers. They are then encrypted, instead of being dropped for the packet they quote.
+///
+/// `protected` matches the protected interfaces.
+pub(super) fn build_source_chains(
+    plan: &TrafficPlan,
+    protected: &str,
+    uplinks: &UplinkAddresses,
+) -> Vec<(&'static str, Vec<String>)> {
+    let (mut rules, mut length) = (Vec::new(), 0);
+    for (selector, entry) in access_list_in_match_order(plan, Direction::Inbound) {
+        let encrypts = matches!(entry.treatment, FlowAction::Protect { outbound: true, .. });
+        let mut own = uplinks.lan_addresses.iter();
+        let quoted = format_quoted_packet_match(&selector);
+        match own.find(|it| encrypts && selector.destination.contains(**it)) {
+            Some(address) => {
+                let (ip, _) = family_keywords(selector.family());
+                rules.push(format!("{quoted} {ip} saddr set {address} return"));
+                length = rules.len();
+            }
+            None => rules.push(format!("{quoted} return")),
+        }
+    }
+    rules.truncate(length);
+    if rules.is_empty() {
+        return Vec::new();
+    }
+    let jumps = ICMP_ERROR_MATCHES.map(|it| format!("{it} oifname {protected} jump error_source"));
+    let hook = [Hook::ICMP_ERROR_SOURCE.to_string()]
+        .into_iter()
+        .chain(jumps);
+    vec![("error_source", rules), ("own_errors", hook.collect())]
 }
 
 /// Returns a match expression for ICMP errors whose quoted packet matches `selector`.

@@ -22,8 +22,8 @@ use gm_core::spd::Selector;
 use super::rule_order::{Direction, access_list_in_match_order};
 use super::{
     BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, INBOUND_ONLY_CHAIN,
-    UNMATCHED_SOURCE_NAME_PREFIX, fragments, host_rules, icmp_errors, nat_forwarding,
-    operator_connections, plaintext_sources, service_guard,
+    UNMATCHED_SOURCE_NAME_PREFIX, blocked_flows, fragments, host_rules, icmp_errors,
+    nat_forwarding, operator_connections, plaintext_sources, service_guard,
 };
 use crate::netfilter::layout::{Hook, TableId};
 use crate::nftables::match_expressions::{
@@ -78,8 +78,8 @@ impl Firewall {
     fn render_policy(
         &self,
         plan: &TrafficPlan,
-        mut outbound: Vec<String>,
-        mut inbound: Vec<String>,
+        outbound: Vec<String>,
+        inbound: Vec<String>,
     ) -> String {
         let (protected, unprotected) = self.interface_match_expressions();
         let mut text = format!(
@@ -95,8 +95,11 @@ impl Firewall {
                 "\tset {UNMATCHED_SOURCE_NAME_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_PACKET_SAMPLES}; flags dynamic; }}"
             );
         }
-        if self.operator.is_none() {
+        if !self.is_pod {
             text.push_str("\tcounter routing_loop { }\n");
+        }
+        if plan.closed && !self.is_pod {
+            text.push_str(&blocked_flows::render_sets());
         }
         text.push_str(&plaintext_sources::format_set_declarations(plan));
         // Fail-close mode needs no NAT chains. It allows plaintext only for locally configured
@@ -108,7 +111,11 @@ impl Firewall {
             let _ = writeln!(
                 text,
                 "\t# {:x}",
-                BuildHasherDefault::<DefaultHasher>::new().hash_one(&self.uplinks)
+                BuildHasherDefault::<DefaultHasher>::new().hash_one((
+                    &self.uplinks.subnets,
+                    &self.uplinks.masquerade_sources,
+                    self.uplinks.tun_masquerade_source
+                ))
             );
             text.push_str(&nat_forwarding::format_set_declarations());
         }
@@ -127,14 +134,19 @@ impl Firewall {
         for (chain_name, rules) in plaintext_sources::build_drop_chains(plan) {
             add_chain(&chain_name, &rules);
         }
-        if let Some(operator) = self.operator {
+        // The firewall of a host may drop packets that conntrack has not seen.
+        if let Some(operator) = self.operator.filter(|_| self.is_pod) {
             for (chain_name, rules) in
                 operator_connections::build_notrack_chains(operator, self.mark)
             {
                 add_chain(chain_name, &rules);
             }
-        } else {
-            for (chain_name, rules) in host_rules::build_chains(plan, &protected, self.mark) {
+        } else if !self.is_pod {
+            let errors = icmp_errors::build_source_chains(plan, &protected, &self.uplinks);
+            for (chain_name, rules) in host_rules::build_chains(plan, &protected, self.mark)
+                .into_iter()
+                .chain(errors)
+            {
                 add_chain(chain_name, &rules);
             }
         }
@@ -168,10 +180,16 @@ impl Firewall {
                 ),
             );
         }
-        outbound.extend(build_policy_rules(plan, Direction::Outbound, stage));
-        add_chain("outbound_policy", &outbound);
-        inbound.extend(build_policy_rules(plan, Direction::Inbound, stage));
-        add_chain("inbound_policy", &inbound);
+        for (mut rules, direction) in [
+            (outbound, Direction::Outbound),
+            (inbound, Direction::Inbound),
+        ] {
+            rules.extend(match plan.closed {
+                true => self.build_closed_rules(plan, direction),
+                false => build_policy_rules(plan, direction, stage),
+            });
+            add_chain(&format!("{}_policy", direction.name()), &rules);
+        }
         if fragments::needs_fragment_marking(plan) {
             add_chain(
                 fragments::FRAGMENT_POLICY_CHAIN,
@@ -218,6 +236,19 @@ impl Firewall {
         text
     }
 
+    fn build_closed_rules(&self, plan: &TrafficPlan, direction: Direction) -> Vec<String> {
+        let allow = |flow: &Selector| match direction {
+            Direction::Outbound => build_bypass_rule(flow, direction),
+            Direction::Inbound => build_bypass_rule(&flow.reversed(), direction),
+        };
+        let mut rules = Vec::from_iter(plan.allow_plaintext.iter().map(allow));
+        if !self.is_pod {
+            rules.extend(blocked_flows::build_rules(direction));
+        }
+        rules.push(format!("counter name closed_{} drop", direction.name()));
+        rules
+    }
+
     /// Returns the interface name matches for the protected and the unprotected interfaces.
     fn interface_match_expressions(&self) -> (String, String) {
         if self.interfaces.is_empty() {
@@ -246,7 +277,7 @@ impl Firewall {
             }
         };
         let mut rules = vec![hook.to_string()];
-        if self.operator.is_none() {
+        if !self.is_pod {
             rules.push(format!(
                 "{} oifname \"{}\" counter name routing_loop drop",
                 self.mark, self.device
@@ -257,7 +288,7 @@ impl Firewall {
         rules.extend(own.map(|conditions| format!("{} {conditions}accept", self.mark)));
         rules.push(format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"));
         rules.push("meta l4proto igmp accept".to_owned());
-        if self.operator.is_none() {
+        if !self.is_pod {
             rules.extend(host_rules::build_dhcp_request_rules(&self.uplinks));
         }
         if plan.closed {
@@ -318,7 +349,8 @@ impl Firewall {
             rules.extend(
                 matches.map(|conditions| conditions + " tcp flags & (syn | ack) != syn accept"),
             );
-        } else {
+        }
+        if !self.is_pod {
             rules.extend(host_rules::DHCP_RESPONSE_RULES.map(str::to_owned));
         }
         for group in &self.rekey_groups {
@@ -336,17 +368,6 @@ fn build_policy_rules(
     stage: PolicyCheckStage,
 ) -> Vec<String> {
     let mut rules = Vec::new();
-    if plan.closed {
-        for flow in &plan.allow_plaintext {
-            let directed = match direction {
-                Direction::Outbound => flow.clone(),
-                Direction::Inbound => flow.reversed(),
-            };
-            rules.push(build_bypass_rule(&directed, direction));
-        }
-        rules.push(format!("counter name closed_{} drop", direction.name()));
-        return rules;
-    }
     if direction == Direction::Outbound {
         rules.extend(icmp_errors::build_icmp_error_jump_rules(plan));
     }

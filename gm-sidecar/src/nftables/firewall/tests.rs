@@ -20,6 +20,7 @@ fn test_firewall() -> Firewall {
         interfaces: vec!["eth0".to_owned(), "eth1".to_owned()],
         rekey_groups: vec!["239.1.2.3:848".parse().expect("address")],
         operator: Some("10.96.0.9:9443".parse().expect("address")),
+        is_pod: true,
         ..crate::test_support::rules::firewall()
     }
 }

@@ -146,6 +146,7 @@ pub(super) fn build_base_member_config(
             FailureMode::FailOpen
         },
         allow_clear: Vec::new(),
+        presets: Vec::new(),
         local_bypass: LocalBypass::Include,
         ike: IkeConfig::default(),
         network: NetworkConfig::default(),
@@ -176,6 +177,8 @@ pub fn build_host_config(
         .clone()
         .flat_map(|fail_closed| &fail_closed.allow_clear);
     let mut allow_clear: Vec<Flow> = allowed.cloned().collect();
+    let presets = fail_closed.clone().flat_map(|it| &it.presets);
+    let presets = sorted_unique(presets.filter_map(|it| it.for_host()));
     let mut local_bypass = LocalBypass::Include;
     if fail_closed
         .into_iter()
@@ -189,6 +192,7 @@ pub fn build_host_config(
             listen: (Ipv4Addr::LOCALHOST, pod_layout::METRICS_PORT).into(),
         }),
         allow_clear: to_config_entries(&allow_clear)?,
+        presets,
         local_bypass,
         ..build_base_member_config(name, identity, members, groups)
     })
