@@ -198,6 +198,15 @@ ports:
   # Health probe and metrics port.
   metrics: 8080
 
+# The operator's endpoint for gateways and VMs, on TCP port 10252.
+external:
+  # The Service `getvpn-external`.
+  service:
+    # `LoadBalancer`, `NodePort`, or `ClusterIP` if hosts have a route to it. If empty, no host can join.
+    type: ""
+    # Annotations, for example those that make a load balancer internal.
+    annotations: {}
+
 # Prometheus and Grafana integration.
 metrics:
   # PodMonitors for key servers and members in the watched namespaces.

@@ -67,6 +67,9 @@ pub struct EnrolResponse {
     /// the format of [`crate::pod::OPERATOR_CA_FINGERPRINTS`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorities: Vec<String>,
+    /// The certificates of those CAs, in PEM. Only hosts get them, because pods mount a ConfigMap.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_bundle: Option<String>,
 }
 
 #[doc(hidden)]
@@ -165,6 +168,9 @@ pub struct SubscriptionSettings {
     pub is_migrating: bool,
     /// Whether the pod rejects connections from non-members.
     pub denies_outsiders: bool,
+    /// Present if the member is a gateway or VM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<crate::host::HostSettings>,
 }
 
 /// A group that a pod belongs to.

@@ -77,6 +77,27 @@ pub struct Authentication {
     pub expired_members: ExpiredMembers,
 }
 
+/// An entry in [`Authentication::pre_shared_keys_file`].
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PreSharedKeyEntry {
+    /// The members that have this key.
+    pub identity: IdentityPattern,
+    /// The key in hexadecimal.
+    pub key: String,
+}
+
+impl PreSharedKeyEntry {
+    /// Returns what is wrong with `key`, without quoting it.
+    pub fn check_key(key: &str) -> Option<&'static str> {
+        let digits = key.trim();
+        if !digits.len().is_multiple_of(2) || !digits.bytes().all(|it| it.is_ascii_hexdigit()) {
+            return Some("is not hexadecimal; write an even number of digits 0-9 and a-f");
+        }
+        (digits.len() < 32).then_some("has fewer than 32 hexadecimal digits; use at least 16 random bytes, for example from `openssl rand -hex 32`")
+    }
+}
+
 /// What happens to a registered member when its certificate expires. Does not apply if the member
 /// has already re-registered with a new certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

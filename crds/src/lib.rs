@@ -9,7 +9,7 @@
 //! | members in pods | the operator | [`enrolment`], [`feed`], [`pod`] (file paths) |
 //! | webhook, node agents | webhook, node agents | [`node_member`] |
 //! | members | `kubectl getvpn`, administrators | [`member_report`] |
-//! | other members | the operator | [`signer`] |
+//! | other members | the operator | [`host`], [`signer`] |
 //!
 //! The types perform no I/O, so sans-I/O crates can use them. The `resources` feature enables the
 //! custom resources. The `client` feature enables the admin API client.
@@ -29,6 +29,7 @@
 pub mod admin;
 pub mod enrolment;
 pub mod feed;
+pub mod host;
 pub mod identity;
 pub mod key_server_config;
 pub mod member_config;

@@ -53,7 +53,20 @@ impl Manifests {
 /// # Errors
 /// All validation errors in the file, or only the syntax error if the YAML is malformed.
 pub fn load(file: &str, text: &str) -> Result<Manifests, LoadErrors> {
-    let documents = document::parse_documents(file, text)?;
+    load_with(file, text, |_| {})
+}
+
+/// Works like [`load`], but lets `complete` change each document before it is validated.
+///
+/// # Errors
+/// See [`load`].
+pub fn load_with(
+    file: &str,
+    text: &str,
+    complete: fn(&mut Value),
+) -> Result<Manifests, LoadErrors> {
+    let mut documents = document::parse_documents(file, text)?;
+    documents.iter_mut().for_each(|it| complete(&mut it.value));
     let mut manifests = Manifests::default();
     let mut errors = Vec::new();
     let mut seen: HashMap<(Kind, String), usize> = HashMap::new();

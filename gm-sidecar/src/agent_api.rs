@@ -62,6 +62,8 @@ pub(crate) enum Request {
     AdoptConnections {
         pod: String,
         services: BTreeSet<SocketAddr>,
+        #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+        hosts: BTreeSet<std::net::IpAddr>,
     },
     /// The same for UDP flows. See [`crate::open_connections::take_over_udp_flows`].
     AdoptUdpFlows {

@@ -45,6 +45,12 @@ pub enum Command {
     Status(StatusArguments),
     /// Make a running member register again with all its groups
     Reregister(ReregisterArguments),
+    /// Make this gateway or VM a member, with the token that `kubectl getvpn member add` prints
+    Join(JoinArguments),
+    /// Undo `join` without the cluster; the host's traffic is unencrypted afterwards
+    Leave,
+    /// Run the member of a host that has joined; its service must restart it whenever it exits
+    Host,
     /// Run as a pod sidecar, configured by environment variables and the operator
     Pod,
     /// Turn encryption off in this sidecar's pod for good; used by `kubectl getvpn unprotect --now`
@@ -61,6 +67,20 @@ pub enum Command {
     Inside(RunInPodArguments),
     /// Test whether a host is reachable, using the same data path as application traffic
     Reach(ReachabilityArguments),
+}
+
+/// Arguments of `join`.
+#[derive(Args, Clone, Debug)]
+pub struct JoinArguments {
+    /// Read the token from this file instead of standard input
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// Do not install and start the systemd unit gm-host.service
+    #[arg(long)]
+    pub no_service: bool,
+    /// Time to wait until the host's traffic is encrypted
+    #[arg(long, default_value_t = 300, value_name = "SECONDS")]
+    pub timeout: u32,
 }
 
 /// Arguments of the `reach` subcommand, which tests connectivity to a host.
@@ -149,7 +169,7 @@ pub struct ProbeArguments {
 }
 
 /// Returns the default path of the control socket inside a pod.
-fn default_socket() -> PathBuf {
+pub(crate) fn default_socket() -> PathBuf {
     PathBuf::from(pod_layout::STATE_DIRECTORY).join(pod_layout::CONTROL_SOCKET_FILE)
 }
 
@@ -187,13 +207,8 @@ pub struct CheckArguments {
 #[derive(Args, Clone, Debug)]
 #[group(skip)]
 pub struct MemberArgs {
-    /// Configuration file that specifies the control socket
-    #[arg(
-        long,
-        env = "GETVPN_CONFIG",
-        value_name = "FILE",
-        required_unless_present = "socket"
-    )]
+    /// Configuration file that specifies the control socket; not needed on a host that has joined
+    #[arg(long, env = "GETVPN_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Control socket
     #[arg(long, value_name = "PATH")]

@@ -2,6 +2,7 @@
 //! code.
 
 mod check;
+mod host_commands;
 
 use std::fmt::Display;
 use std::io::IsTerminal;
@@ -19,7 +20,7 @@ use tokio::sync::mpsc;
 
 use crate::cli::{
     Cli, Command, MemberArgs, OutputFormat, ProbeArguments, ReachabilityArguments,
-    ReregisterArguments, RunArguments, StatusArguments,
+    ReregisterArguments, RunArguments, StatusArguments, default_socket,
 };
 use crate::config::{Config, FailureMode};
 use crate::control::{client, status_text};
@@ -28,10 +29,11 @@ use crate::host_warnings::check_route_dependency;
 use crate::kernel::KernelError;
 use crate::metrics::LatestReport;
 use crate::network::{NetworkError, list_other_tunnels};
+use crate::nftables::Rules;
 use crate::node::{agent, plugin, readiness, run_in_pod, wait_for_member};
 use crate::pod::{self, PodEnvironment, PodError, heartbeat, probe, release};
-use crate::runner::{self, RunError, RunOptions, RunnerInputs};
-use crate::{privileges, reachability};
+use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
+use crate::{host, privileges, reachability};
 
 /// An exit code and the error message to print.
 struct ExitError(u8, String);
@@ -51,7 +53,8 @@ fn run_probe(arguments: ProbeArguments) -> Result<(), ExitError> {
         Some(path) => Config::load(&path)
             .map_err(ExitError::usage_error)?
             .control_socket(),
-        None => arguments.socket,
+        None => (host::control_socket().filter(|_| arguments.socket == default_socket()))
+            .unwrap_or(arguments.socket),
     };
     probe::run(arguments.probe, &socket).map_err(ExitError::runtime_error)
 }
@@ -76,6 +79,9 @@ pub fn main() -> ExitCode {
         Some(Command::Cleanup(arguments)) => run_cleanup(&arguments.config),
         Some(Command::Status(arguments)) => print_status(&arguments),
         Some(Command::Reregister(arguments)) => run_reregister(&arguments),
+        Some(Command::Join(arguments)) => host_commands::join(&arguments),
+        Some(Command::Leave) => host_commands::leave(),
+        Some(Command::Host) => host_commands::run(),
         Some(Command::Pod) => run_pod(),
         Some(Command::Release) => release::request(Path::new(crds::pod::STATE_DIRECTORY))
             .map_err(ExitError::runtime_error),
@@ -237,23 +243,7 @@ fn run_pod_member(
     let installed = build_tokio_runtime()?
         .block_on(pod::install_initial_firewall(&pod_env))
         .map_err(ExitError::usage_error)?;
-    let hardening = hardening::apply();
-    tracing::info!(
-        pod = pod_env.name,
-        namespace = pod_env.namespace,
-        undumpable = hardening.undumpable,
-        "firewall rules active, enrolling"
-    );
-    let handover = build_tokio_runtime()?.block_on(async {
-        let (trigger, shutdown) =
-            Shutdown::with_signal_handlers().map_err(ExitError::runtime_error)?;
-        pod::run(pod_env, installed, own_data_path, trigger, shutdown)
-            .await
-            .map_err(|error| match error {
-                PodError::Run(error) => classify_error(error),
-                other => ExitError::runtime_error(other),
-            })
-    })?;
+    let handover = enrol_and_run(pod_env, installed, own_data_path)?;
     // A replacement member process binds the same ports as this one. Dropping the tokio runtime
     // above released those ports, so any pending handover can now finish.
     let Some(handover) = handover else {
@@ -263,6 +253,30 @@ fn run_pod_member(
         ExitError::runtime_error(format!(
             "cannot hand over traffic to the new member process: {error}"
         ))
+    })
+}
+
+fn enrol_and_run(
+    pod_env: PodEnvironment,
+    installed: Rules,
+    own_data_path: Option<UnixStream>,
+) -> Result<Option<Handover>, ExitError> {
+    let hardening = hardening::apply();
+    tracing::info!(
+        pod = pod_env.name,
+        namespace = pod_env.namespace,
+        undumpable = hardening.undumpable,
+        "firewall rules active, enrolling"
+    );
+    build_tokio_runtime()?.block_on(async {
+        let (trigger, shutdown) =
+            Shutdown::with_signal_handlers().map_err(ExitError::runtime_error)?;
+        pod::run(pod_env, installed, own_data_path, trigger, shutdown)
+            .await
+            .map_err(|error| match error {
+                PodError::Run(error) => classify_error(error),
+                other => ExitError::runtime_error(other),
+            })
     })
 }
 
@@ -362,9 +376,9 @@ fn resolve_control_socket_path(member: &MemberArgs) -> Result<PathBuf, ExitError
         (None, Some(path)) => Ok(Config::load(path)
             .map_err(ExitError::usage_error)?
             .control_socket()),
-        (None, None) => Err(ExitError::usage_error(
-            "no member selected; give --config FILE or --socket PATH",
-        )),
+        (None, None) => host::control_socket().ok_or_else(|| {
+            ExitError::usage_error("no member selected; give --config FILE or --socket PATH")
+        }),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Turns the feed, or the Services in the configuration, into desired kernel state.
 
 mod connections;
+mod hosts;
 mod journal;
 mod monitor;
 mod probes;
@@ -21,6 +22,7 @@ use crds::feed::{FeedState, MigrationStep, Response, SubscriptionSettings};
 use crds::services::ServiceProtocol;
 use gm_core::feed::{DnatTable, GroupReplica, Peer, ReplicaChanges};
 use gm_core::member::TrafficPlan;
+use ipnet::IpNet;
 use runtime::health::Health;
 use runtime::{clock, lock};
 use tokio::sync::Notify;
@@ -75,6 +77,8 @@ struct State {
     roster_groups: BTreeSet<u32>,
     /// The step of each member that is not at `Bidirectional`, including this pod.
     steps: BTreeMap<IpAddr, MigrationStep>,
+    /// [`FeedState::hosts`] of all groups, without this member.
+    hosts: BTreeMap<IpNet, IpAddr>,
     translations: DnatTable,
     rules: PodRules,
     elements: Elements,
@@ -147,6 +151,7 @@ impl Feed {
                 // A group that is added later must still admit the pod.
                 state.pod.has_started = false;
                 state.rules.denies_outsiders = settings.denies_outsiders;
+                state.rules.hosts.own = settings.host.clone().unwrap_or_default();
             }
             state.settings = settings;
             state.remove_unused_groups();
@@ -377,7 +382,7 @@ impl State {
 
     /// Returns the step that applies to traffic with a member: the earlier of both pods' steps.
     fn step_with(&self, address: IpAddr) -> Option<MigrationStep> {
-        match self.elements.peers.get(&address)? {
+        match self.elements.peers.get(&self.member_for(address))? {
             Peer::Member(step) => Some(self.rules.step.min(*step)),
             Peer::Former | Peer::Released => None,
         }
@@ -431,7 +436,10 @@ impl State {
             true => self.own_step(self.replicas.values()),
             false => self.own_step(active.into_iter()),
         };
-        let has_new_frontend = self.derive_services(changes);
+        let was_stale = self.rules.hosts.is_stale;
+        self.derive_hosts();
+        let has_new_frontend =
+            self.derive_services(changes, was_stale != self.rules.hosts.is_stale);
         if old_steps != self.steps {
             self.schedule_keepalives();
         }
@@ -443,19 +451,20 @@ impl State {
     }
 
     /// Returns whether a frontend was added.
-    fn derive_services(&mut self, changes: &ReplicaChanges) -> bool {
+    fn derive_services(&mut self, changes: &ReplicaChanges, has_staleness_changed: bool) -> bool {
         let subscribed = self
             .replicas
             .iter()
             .filter(|(id, _)| self.is_subscribed(**id));
         let sources = subscribed.filter_map(|(_, it)| it.group_state());
         let sources: Vec<&FeedState> = sources.chain([&self.configured_services]).collect();
-        if changes.everything || changes.addresses {
+        if changes.everything || changes.addresses || has_staleness_changed {
             let complete = || sources.iter().filter(|it| !it.service_networks.is_empty());
             // A Service is left to the node only if no group has a member among its endpoints.
             let passed = complete().take(1).flat_map(|it| &it.passed).copied();
             let passed = passed.filter(|address| complete().all(|it| it.passed.contains(address)));
-            self.elements.passed = Arc::new(passed.collect());
+            self.elements.passed =
+                Arc::new(passed.filter(|_| !self.rules.hosts.is_stale).collect());
             self.elements.nodes =
                 Arc::new(sources.iter().flat_map(|it| &it.nodes).copied().collect());
             self.rules.services.networks = complete()

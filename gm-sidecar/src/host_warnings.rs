@@ -21,7 +21,7 @@ pub(crate) async fn check_route_dependency(config: &Config) -> Option<String> {
     let key_servers = Vec::from_iter(config.key_servers().iter().map(|it| it.ip()));
     let daemon = network::find_routing_daemon(&key_servers, config.network.mark).await?;
     Some(format!(
-        "the routes to the key servers come from {daemon}, but BGP, OSPF and RIP are blocked until this member has registered, so it may never register after a boot; add `RoutingProtocols` to `failClosed.presets` in the GroupMember, or to `presets` in gm.yaml"
+        "the routes to the key servers come from {daemon}, but BGP, OSPF and RIP are blocked until this member has registered, so it may never register after a boot; add `RoutingProtocols` to `failClosed.presets` in the GroupMember, or to `presets` if you write gm.yaml by hand"
     ))
 }
 

@@ -19,6 +19,7 @@ pub mod credentials;
 pub mod datapath;
 pub mod entry_point;
 pub mod feed;
+mod host;
 mod host_warnings;
 pub mod ike;
 mod kernel;
@@ -81,6 +82,7 @@ fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<File> {
         .open(&new)?;
     let result = file
         .write_all(content)
+        .and_then(|()| file.sync_data())
         .and_then(|()| fs::rename(&new, path));
     if result.is_err() {
         let _ = fs::remove_file(&new);

@@ -191,6 +191,14 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    HOST_REMOVED {
+        code: "host_removed",
+        severity: Warning,
+        text: "this host was removed from its group, and has deleted its credentials and firewall rules",
+        advice: "To add it again, run `kubectl getvpn member add`.",
+        cisco: "",
+        kubernetes: "",
+    }
     HOST_MISCONFIGURED {
         code: "host_misconfigured",
         severity: Warning,

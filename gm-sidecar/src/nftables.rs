@@ -5,6 +5,7 @@
 
 mod devices;
 pub(crate) mod firewall;
+mod hosts;
 mod match_expressions;
 pub(crate) mod network_policies;
 mod peers;
@@ -57,6 +58,7 @@ pub(crate) struct PodRules {
     pub(crate) inherited_roster: bool,
     pub(crate) has_resets: bool,
     pub(crate) services: ServiceRules,
+    pub(crate) hosts: hosts::HostRules,
 }
 
 /// The contents of the sets and maps that the member fills.
@@ -175,8 +177,18 @@ impl Rules {
         }
     }
 
+    /// Returns the rule that skips a host's other interfaces. `side` is `iif` or `oif`.
+    fn skip_unprotected(&self, side: &str) -> String {
+        let protected =
+            match_expressions::format_interface_set(self.firewall.protected_interfaces());
+        match self.pod.hosts.is_host() {
+            true => format!("{side}name != {protected} accept"),
+            false => format!("{side} lo accept"),
+        }
+    }
+
     /// Returns the rule that skips all packets but those of containers or VMs inside the pod.
-    /// Returns `None` unless this is a pod that forwards packets.
+    /// Returns `None` unless this is a pod, or a host with a feed, that forwards packets.
     fn only_from_inside(&self) -> Option<String> {
         let firewall = &self.firewall;
         let outside = firewall

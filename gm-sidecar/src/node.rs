@@ -15,6 +15,7 @@ mod cni;
 mod cpu_weight;
 mod error;
 mod feed_relay;
+mod host_exemption;
 mod installer;
 mod member;
 mod members;

@@ -124,7 +124,8 @@ pub(crate) fn select_tracked(
 /// Moves the DNAT entries of open Service connections from the node's conntrack table to the pod's.
 ///
 /// The node cannot translate encrypted packets, so the pod must apply DNAT itself. Call this in the
-/// pod's network namespace. Returns the Service connections that could not be moved.
+/// pod's network namespace. Returns the Service connections that could not be moved, and the
+/// connections to `hosts` that the node masquerades.
 ///
 /// Also disables the node's TCP window checks for all of the pod's connections. Encryption hides
 /// the TCP sequence numbers from the node. If a connection later returned to plaintext, its packets
@@ -133,6 +134,7 @@ pub(crate) fn take_over_node_nat(
     node: &ConntrackTable,
     addresses: &[IpAddr],
     services: &BTreeSet<SocketAddr>,
+    hosts: &BTreeSet<IpAddr>,
 ) -> io::Result<Vec<SocketPair>> {
     let pod = ConntrackTable::tcp()?;
     let (mut movable, mut unknown) = (Vec::new(), Vec::new());
@@ -158,7 +160,8 @@ pub(crate) fn take_over_node_nat(
             // into this pod, it reaches no other host and can stay.
             Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {
                 let is_hairpin = addresses.contains(&entry.translated.destination.ip());
-                unknown.extend((is_service && !is_hairpin).then_some(outgoing));
+                let is_to_host = hosts.contains(&outgoing.destination.ip());
+                unknown.extend((is_to_host || (is_service && !is_hairpin)).then_some(outgoing));
             }
             // Move the NAT entries of both Service and direct pod-to-pod connections. A direct
             // connection has a NAT entry if the node changed its source port to avoid a collision.

@@ -11,6 +11,7 @@ mod enrolment;
 pub(crate) mod feed;
 mod handover;
 pub(crate) mod heartbeat;
+pub(crate) mod host_mode;
 pub(crate) mod log_file;
 pub mod operator;
 pub mod probe;
@@ -72,6 +73,8 @@ pub struct PodEnvironment {
     pub state_dir: PathBuf,
     /// Pod details from the node agent if the member runs on the node. `None` in a sidecar.
     pub on_node: Option<NodeModePod>,
+    /// Whether the member runs on a gateway or VM instead.
+    pub is_host: bool,
     /// Whether the pod ran unencrypted before it became a member.
     pub was_running: bool,
     /// Whether the pod was at the migration step `InboundOnly` when it became a member.
@@ -181,6 +184,7 @@ impl PodEnvironment {
             joins_inbound_only: on_node.is_some()
                 && optional(POD_JOINS_INBOUND_ONLY_ENV_VAR).is_some(),
             is_resuming: false,
+            is_host: false,
             on_node,
         })
     }
@@ -294,6 +298,10 @@ pub(crate) async fn run(
     ));
     match pod_env.on_node {
         Some(_) => tasks.spawn(heartbeat::send_while_running(latest.clone())),
+        None if pod_env.is_host => tasks.spawn(host_mode::finish_joining(
+            pod_env.state_dir.clone(),
+            feed.clone(),
+        )),
         None => tasks.spawn(release::stop_when_requested(
             pod_env.state_dir.clone(),
             trigger.clone(),
@@ -330,7 +338,14 @@ pub(crate) async fn run(
     };
     options.open_until = open_until.or_else(|| is_inbound_only.then(runtime::clock::now));
     let (sender, updates) = tokio::sync::mpsc::channel(1);
-    tasks.spawn(enrolment.watch_config(sender));
+    let (stop, host_config) = (
+        trigger.clone(),
+        pod_env.is_host.then(|| first.config.clone()),
+    );
+    tasks.spawn(async move {
+        enrolment.watch_config(host_config, sender).await;
+        stop.request_shutdown();
+    });
     tasks.spawn(feed.clone().run_timers());
     tasks.spawn(feed.clone().run_flow_monitor());
     tasks.spawn(feed.clone().watch_connection_attempts());
@@ -355,11 +370,11 @@ async fn mark_started_when_ready(state_dir: PathBuf, latest: LatestReport) {
     }
 }
 
-/// Reads the address of the enrolment endpoint from `directory`.
-fn read_endpoint(directory: &Path) -> Result<SocketAddr, PodError> {
+/// Reads the first address of the enrolment endpoint from `directory`.
+pub(crate) fn read_endpoint(directory: &Path) -> Result<SocketAddr, PodError> {
     let path = directory.join(pod_layout::ENDPOINT_FILE);
     let text = std::fs::read_to_string(&path).map_err(|error| PodError::with_path(&path, error))?;
-    let text = text.trim();
+    let text = text.trim().lines().next().unwrap_or_default();
     let unusable = |_| {
         PodError::with_path(
             &path,

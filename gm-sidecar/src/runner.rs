@@ -38,6 +38,7 @@ use event_log::EventLog;
 use monitoring::TICK_INTERVAL;
 
 pub use handover::{Handover, HandoverState};
+pub(crate) use reconfiguration::changes_needing_restart;
 pub use start::RunError;
 pub(crate) use start::{
     check_interfaces_and_install_firewall, install_fallback_firewall, install_initial_firewall, run,
@@ -91,8 +92,8 @@ pub struct RunnerInputs {
     pub updates: mpsc::Receiver<ConfigUpdate>,
     /// Shared slot in which the runner publishes its status report.
     pub latest: LatestReport,
-    /// The operator's current address, which the firewall must allow. `None` if the member does not
-    /// run for a pod.
+    /// The operator's current address, which the firewall must allow. `None` if the member has a
+    /// configuration file.
     pub operator: Option<watch::Receiver<Option<SocketAddr>>>,
     pub feed: Feed,
 }

@@ -3,6 +3,7 @@
 pub mod cisco;
 mod cluster;
 pub mod completion;
+mod member;
 mod site;
 
 use std::net::IpAddr;
@@ -11,9 +12,10 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 pub use self::cluster::{
-    ClusterCommand, ListArgs, LogsArgs, MemberCommand, NamespaceArgs, ProtectArgs, RsaCommand,
+    ClusterCommand, ListArgs, LogsArgs, NamespaceArgs, ProtectArgs, RsaCommand,
 };
 use self::completion::CompletionTarget;
+pub use self::member::{AddHostArgs, MemberCommand};
 pub use self::site::{SiteArgs, SiteCommand};
 pub use crate::cluster::arguments::ClusterArguments;
 pub use crate::cluster::table::OutputFormat;

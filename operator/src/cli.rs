@@ -128,6 +128,9 @@ pub struct Arguments {
         value_name = "ADDRESS:PORT"
     )]
     pub enrolment_listen: SocketAddr,
+    /// Listen address of the endpoint for gateways and VMs. Without it, no host can join
+    #[arg(long, env = "GETVPN_EXTERNAL_LISTEN", value_name = "ADDRESS:PORT")]
+    pub external_listen: Option<SocketAddr>,
     /// Whether to elect a leader, so that only one replica modifies the cluster; required with more
     /// than one replica
     #[arg(long, env = "GETVPN_LEADER_ELECTION", value_enum, default_value_t = FeatureToggle::Enabled)]

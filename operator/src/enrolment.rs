@@ -9,6 +9,9 @@ mod caller;
 mod change_notifier;
 mod configuration_watches;
 mod feed;
+mod host_caller;
+mod host_config;
+mod host_endpoint;
 mod member_config;
 mod network_policies;
 mod node_agent_poll;
@@ -33,6 +36,7 @@ use crds::{node_member, pod};
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::group_member::pods::is_finished;
 use operator_core::group_sharing::GroupKey;
+use operator_core::host;
 use operator_core::injection::OperatorIdentity;
 use operator_core::pod_selection::is_gateway;
 use runtime::log_limiter::LogRateLimiter;
@@ -40,6 +44,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::ca::CaError;
+use crate::cache::sharing::list_hosts;
 use crate::context::Context;
 use crate::metrics::EnrolmentLabel;
 use caller::AuthenticatedPod;
@@ -48,6 +53,7 @@ use change_notifier::ChangeScope;
 pub use bypass_pods::BypassPodWatches;
 pub use change_notifier::{ChangeNotifier, start_change_notifier};
 pub use feed::FeedHandle;
+pub use host_endpoint::host_router;
 pub use pod_events::PodEventPublisher;
 pub use tokens::{TokenReviewCache, TokenReviewLimiter};
 
@@ -169,8 +175,14 @@ async fn enrol(
     let has_address = timeout(POD_IP_TIMEOUT, caller.wait_for_pod_ip(&enrolment))
         .await
         .is_ok();
-    let response = issue_certificates(&enrolment, &caller, &request).await;
-    log_and_count_request(&enrolment, "enrol", Some(&caller), response.as_ref().err());
+    let supports_hosts = headers.contains_key(crds::host::SUPPORTS_HOSTS);
+    let response = issue_certificates(&enrolment, &caller, &request, supports_hosts).await;
+    log_and_count_request(
+        &enrolment,
+        "enrol",
+        Some(&caller.key),
+        response.as_ref().err(),
+    );
     // A busy kubelet is slow to report the IP. That is not a problem of the pod.
     if has_address && let Err(rejection) = &response {
         let events = &enrolment.context.events;
@@ -185,13 +197,45 @@ async fn issue_certificates(
     enrolment: &EnrolmentState,
     caller: &AuthenticatedPod,
     request: &EnrolRequest,
+    supports_hosts: bool,
 ) -> Result<EnrolResponse, EnrolmentError> {
     let context = &enrolment.context;
     check_certificate_eligibility(&caller.pod, |name| {
         context.cache.members.get(&caller.key.namespace, name)
     })?;
     let pod_member = member_config::build_for_pod(enrolment, caller, &request.group_ids)?;
-    let identity = pod::identity(&caller.key.name, &caller.key.namespace);
+    if !supports_hosts {
+        let mut hosts = pod_member
+            .certificate_groups
+            .iter()
+            .flat_map(|it| list_hosts(&context.cache, it));
+        let is_gateway = |it: Arc<GroupMember>| {
+            host::status(&it).is_some_and(|it| host::has_prefixes(&it.addresses))
+        };
+        if hosts.any(is_gateway) {
+            let message = "this member is too old to encrypt to the networks behind the group's gateways; recreate the pod";
+            return Err(EnrolmentError::forbidden("MemberTooOld", message));
+        }
+    }
+    sign_requests(
+        enrolment,
+        pod_member,
+        request,
+        &caller.key.name,
+        &caller.key.namespace,
+    )
+    .await
+}
+
+/// Issues the member `name` a certificate for each of its groups.
+async fn sign_requests(
+    enrolment: &EnrolmentState,
+    pod_member: member_config::PodConfiguration,
+    request: &EnrolRequest,
+    name: &str,
+    namespace: &str,
+) -> Result<EnrolResponse, EnrolmentError> {
+    let (context, identity) = (&enrolment.context, pod::identity(name, namespace));
     let mut certificates = Vec::new();
     let mut renew_after_seconds = DEFAULT_RENEWAL_INTERVAL.as_secs();
     for group in pod_member.certificate_groups {
@@ -202,7 +246,7 @@ async fn issue_certificates(
         context.metrics.certificates.inc();
         renew_after_seconds = renew_after_seconds.min(issued.renew_after_seconds);
         certificates.push(GroupCertificate {
-            group: GroupKey::from_group(&group).credentials_directory_name(&caller.key.namespace),
+            group: GroupKey::from_group(&group).credentials_directory_name(namespace),
             chain: issued.chain,
             trust: issued.ca_bundle,
         });
@@ -212,6 +256,7 @@ async fn issue_certificates(
         certificates,
         renew_after_seconds,
         authorities: enrolment.identity.borrow().ca_fingerprints.clone(),
+        ca_bundle: None,
     })
 }
 
@@ -229,7 +274,11 @@ fn check_certificate_eligibility(
         return Err(EnrolmentError::forbidden("PodEnds", message));
     }
     let name = pod.metadata.name.as_deref().unwrap_or_default();
-    if lookup_member(name).is_some_and(|lookup_member| is_gateway(&lookup_member)) {
+    // The identity of a host that has joined continues after a dot.
+    let (name, suffix) = name.split_once('.').unwrap_or((name, ""));
+    if lookup_member(name)
+        .is_some_and(|it| is_gateway(&it) && suffix.is_empty() == it.spec.host.is_none())
+    {
         let message = format!(
             "GroupMember `{name}` belongs to a gateway or VM with the same name as this pod; rename the pod"
         );
@@ -290,7 +339,7 @@ async fn next_configuration(
             // with its current configuration.
             Err(rejection) if rejection.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Err(rejection) => {
-                log_and_count_request(enrolment, "watch", Some(&caller), Some(&rejection));
+                log_and_count_request(enrolment, "watch", Some(&caller.key), Some(&rejection));
                 return Err(rejection);
             }
         }
@@ -321,7 +370,7 @@ fn long_poll_timeout(request: &WatchRequest) -> Duration {
 fn log_and_count_request(
     enrolment: &EnrolmentState,
     request: &'static str,
-    caller: Option<&AuthenticatedPod>,
+    caller: Option<&node_member::PodName>,
     rejection: Option<&EnrolmentError>,
 ) {
     let outcome = rejection.map_or("Accepted", |rejection| rejection.reason);
@@ -329,7 +378,7 @@ fn log_and_count_request(
     let metrics = &enrolment.context.metrics;
     metrics.enrolments.get_or_create(&label).inc();
     let (namespace, pod) = caller.map_or(("", ""), |caller| {
-        (caller.key.namespace.as_str(), caller.key.name.as_str())
+        (caller.namespace.as_str(), caller.name.as_str())
     });
     match rejection {
         None => tracing::info!(request, namespace, pod, "member enrolled"),

@@ -18,6 +18,7 @@ pub mod enrolment;
 pub mod entry_point;
 pub mod error;
 mod group_pods;
+mod host_records;
 pub mod install_check;
 pub mod k8s;
 pub mod key_server_client;

@@ -238,6 +238,14 @@ runtime::messages! {
         cisco: "`cgmGdoiGmIncompleteCfg`, `GM_INCOMPLETE_CFG`",
         kubernetes: "",
     }
+    JOIN_REFUSED {
+        code: "JoinRefused",
+        severity: Warning,
+        text: "a host presented a join token that has expired or was already used",
+        advice: "If no host of yours used the token, it has leaked. `kubectl getvpn member add --replace` evicts its user.",
+        cisco: "",
+        kubernetes: "",
+    }
     NOT_ENROLLED {
         code: "NotEnrolled",
         severity: Warning,

@@ -47,6 +47,7 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
     let migration = &patch["status"]["migration"];
     if *migration != json!(current)["migration"]
         || !migration["from"].is_null()
+        || !patch["status"]["host"].is_null()
         || !patch["status"]["encryptedNamespaces"].is_null()
     {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);

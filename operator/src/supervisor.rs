@@ -217,7 +217,7 @@ async fn start_endpoints(
         let changes = enrolment::start_change_notifier(&context.cache, tasks);
         let feeds = FeedHandle::default();
         feed_inputs = Some((feeds.clone(), changes.clone()));
-        let router = enrolment::router(enrolment::EnrolmentState {
+        let state = enrolment::EnrolmentState {
             context: context.clone(),
             identity: serving.identity.clone(),
             bypass_pods: enrolment::BypassPodWatches::start(context, &changes, tasks),
@@ -227,7 +227,20 @@ async fn start_endpoints(
             review_limiter: enrolment::TokenReviewLimiter::default(),
             agent_reviews: enrolment::TokenReviewCache::default(),
             rejection_log_limiter: Arc::default(),
-        });
+        };
+        if let Some(address) = arguments.external_listen {
+            servers.spawn(https::serve(
+                EndpointLimits {
+                    name: "external",
+                    ..ENROLMENT_CONNECTION_LIMITS
+                },
+                bind("--external-listen", address).await?,
+                serving.enrolment_tls.clone(),
+                enrolment::host_router(state.clone()),
+                shutdown.clone(),
+            ));
+        }
+        let router = enrolment::router(state);
         let listener = bind("--enrolment-listen", arguments.enrolment_listen).await?;
         let (tls, shutdown) = (serving.enrolment_tls.clone(), shutdown.clone());
         servers.spawn(https::serve(

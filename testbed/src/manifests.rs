@@ -1,7 +1,7 @@
 //! Reads manifests the way `kubectl -f` does, from files, directories or stdin. Objects of
 //! non-getvpn kinds are skipped.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use crds::Manifests;
@@ -25,12 +25,16 @@ pub(super) struct LoadedManifests {
     pub(super) manifests: Manifests,
     /// Kinds and names of the non-getvpn objects that were skipped, such as Namespaces.
     pub(super) skipped: Vec<String>,
+    pub(super) sources: BTreeMap<String, PathBuf>,
 }
 
 /// Loads the manifests in `files`. `-` means stdin, and a directory is expanded to its files.
 ///
 /// Fails with all validation errors, or if a file cannot be read.
-pub(super) fn read(files: &[PathBuf]) -> Result<LoadedManifests, LabError> {
+pub(super) fn read(
+    files: &[PathBuf],
+    complete: fn(&mut Value),
+) -> Result<LoadedManifests, LabError> {
     let mut loaded = LoadedManifests::default();
     let mut messages = Vec::new();
     for (name, text) in read_files(files)? {
@@ -43,8 +47,15 @@ pub(super) fn read(files: &[PathBuf]) -> Result<LoadedManifests, LabError> {
         if all_skipped {
             continue;
         }
-        match crds::load(&name, &filtered) {
+        match crds::load::load_with(&name, &filtered, complete) {
             Ok(manifests) => {
+                if let Some(path) = std::path::absolute(&name).ok().filter(|it| it.is_file()) {
+                    let names = manifests
+                        .security_associations
+                        .iter()
+                        .flat_map(|it| it.metadata.name.clone());
+                    loaded.sources.extend(names.map(|it| (it, path.clone())));
+                }
                 let all = &mut loaded.manifests;
                 all.groups.extend(manifests.groups);
                 all.security_associations
@@ -181,7 +192,7 @@ mod tests {
             &format!("# Ours.\n{UNRELATED_OBJECTS}---\n{GROUP}"),
         );
         file("notes.txt", "not YAML: [");
-        let found = read(&[home.path().to_owned()]).expect("the directory should load");
+        let found = read(&[home.path().to_owned()], |_| {}).expect("the directory should load");
         assert_eq!(found.manifests.groups.len(), 1);
         assert_eq!(
             found.skipped,
@@ -197,24 +208,26 @@ mod tests {
             "{UNRELATED_OBJECTS}---\n{}",
             GROUP.replace("groupID: 7", "groupId: 7")
         );
-        let error = read(&[file("wrong.yaml", &wrong)])
+        let error = read(&[file("wrong.yaml", &wrong)], |_| {})
             .expect_err("an unknown field")
             .to_string();
         assert!(error.contains("wrong.yaml:13"), "{error}");
         let misspelt = GROUP.replace("getvpn.dev", "getvpn.dve");
-        let error = read(&[file("misspelt.yaml", &misspelt)])
+        let error = read(&[file("misspelt.yaml", &misspelt)], |_| {})
             .expect_err("an unknown API version")
             .to_string();
         assert!(error.contains("getvpn.dve"), "{error}");
         let long = "# \n".repeat(6 << 20);
-        let error = read(&[file("long.yaml", &long)]).expect_err("an oversized file");
+        let error = read(&[file("long.yaml", &long)], |_| {}).expect_err("an oversized file");
         let error = error.to_string();
         assert!(
             error.contains("long.yaml: file is larger than 16 MiB; split it"),
             "{error}"
         );
         let twice = [file("one.yaml", GROUP), file("two.yaml", GROUP)];
-        let error = read(&twice).expect_err("a duplicate object").to_string();
+        let error = read(&twice, |_| {})
+            .expect_err("a duplicate object")
+            .to_string();
         assert_eq!(error, "GetVpnGroup `wan` is in two files");
     }
 }

@@ -1,11 +1,13 @@
 //! Loads getvpn manifests from files and applies the same validation as a Kubernetes cluster.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use operator_core::group::RejectionReason;
 use operator_core::{namespace, policy};
+use serde_json::{Value, json};
 
 use super::error::LabError;
 use super::manifests;
@@ -20,6 +22,31 @@ pub struct ValidatedManifests {
     pub warnings: Vec<String>,
     /// Kinds and names of the non-getvpn objects that were skipped, such as Secrets.
     pub skipped: Vec<String>,
+    /// The file of each SecurityAssociation that did not come from a pipe.
+    pub sources: BTreeMap<String, PathBuf>,
+}
+
+/// Stands in for `authentication.preSharedKeySecretRef`, which only a cluster needs.
+pub const UNUSED_SECRET_NAME: &str = "unused";
+
+fn add_secret_ref(document: &mut Value) {
+    if let Some(Value::Object(authentication)) = document.pointer_mut("/spec/authentication")
+        && authentication
+            .get("mode")
+            .is_some_and(|it| it == "PreSharedKey")
+    {
+        authentication
+            .entry("preSharedKeySecretRef")
+            .or_insert(json!({ "name": UNUSED_SECRET_NAME }));
+    }
+}
+
+/// Returns whether `file` has this SecurityAssociation, or names it and is invalid.
+pub fn has_association(file: &Path, name: &str) -> bool {
+    match manifests::read(&[file.to_owned()], add_secret_ref) {
+        Ok(loaded) => loaded.sources.contains_key(name),
+        Err(_) => runtime::text::read(file).map_or(file.exists(), |it| it.contains(name)),
+    }
 }
 
 impl ValidatedManifests {
@@ -29,15 +56,25 @@ impl ValidatedManifests {
     /// Fails if a file cannot be read, there is no group, or any object is invalid. All validation
     /// errors are reported, with line, document and field.
     pub fn load(files: &[PathBuf]) -> Result<Self, LabError> {
+        Self::load_with(files, |_| {})
+    }
+
+    /// Works like [`Self::load`], but requires no reference to a Secret.
+    pub fn load_for_site(files: &[PathBuf]) -> Result<Self, LabError> {
+        Self::load_with(files, add_secret_ref)
+    }
+
+    fn load_with(files: &[PathBuf], complete: fn(&mut Value)) -> Result<Self, LabError> {
         let names = files.iter().map(|file| file.display().to_string());
         let names = Vec::from_iter(names).join(", ");
-        let loaded = manifests::read(files)?;
+        let loaded = manifests::read(files, complete)?;
         let mut resources = Self {
             groups: loaded.manifests.groups,
             security_associations: loaded.manifests.security_associations,
             members: loaded.manifests.members,
             warnings: Vec::new(),
             skipped: loaded.skipped,
+            sources: loaded.sources,
         };
         if resources.groups.is_empty() {
             return Err(LabError::Usage(format!(

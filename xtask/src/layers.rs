@@ -46,7 +46,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "kubectl-getvpn",
-        &["crds", "operator-core", "runtime", "testbed"],
+        &["crds", "gikev2", "operator-core", "runtime", "testbed"],
     ),
     (
         "instructions",

@@ -26,6 +26,10 @@ spec:
     - ports:
         - port: {{ .Values.ports.enrolment }}
           protocol: TCP
+        {{- if ((.Values.external).service).type }}
+        - port: 10252
+          protocol: TCP
+        {{- end }}
     - ports:
         - port: {{ .Values.ports.metrics }}
           protocol: TCP

@@ -47,6 +47,8 @@ pub struct TrafficReport {
     pub plaintext_senders: Vec<IpAddr>,
     /// Whether the member applies [`FeedState::held_back`](super::FeedState::held_back).
     pub supports_held_back: bool,
+    /// Whether the member applies [`FeedState::hosts`](super::FeedState::hosts).
+    pub supports_hosts: bool,
 }
 
 impl TrafficReport {

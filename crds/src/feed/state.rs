@@ -16,9 +16,13 @@ use crate::services::{EndpointState, ServiceProtocol, Services};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FeedState {
-    /// IP addresses of all pods in the group.
+    /// IP addresses of all pods and hosts in the group.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<IpAddr>,
+    /// The addresses of the group's hosts and the networks behind them. Each has its host's address
+    /// in `members`, whose step applies to all of it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub hosts: BTreeMap<IpNet, IpAddr>,
     /// Progress of the members that are turning encryption on or off, by member address. A member
     /// that is not listed encrypts in both directions (`Bidirectional`).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -277,6 +281,7 @@ impl FeedState {
     pub fn apply(&mut self, Update { remove, add }: &Update) {
         self.is_stale |= add.is_stale;
         apply_set_diff(&mut self.members, &remove.members, &add.members);
+        apply_map_diff(&mut self.hosts, &remove.hosts, &add.hosts);
         apply_map_diff(&mut self.steps, &remove.steps, &add.steps);
         apply_map_diff(&mut self.held_back, &remove.held_back, &add.held_back);
         apply_map_diff(
@@ -318,6 +323,7 @@ impl FeedState {
     fn difference(&self, other: &Self) -> Self {
         Self {
             members: &self.members - &other.members,
+            hosts: map_difference(&self.hosts, &other.hosts),
             steps: map_difference(&self.steps, &other.steps),
             held_back: map_difference(&self.held_back, &other.held_back),
             must_encrypt: map_difference(&self.must_encrypt, &other.must_encrypt),

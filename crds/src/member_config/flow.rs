@@ -40,6 +40,20 @@ pub struct FlowEntry {
     pub destination_ports: Vec<Ports>,
 }
 
+impl FlowEntry {
+    /// Returns the responses of a host's SSH server.
+    pub fn ssh_server() -> Self {
+        Self {
+            name: Some("ssh".to_owned()),
+            protocol: Some(Protocol(6)),
+            source: None,
+            destination: None,
+            source_ports: vec![Ports(22..=22)],
+            destination_ports: Vec::new(),
+        }
+    }
+}
+
 /// An IP protocol number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "NumberOrString")]

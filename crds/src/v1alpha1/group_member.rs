@@ -16,6 +16,7 @@ use super::condition::{
     conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
 };
 use super::exposure::{ExposureStatus, Outsiders};
+use super::host::{Host, HostStatus};
 use super::migration::MigrationStatus;
 use super::pod_flow::PodFlow;
 use super::security_association::Protocol;
@@ -60,6 +61,10 @@ pub use crate::member_config::{FailureMode, LocalBypass, MemberDirection, NatTra
     validation = Rule::new("!has(self.localInterface) || self.localInterface in self.interfaces")
         .message("`localInterface` must be one of `interfaces`").field_path(".localInterface"),
     validation = allow_field_only_if("failClosed", "failureMode", "FailClosed"),
+    validation = Rule::new("!has(self.host) || !(has(self.podSelector) || has(self.bypassPods))")
+        .message("may not be set with `podSelector` or `bypassPods`").field_path(".host"),
+    validation = Rule::new("has(self.host) == has(oldSelf.host)")
+        .message("may not be added to or removed from an existing GroupMember; delete it first").field_path(".host"),
 )]
 pub struct GroupMemberSpec {
     /// The group to join. It cannot be changed. A pod may join several groups through several
@@ -70,7 +75,11 @@ pub struct GroupMemberSpec {
     /// their `getvpn.dev/group-members` annotation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_selector: Option<PodSelector>,
-    /// Network interfaces whose traffic is protected.
+    /// Makes a gateway or VM a member, instead of pods. `kubectl getvpn member add` sets this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<Host>,
+    /// Network interfaces whose traffic is protected. With `host`, the default stands for the
+    /// interfaces that had the host's addresses when it joined.
     #[serde(default = "default_interfaces")]
     #[schemars(length(min = 1, max = 8), inner(length(min = 1, max = 15)))]
     #[x_kube(merge_strategy = ListMerge::Set, validation = INTERFACE_NAMES_RULE)]
@@ -425,6 +434,9 @@ pub struct GroupMemberStatus {
     /// Selector, addresses and counts of the member pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pods: Option<PodsStatus>,
+    /// State of the gateway or VM. Present only with `spec.host`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostStatus>,
     /// A sample of the unhealthy pods.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 10))]

@@ -196,7 +196,7 @@ fn authentication_identity_and_authorization_must_be_consistent() {
             &with_field(&base, "/spec/identity", json!("DistinguishedName")),
             &[(
                 "/spec/authorization",
-                json!({ "mode": "Certificate", "subjects": ["CN=*,O=Example"] }),
+                json!({ "mode": "Certificate", "subjects": ["CN=*,O=Example"], "addresses": ["10.0.0.0/8"] }),
             )],
             &[("/spec/authorization", json!({ "mode": "Certificate" }))],
             &[
@@ -212,7 +212,7 @@ fn authentication_identity_and_authorization_must_be_consistent() {
             )],
             &[("/spec/authorization", json!({ "mode": "PreSharedKey" }))],
             &[
-                "spec.authorization.addresses: `addresses` or `hostnames` must be set when `mode` is 'PreSharedKey' and may not be set otherwise",
+                "spec.authorization.addresses: `addresses` or `hostnames` must be set when `mode` is 'PreSharedKey', and `hostnames` may not be set otherwise",
             ],
         ),
     ]);

@@ -62,6 +62,15 @@ pub struct PodNetns {
 }
 
 impl PodNetns {
+    /// Creates an empty network namespace, for a host outside the cluster.
+    pub fn create(cluster: &Cluster, host: &str) -> Result<Self> {
+        let name = format!("e2e-{}-{host}", cluster.paths.name());
+        let path = Path::new("/run/netns").join(&name);
+        unmount_netns(&path);
+        processes::run(std::process::Command::new("ip").args(["netns", "add", &name]))?;
+        Ok(Self { name, path })
+    }
+
     /// Bind-mounts a pod's network namespace under `/run/netns`.
     pub fn attach(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Self> {
         let object = cluster.json(&["-n", namespace, "pod", pod])?;

@@ -11,6 +11,7 @@ mod emergency_exit;
 mod endpoints;
 mod gateway;
 mod gitops;
+mod hosts;
 mod injection;
 mod key_servers;
 mod load;

@@ -1,7 +1,7 @@
 //! Tests that running pods keep talking, encrypted, while parts of getvpn or Kubernetes are down.
 //! The application runs twice: with sidecars and with node agents.
 
-mod fixture;
+pub(crate) mod fixture;
 
 use std::time::Instant;
 

@@ -6,6 +6,7 @@ use e2e::manual::{run_script, section};
 
 const SITE_PAGE: &str = include_str!("../../../docs/how-to/key-servers.md");
 const RESTORE_PAGE: &str = include_str!("../../../docs/how-to/backup-and-restore.md");
+const GATEWAY_PAGE: &str = include_str!("../../../docs/how-to/gateway.md");
 const LAB_PAGE: &str = include_str!("../../../docs/tutorial/sites.md");
 
 /// Runs a script in new namespaces, so that its processes and devices disappear when it exits.
@@ -51,7 +52,7 @@ fn site_page_ends_with_an_eviction_that_survives_the_restore_page() {
         &format!("cat >wan.yaml <<'END'\n{resources}END\n"),
         &section(SITE_PAGE, "1. Describe the network", "4. Evict a member", "sh"),
         "ssh paris gm-sidecar status --config /etc/getvpn/gm.yaml | grep -iE 'encrypted.* [1-9]'\n",
-        &section(SITE_PAGE, "4. Evict a member", "", "sh"),
+        &section(SITE_PAGE, "4. Evict a member", "Change the rules", "sh"),
         assert_rome_is_out,
         &format!("{fingerprint} | grep . >fingerprint\n"),
         &section(RESTORE_PAGE, "On hosts", "Recover from the loss of all data", "sh"),
@@ -65,6 +66,67 @@ fn site_page_ends_with_an_eviction_that_survives_the_restore_page() {
         ssh rome 'systemctl stop gm-sidecar; systemctl start gm-sidecar'
         ssh paris retry ping -c 1 -W 1 -I 10.1.0.1 10.2.0.1",
     ].concat());
+}
+
+#[test]
+#[ignore = "needs root, ping, bird and keepalived"]
+fn site_page_leads_through_the_life_of_a_site() {
+    let functions = [
+        ("set_up", "1. Describe the network", "4. Evict a member"),
+        ("change", "Change the rules", "Add or change a gateway"),
+        ("add", "Add or change a gateway", "Renew the certificates"),
+        ("renew", "Renew the certificates", "Revoke a stolen key"),
+        ("revoke", "Revoke a stolen key", "Remove a gateway"),
+        ("remove", "Remove a gateway", "Replace a key server"),
+        ("replace", "Replace a key server", ""),
+    ]
+    .map(|(name, first, next)| {
+        format!(
+            "page_{name}() {{\n{}}}\n",
+            section(SITE_PAGE, first, next, "sh")
+        )
+    });
+    let files = [
+        (
+            "wan.yaml",
+            section(
+                SITE_PAGE,
+                "1. Describe the network",
+                "2. Start the key servers",
+                "yaml",
+            ),
+        ),
+        (
+            "keepalived.conf",
+            section(GATEWAY_PAGE, "Two gateways at one site", "", "text"),
+        ),
+    ]
+    .map(|(name, text)| format!("cat >{name} <<'END'\n{text}END\n"));
+    run_isolated(
+        &[
+            include_str!("manual/hosts.sh"),
+            &files.concat(),
+            &functions.concat(),
+            include_str!("manual/site_life.sh"),
+        ]
+        .concat(),
+    );
+}
+
+#[test]
+#[ignore = "needs root and openssl"]
+fn site_keeps_edits_and_issues_only_what_openssl_accepts() {
+    let resources = section(
+        SITE_PAGE,
+        "1. Describe the network",
+        "2. Start the key servers",
+        "yaml",
+    );
+    let script = format!(
+        "cat >wan.yaml <<'END'\n{resources}END\n{}",
+        include_str!("manual/site_files.sh")
+    );
+    run_isolated(&script);
 }
 
 #[test]

@@ -78,6 +78,18 @@ pub(super) fn collect_warnings(config: &Config) -> Vec<String> {
 /// Returns the problems that would prevent `gm-sidecar run` from starting on this host, one
 /// sentence each.
 pub(super) fn run_preflight_checks(config: &Config) -> Vec<String> {
+    let mut found = check_requirements();
+    // Skip the port check if the member is running, because the member itself holds the ports.
+    if client::describe_listener(&config.control_socket()).is_none() {
+        found.extend(find_port_conflicts(config, |table| {
+            std::fs::read_to_string(Path::new("/proc/net").join(table)).unwrap_or_default()
+        }));
+    }
+    found
+}
+
+/// Returns what this host lacks to run any member.
+pub(super) fn check_requirements() -> Vec<String> {
     let mut found = Vec::new();
     if !privileges::has_net_admin() {
         found.push("the capability CAP_NET_ADMIN is missing; run as root".to_owned());
@@ -93,12 +105,6 @@ pub(super) fn run_preflight_checks(config: &Config) -> Vec<String> {
     }
     if !is_on_path("nft") {
         found.push("the program `nft` is missing; install the package nftables".to_owned());
-    }
-    // Skip the port check if the member is running, because the member itself holds the ports.
-    if client::describe_listener(&config.control_socket()).is_none() {
-        found.extend(find_port_conflicts(config, |table| {
-            std::fs::read_to_string(Path::new("/proc/net").join(table)).unwrap_or_default()
-        }));
     }
     found
 }

@@ -26,8 +26,8 @@ pub(super) struct OpenConnections {
     /// Number of changes that can affect open connections, and how many of them are handled.
     pub(super) revision: u64,
     handled_revision: u64,
-    /// Connections to Services that the node still translates, each with the endpoints that it may
-    /// lead to.
+    /// Connections to Services or hosts that the node still translates, each with the endpoints that
+    /// it may lead to.
     pub(super) unmoved: BTreeMap<SocketPair, BTreeSet<SocketAddr>>,
     /// UDP Services that the pod has begun to translate.
     pub(super) new_udp_services: BTreeSet<SocketAddr>,
@@ -91,7 +91,7 @@ impl State {
                 // A working connection leads to an endpoint that takes plaintext, if there is one.
                 let all = self
                     .tcp_endpoints(connection.destination)
-                    .unwrap_or_default();
+                    .unwrap_or(std::slice::from_ref(&connection.destination));
                 let (encrypting, others): (BTreeSet<_>, _) = all
                     .iter()
                     .copied()
@@ -132,14 +132,24 @@ impl State {
             open_connections::select_tracked(open.iter().copied().filter(is_to_service), |it| {
                 !it.has_nat()
             })?;
-        let is_needed = open
-            .iter()
-            .any(|it| is_to_service(it) || is_with_member(it));
+        let hosts = BTreeSet::from_iter(
+            open.iter()
+                .map(|it| it.destination.ip())
+                .filter(|it| self.host_for(*it).is_some()),
+        );
+        let is_needed = !hosts.is_empty()
+            || open
+                .iter()
+                .any(|it| is_to_service(it) || is_with_member(it));
         let Some(pod) = self.pod.uid_on_node.clone().filter(|_| is_needed) else {
             return Ok(untranslated);
         };
         let services = untranslated.iter().map(|it| it.destination).collect();
-        let request = Request::AdoptConnections { pod, services };
+        let request = Request::AdoptConnections {
+            pod,
+            services,
+            hosts,
+        };
         Ok(
             agent_api::call_node_agent(&request, NODE_AGENT_TIMEOUT).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot take over the pod's open connections from the node");

@@ -158,6 +158,11 @@ impl State {
                     .map(|it| it.ip()),
             );
         }
+        peers = peers
+            .into_iter()
+            .map(|it| self.member_for(it))
+            .chain(self.sample_pods())
+            .collect();
         peers.retain(|it| {
             self.step_with(*it)
                 .is_some_and(|it| it < MigrationStep::Bidirectional)
@@ -207,6 +212,7 @@ impl State {
                 .take(TrafficReport::MAX_SAMPLES)
                 .collect(),
             supports_held_back: true,
+            supports_hosts: true,
             ..TrafficReport::default()
         };
         let step = self.rules.step;
@@ -234,6 +240,9 @@ impl State {
             }
         }
         report.problems.truncate(TrafficReport::MAX_LIST_LEN);
+        for (peer, _) in &mut report.problems {
+            *peer = self.member_for(*peer);
+        }
         Ok(report)
     }
 }

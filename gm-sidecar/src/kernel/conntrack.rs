@@ -14,18 +14,14 @@ use crate::netfilter::conntrack::{self, ConntrackEntry};
 use crate::netfilter::layout::{ENCRYPTED_FLOW, TableId};
 use crate::nftables::Ruleset;
 
-/// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
-const ESP_IN_UDP_PORT: u16 = 4500;
-
 /// `old` is `None` if the table is new or its earlier contents are unknown.
 pub(super) fn update(table: TableId, old: Option<&Ruleset>, new: &Ruleset) {
     let result = match table {
         TableId::Roster => release_flows(old, new),
         TableId::Services => delete_stale_translations(old, new),
-        TableId::SnatExemption if old.is_none() => conntrack::delete_matching(|it| {
-            it.original.destination_port == Some(ESP_IN_UDP_PORT)
-                && it.original.source != it.reply.destination
-        }),
+        TableId::SnatExemption if old.is_none() => {
+            conntrack::delete_matching(ConntrackEntry::is_masqueraded_esp)
+        }
         _ => Ok(0),
     };
     match result {
@@ -41,6 +37,15 @@ pub(super) fn update(table: TableId, old: Option<&Ruleset>, new: &Ruleset) {
 fn release_flows(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
     let is_inbound_only = |it: &Ruleset| it.rules.pod.step == InboundOnly;
     let releases_all = is_inbound_only(new) && !old.is_some_and(is_inbound_only);
+    let plain_networks = |it: &Ruleset| {
+        let networks = it.rules.pod.hosts.networks.iter();
+        BTreeSet::from_iter(
+            networks
+                .filter(|(_, step)| **step == InboundOnly)
+                .map(|it| *it.0),
+        )
+    };
+    let networks = &plain_networks(new) - &old.map(plain_networks).unwrap_or_default();
     let old = old.map(|it| it.elements.peers.clone()).unwrap_or_default();
     let changes = old.diff(&new.elements.peers).into_iter();
     let released = changes.filter(|(_, before, after)| match (before, after) {
@@ -51,14 +56,16 @@ fn release_flows(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
         (Some(Peer::Released), None) => true,
         _ => false,
     });
-    let released: BTreeSet<_> = released.map(|(address, ..)| Some(*address)).collect();
-    if released.is_empty() && !releases_all {
+    let released: BTreeSet<_> = released.map(|(address, ..)| *address).collect();
+    if released.is_empty() && networks.is_empty() && !releases_all {
         return Ok(0);
     }
+    let is_released =
+        |address| released.contains(&address) || networks.iter().any(|it| it.contains(&address));
     conntrack::clear_mark(ENCRYPTED_FLOW, |it| {
         releases_all
-            || released.contains(&it.original.source)
-            || released.contains(&it.reply.source)
+            || it.original.source.is_some_and(is_released)
+            || it.reply.source.is_some_and(is_released)
     })
 }
 

@@ -36,6 +36,16 @@ pub(crate) struct ConntrackEntry {
 /// From `linux/netfilter/nfnetlink_conntrack.h`.
 const CTA_MARK_MASK: u16 = 21;
 
+/// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
+const ESP_IN_UDP_PORT: u16 = 4500;
+
+impl ConntrackEntry {
+    pub(crate) fn is_masqueraded_esp(&self) -> bool {
+        self.original.destination_port == Some(ESP_IN_UDP_PORT)
+            && self.original.source != self.reply.destination
+    }
+}
+
 impl ConntrackTuple {
     pub(super) fn parse(tuples: &[Tuple]) -> Self {
         let mut parsed = Self::default();

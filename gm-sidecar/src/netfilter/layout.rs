@@ -48,6 +48,8 @@ pub(crate) const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
 pub(crate) const DRAINING_FLOWS_TABLE: &str = "getvpn_draining";
 /// Table that counts packets before and after a pod's own firewall.
 pub(crate) const FIREWALL_CHECK_TABLE: &str = "getvpn_check";
+/// Prefix of the node's tables that keep its source NAT away from members' packets to hosts.
+pub(crate) const HOST_EXEMPTION_TABLE_PREFIX: &str = "getvpn_hosts.";
 /// Prefix of the temporary table that counts the plaintext of a reachability probe.
 pub(crate) const PROBE_TABLE_PREFIX: &str = "getvpn-reach-";
 
@@ -137,6 +139,7 @@ impl Hook {
     pub(crate) const RECORD_PLAINTEXT_IN: Self = Self("filter", "input", 10);
     pub(crate) const LAST_IN: Self = Self("filter", "input", i32::MAX - 1);
     pub(crate) const FIREWALL_FORWARD: Self = Self("filter", "forward", 0);
+    pub(crate) const RECORD_PLAINTEXT_FORWARDED: Self = Self("filter", "forward", 10);
 
     // Packets of local sockets.
     pub(crate) const FIRST_OUT: Self = Self("filter", "output", -1000);
@@ -151,6 +154,7 @@ impl Hook {
     pub(crate) const NETWORK_POLICIES_OUT: Self = Self("filter", "postrouting", 0);
     pub(crate) const FIREWALL_BEFORE_SNAT: Self = Self("filter", "postrouting", 0);
     pub(crate) const COUNT_PROBES_OUT: Self = Self("filter", "postrouting", 10);
+    pub(crate) const SNAT_EXEMPTION_ON_NODE: Self = Self("nat", "postrouting", 50);
     pub(crate) const SNAT_MASQUERADED: Self = Self("nat", "postrouting", 97);
     pub(crate) const SNAT_TRANSLATED: Self = Self("nat", "postrouting", 98);
     pub(crate) const SNAT_EXEMPTION: Self = Self("nat", "postrouting", 99);

@@ -380,10 +380,14 @@ pub(super) fn build_acl_entry_rules(
         .protocol
         .is_some_and(|protocol| PROTOCOLS_WITH_PORTS.contains(&protocol));
     let ports = |range: &std::ops::RangeInclusive<u16>| {
-        // Clamp ports to at least 1, because the kernel rejects port 0 in a routing rule. No packet
-        // uses port 0.
-        (has_ports && *range != ANY_PORT).then(|| ((*range.start()).max(1), (*range.end()).max(1)))
+        // The kernel rejects the ports 0 and 65535 in a routing rule. The firewall still covers them.
+        (has_ports && *range != ANY_PORT)
+            .then(|| ((*range.start()).max(1), (*range.end()).min(u16::MAX - 1)))
     };
+    let ranges = [&selector.source_ports, &selector.destination_ports].map(ports);
+    if ranges.iter().flatten().any(|(first, last)| first > last) {
+        return Vec::new();
+    }
     let mut rules = Vec::new();
     for destination in to_routing_selector(selector).destination.cidr_prefixes() {
         rules.extend(sources.iter().map(|source| RoutingRule {
@@ -391,8 +395,8 @@ pub(super) fn build_acl_entry_rules(
             source: *source,
             destination: (destination.prefix_len() != 0).then_some(destination),
             protocol: selector.protocol,
-            source_ports: ports(&selector.source_ports),
-            destination_ports: ports(&selector.destination_ports),
+            source_ports: ranges[0],
+            destination_ports: ranges[1],
             ..RoutingRule::new(selector.family(), table)
         }));
     }

@@ -79,7 +79,17 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
     let only_if = |condition: bool, rule: String| if condition { rule } else { String::new() };
     // The firewall's hook cannot reject.
     let (mut text, mut outbound) = render_resets(if is_roster { RESET } else { "drop" });
-    let (mut members, mut inbound) = (String::new(), String::new());
+    let hosts = &rules.pod.hosts;
+    let (mut members, mut inbound) = (
+        only_if(!is_roster, hosts.skip_outsiders("saddr")),
+        hosts.skip_outsiders("daddr"),
+    );
+    // Migrations do not wait for a host without a feed, so a member may encrypt by now.
+    let keep_plain = if hosts.is_stale {
+        "ct state != new return"
+    } else {
+        "return"
+    };
     for (ip, version) in FAMILIES {
         for (set, _) in ADDRESS_SETS {
             let _ = writeln!(text, "set {set}_{version} {{ type {version}_addr; }}");
@@ -98,7 +108,8 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
             record_peer("daddr"),
             only_if(step == InboundOnly, "return\n".to_owned()),
             only_if(step < Bidirectional, known_flow),
-            format!("{ip} daddr @sends_plain_{version} return\n"),
+            format!("{ip} daddr @sends_plain_{version} {keep_plain}\n"),
+            hosts.network_rule(ip, "daddr", ..=InboundOnly, keep_plain),
             // This rule does not match packets that conntrack considers invalid.
             only_if(
                 is_roster,
@@ -108,6 +119,7 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
         let from_member = [
             control,
             record_peer("saddr"),
+            hosts.network_rule(ip, "saddr", ..Bidirectional, "return"),
             only_if(
                 step >= Bidirectional,
                 format!("{ip} saddr != @accepts_plain_{version} {mark}\n"),
@@ -127,6 +139,11 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
             inbound,
             "{ip} saddr @members_{version} goto from_member_{version}"
         );
+        members += &hosts.network_rule(ip, "daddr", .., &format!("goto to_member_{version}"));
+        inbound += &hosts.network_rule(ip, "saddr", .., &format!("goto from_member_{version}"));
+        if let Some(unknown) = hosts.match_unknown_pods(ip).filter(|_| step > InboundOnly) {
+            let _ = writeln!(outbound, "{unknown} {mark}");
+        }
         if is_roster {
             let _ = writeln!(
                 outbound,

@@ -49,11 +49,13 @@ pub(super) fn render(rules: &Rules) -> String {
          ct mark set ct mark | {NEW_OWNER_FLOW:#x}\n}}\n{}{}\
          chain route {{ {}\n{own} accept\noif lo accept\ngoto mark_outbound\n}}\n\
          chain inbound {{ {}\niifname \"{device}\" goto decrypted\n\
-         udp dport 4500 accept\nmeta l4proto esp accept\niif lo accept\ngoto mark_inbound\n}}",
+         {}udp dport 4500 accept\nmeta l4proto esp accept\n{}\ngoto mark_inbound\n}}",
         peers::render(rules, TableId::Roster),
         render_decrypted_chains(rules),
         Hook::ROSTER_OUT,
         Hook::ROSTER_IN,
+        rules.pod.hosts.mark_transit_esp(),
+        rules.skip_unprotected("iif"),
     );
     text.extend(render_forwarding_chains(rules));
     text + &plaintext_flows::render_chains(rules)
@@ -76,6 +78,14 @@ fn render_decrypted_chains(rules: &Rules) -> String {
             Mark::MEMBER.set()
         );
         let _ = writeln!(members, "{is_member} goto remember_flow");
+        members += &rules
+            .pod
+            .hosts
+            .network_rule(ip, "saddr", ..=InboundOnly, "accept");
+        members += &rules
+            .pod
+            .hosts
+            .network_rule(ip, "saddr", .., "goto remember_flow");
         // The member writes these packets itself, to wake up the connections that it resets.
         let _ = writeln!(
             skip,
@@ -121,6 +131,14 @@ fn render_forwarding_chains(rules: &Rules) -> Option<String> {
             "meta nfproto {version} {} snat {ip} to {address}",
             Mark::MEMBER
         );
+    }
+    // Members know the networks behind a gateway, so their packets keep their source.
+    if rules.pod.hosts.is_gateway() {
+        return Some(format!(
+            "chain forwarded {{ {}\n{only_from_inside}\n{to_pod}ct mark & {ENCRYPTED_FLOW:#x} != 0 goto mark_outbound\n{}goto mark_outbound\n}}\n",
+            Hook::ROSTER_FORWARDED,
+            rules.pod.hosts.skip_outsiders("saddr"),
+        ));
     }
     Some(format!(
         "chain forwarded {{ {}\n{only_from_inside}\n{to_pod}goto mark_outbound\n}}\n\

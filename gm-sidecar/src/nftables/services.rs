@@ -107,7 +107,8 @@ pub(super) fn render(rules: &Rules) -> String {
         let hook = Hook::SERVICES_FORWARDED;
         let _ = writeln!(
             text,
-            "chain forwarded {{ {hook}\n{only_from_inside}\n{lookups}}}"
+            "chain forwarded {{ {hook}\n{only_from_inside}\n{}{lookups}}}",
+            rules.pod.hosts.skip_outsiders("saddr")
         );
     }
     format!(

@@ -302,10 +302,14 @@ impl Agent {
                     Ok(())
                 });
             }
-            Request::AdoptConnections { pod, services } => {
+            Request::AdoptConnections {
+                pod,
+                services,
+                hosts,
+            } => {
                 let unmoved =
                     members::move_nat_entries(&pod, ConntrackTable::tcp, |node, addresses| {
-                        open_connections::take_over_node_nat(node, addresses, &services)
+                        open_connections::take_over_node_nat(node, addresses, &services, &hosts)
                     });
                 return unmoved.map(ResponsePayload::Connections);
             }

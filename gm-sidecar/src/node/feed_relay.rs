@@ -21,6 +21,7 @@ use tokio::net::UnixStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::host_exemption::HostExemption;
 use super::service_watch::{self, Catalogs};
 use crate::feed::Journal;
 use crate::pod::feed::reconnect_forever;
@@ -31,6 +32,7 @@ use crate::pod::operator::OperatorClient;
 struct RelayState {
     relay: Relay,
     journal: Journal,
+    exemption: HostExemption,
     operator: Option<json_lines::Sender>,
     members: BTreeMap<u64, json_lines::Sender>,
     is_stale: watch::Sender<bool>,
@@ -144,11 +146,13 @@ impl GroupRelay {
         let mut state = RelayState {
             relay: Relay::default(),
             journal: Journal::new(directory, &name, 3 * MAX_RESPONSE_BYTES),
+            exemption: HostExemption::new(&name),
             operator: None,
             members: BTreeMap::new(),
             is_stale: watch::Sender::new(true),
         };
         if let Some(saved) = state.journal.load() {
+            state.exemption.update(Some(&saved));
             state.relay.restore(saved);
         }
         let is_stale = state.is_stale.subscribe();
@@ -172,6 +176,7 @@ impl GroupRelay {
             loop {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
                 update_relay_and_send_outputs(&shared, |streams| {
+                    streams.exemption.update(streams.relay.state());
                     streams.relay.send_heartbeat_if_idle()
                 });
             }
@@ -235,7 +240,8 @@ async fn relay_subscription(
                     streams.is_stale.send_replace(false);
                 }
                 streams.journal.record(&response, streams.relay.state());
-                streams.relay.handle_response(response)
+                streams.relay.handle_response(response);
+                streams.exemption.update(streams.relay.state());
             });
             Ok(())
         },

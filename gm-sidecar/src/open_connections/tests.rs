@@ -123,13 +123,14 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     take_over_udp_flows(&node_udp, &own, &services).expect("adopted");
     assert_eq!(flows.each_ref().map(|it| echo(it, service, &echoes)), paths);
     assert_eq!(
-        take_over_node_nat(&unrelated, &own, &services)
+        take_over_node_nat(&unrelated, &own, &services, &BTreeSet::new())
             .expect("listed")
             .len(),
         200
     );
     std::thread::scope(|scope| {
-        let adopting = scope.spawn(|| take_over_node_nat(&node_conntrack, &own, &services));
+        let adopting =
+            scope.spawn(|| take_over_node_nat(&node_conntrack, &own, &services, &BTreeSet::new()));
         while !adopting.is_finished() {
             exchange(&connections, 1);
         }

@@ -15,14 +15,14 @@ use tokio::sync::mpsc;
 use super::feed::Subscriptions;
 use super::operator::OperatorClient;
 use super::state::SavedEnrolment;
-use super::{PodEnvironment, PodError, state, trust};
+use super::{PodEnvironment, PodError, host_mode, state, trust};
 use crate::config::Config;
 use crate::control::{self, report::Report};
 use crate::credential_reload::CredentialWatcher;
 use crate::credentials;
 use crate::feed::Feed;
 use crate::metrics::LatestReport;
-use crate::runner::ConfigUpdate;
+use crate::runner::{ConfigUpdate, changes_needing_restart};
 
 /// Retry delay after the first failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
@@ -75,6 +75,8 @@ pub(super) struct Enrolment {
     enrolled_at: Instant,
     /// Watcher for the credential files of the current configuration.
     credential_watcher: Option<CredentialWatcher>,
+    /// Why a host did not apply the operator's last configuration.
+    rejection: Option<String>,
 }
 
 impl Enrolment {
@@ -108,6 +110,7 @@ impl Enrolment {
             renew_at: None,
             enrolled_at: runtime::clock::now(),
             credential_watcher: None,
+            rejection: None,
         })
     }
 
@@ -189,6 +192,12 @@ impl Enrolment {
         if self.operator.update_ca_pins(&response.authorities) {
             state::write_ca_pins(&self.pod_env.state_dir, &response.authorities)?;
         }
+        if let Some(bundle) = &response.ca_bundle {
+            state::write_atomically(
+                &self.pod_env.enrolment_dir.join(pod_layout::TRUST_FILE),
+                bundle,
+            )?;
+        }
         self.enrolled_at = runtime::clock::now();
         self.renew_at = Some(self.enrolled_at + Duration::from_secs(response.renew_after_seconds));
         let update = self.apply_response(&response.configured)?;
@@ -216,7 +225,16 @@ impl Enrolment {
             failure_mode,
             ..
         } = &self.pod_env;
-        trust::enforce_minimum_protection(&mut config, interfaces, *failure_mode);
+        if self.pod_env.is_host {
+            host_mode::resolve_interfaces(&mut config.interfaces, interfaces);
+            self.rejection = host_mode::check_config(&config);
+            if let Some(rejection) = &self.rejection {
+                self.revision.clone_from(&response.revision);
+                return Err(rejection.as_str().into());
+            }
+        } else {
+            trust::enforce_minimum_protection(&mut config, interfaces, *failure_mode);
+        }
         let files = CredentialWatcher::new(&config);
         let settings = credentials::load_group_settings(&config)?;
         self.credential_watcher = Some(files);
@@ -262,8 +280,12 @@ impl Enrolment {
     }
 
     /// Sends each new configuration to `updates` and renews certificates when due. Runs until the
-    /// channel closes.
-    pub(super) async fn watch_config(mut self, updates: mpsc::Sender<ConfigUpdate>) {
+    /// channel closes, or until a host is removed or must restart to change its `host_config`.
+    pub(super) async fn watch_config(
+        mut self,
+        host_config: Option<Config>,
+        updates: mpsc::Sender<ConfigUpdate>,
+    ) {
         let _ = tokio::time::timeout(STARTUP_GRACE_PERIOD, self.latest.wait_until_ready()).await;
         let mut backoff = INITIAL_BACKOFF;
         loop {
@@ -282,6 +304,11 @@ impl Enrolment {
                     new_config
                 }
                 Err(problem) => {
+                    let is_removal =
+                        |it| host_mode::record_removal(&self.pod_env.state_dir, &self.feed, it);
+                    if problem.downcast_ref().is_some_and(is_removal) {
+                        return;
+                    }
                     tracing::warn!(
                         problem = problem.to_string(),
                         "cannot reach the operator; keeping the current configuration"
@@ -293,6 +320,15 @@ impl Enrolment {
                 }
             };
             if let Some(update) = new_config.or_else(|| self.reload_credentials()) {
+                let fields = host_config
+                    .as_ref()
+                    .map(|it| changes_needing_restart(it, &update.config));
+                if let Some(fields) = fields.filter(|it| !it.is_empty()) {
+                    return tracing::info!(
+                        ?fields,
+                        "exiting, so that the service restarts with this change"
+                    );
+                }
                 let synchronized = self.feed.wait_for_initial_sync();
                 let _ = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synchronized).await;
                 if updates.send(update).await.is_err() {
@@ -368,7 +404,13 @@ impl Enrolment {
             return Ok(None);
         };
         // Enrol again if a group was added or recreated. A recreated group may have different CAs.
-        if self.lacks_certificate(&response) || !self.find_recreated_groups(&response).is_empty() {
+        let host = response.feed.as_ref().and_then(|it| it.host.as_ref());
+        let has_new_lifetime =
+            host.is_some_and(|it| it.certificate_seconds != self.feed.certificate_seconds());
+        if has_new_lifetime
+            || self.lacks_certificate(&response)
+            || !self.find_recreated_groups(&response).is_empty()
+        {
             return self.enrol().await.map(Some);
         }
         let update = self.apply_response(&response)?;
@@ -413,7 +455,7 @@ impl Enrolment {
             enforces_network_policies: true,
             without_multicast: report.without_multicast,
             groups: groups.collect(),
-            cut_off: report.cut_off,
+            cut_off: self.rejection.clone().or(report.cut_off),
         }
     }
 }

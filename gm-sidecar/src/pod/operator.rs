@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -57,6 +58,8 @@ pub struct OperatorClient {
     on_node: Option<NodeModePod>,
     /// Endpoint address of the last connection attempt.
     address: watch::Sender<Option<SocketAddr>>,
+    /// Selects one of a host's several addresses of the operator.
+    failovers: Arc<AtomicUsize>,
 }
 
 /// Error from a request to the operator.
@@ -77,13 +80,14 @@ fn to_request_error(cause: impl ToString) -> OperatorError {
 }
 
 impl OperatorClient {
-    pub(super) fn new(directory: &Path, mark: u32, trust: OperatorTrust) -> Self {
+    pub(crate) fn new(directory: &Path, mark: u32, trust: OperatorTrust) -> Self {
         Self {
             directory: directory.to_owned(),
             mark,
             trust: Arc::new(Mutex::new(trust)),
             on_node: None,
             address: watch::Sender::default(),
+            failovers: Arc::default(),
         }
     }
 
@@ -131,6 +135,7 @@ impl OperatorClient {
                 .header(header::CONNECTION, "close")
                 .header(NEXT_HOPS, next_hops.join(","))
                 .header(ENFORCES_NETWORK_POLICIES, "true")
+                .header(crds::host::SUPPORTS_HOSTS, "true")
                 .header(feed::UPGRADE_PROTOCOL, "true");
             if let Some(on_node) = &self.on_node {
                 request = request
@@ -180,7 +185,10 @@ impl OperatorClient {
         body: Vec<u8>,
     ) -> Result<Response<Incoming>, OperatorError> {
         let token = Zeroizing::new(self.read_file(pod_layout::TOKEN_FILE)?);
-        let stream = self.connect().await?;
+        let index = self.failovers.load(Ordering::Relaxed);
+        let stream = self.connect(index).await.inspect_err(|_| {
+            self.failovers.fetch_max(index + 1, Ordering::Relaxed);
+        })?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(to_request_error)?;
@@ -200,12 +208,15 @@ impl OperatorClient {
         sender.send_request(request).await.map_err(to_request_error)
     }
 
-    async fn connect(&self) -> Result<tokio_rustls::client::TlsStream<TcpStream>, OperatorError> {
+    async fn connect(
+        &self,
+        index: usize,
+    ) -> Result<tokio_rustls::client::TlsStream<TcpStream>, OperatorError> {
         let failed_at =
             |what: &str, error: &dyn Display| to_request_error(format!("{what}: {error}"));
-        let endpoint: SocketAddr = self
-            .read_file(pod_layout::ENDPOINT_FILE)?
-            .trim()
+        let endpoints = self.read_file(pod_layout::ENDPOINT_FILE)?;
+        let endpoint: SocketAddr = (endpoints.split_whitespace().cycle().nth(index))
+            .unwrap_or_default()
             .parse()
             .map_err(|error| failed_at(pod_layout::ENDPOINT_FILE, &error))?;
         self.address
@@ -369,7 +380,7 @@ mod tests {
                 .expect("written");
             for first in [true, false] {
                 // The server name and CA files are missing, so no connection is attempted.
-                operator.connect().await.expect_err("files are missing");
+                operator.connect(0).await.expect_err("files are missing");
                 assert_eq!(address.has_changed().ok(), Some(first), "{endpoint}");
                 assert_eq!(*address.borrow_and_update(), endpoint.parse().ok());
             }

@@ -1,4 +1,4 @@
-//! The in-memory state directory, from which a member restarts without the operator. Its only
+//! The state directory, from which a member restarts without the operator. Its only
 //! secret is the member's private key. Traffic keys are never stored.
 
 use std::fs;
@@ -93,7 +93,7 @@ pub(super) fn write_certificates(
     Ok(())
 }
 
-fn write_atomically(path: &Path, text: &str) -> Result<(), PodError> {
+pub(super) fn write_atomically(path: &Path, text: &str) -> Result<(), PodError> {
     let written = crate::replace_file(path, text.as_bytes());
     written
         .map(drop)

@@ -97,7 +97,7 @@ impl Runner {
 }
 
 /// Returns the changed fields that take effect only after a restart.
-fn changes_needing_restart(old: &Config, new: &Config) -> Vec<&'static str> {
+pub(crate) fn changes_needing_restart(old: &Config, new: &Config) -> Vec<&'static str> {
     let fields = [
         ("interfaces", old.interfaces != new.interfaces),
         ("tunDevice", old.tun_device != new.tun_device),

@@ -6,8 +6,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use operator_core::namespace_protection::GroupName;
 
+use super::member::MemberCommand;
 use crate::cluster::arguments::parse_duration;
-use crate::cluster::gateway_config::CONFIG_DIRECTORY;
 use crate::cluster::object_reference;
 use crate::cluster::protect_preflight::{Placement, PolicyMode};
 
@@ -205,7 +205,7 @@ pub enum ClusterCommand {
         /// Group name
         #[arg(value_parser = object_reference::parse_group)]
         group: String,
-        /// Identity or registration ID, as listed by `members -o wide`. If the member is not
+        /// A host's name, or an identity or registration ID from `members -o wide`. If the member is not
         /// registered, include the identity type, such as `FQDN:`
         member: String,
     },
@@ -254,7 +254,7 @@ pub enum ClusterCommand {
     /// Show a member's encryption policy and keys, as `show crypto gdoi gm` does
     EncryptStatus {
         /// Pod with a sidecar, as NAME or `pod/NAME`. For a workload such as `deployment/NAME`, one
-        /// pod is chosen
+        /// pod is chosen. A gateway or VM is `host/NAME`
         pod: String,
     },
     /// Test connectivity between a group's members, and verify that their traffic is encrypted
@@ -352,33 +352,5 @@ pub enum RsaCommand {
         /// Allow replacing an existing signing key of the group
         #[arg(long)]
         overwrite: bool,
-    },
-}
-
-/// Subcommands of `member`.
-#[derive(Debug, Subcommand)]
-pub enum MemberCommand {
-    /// Print the configuration file for a gateway or VM. The GroupMember must not have a pod
-    /// selector
-    #[command(
-        after_help = "Example:\n  kubectl getvpn member config branch-gateway > /etc/getvpn/gm.yaml"
-    )]
-    Config {
-        /// GroupMember name
-        #[arg(value_parser = object_reference::parse_group_member)]
-        name: String,
-    },
-    /// Request or renew the certificate of a gateway or VM. Run this command on the gateway or VM.
-    /// The private key never leaves that machine
-    #[command(
-        after_help = "Writes chain.pem and trust.pem, and generates member.key if it is missing. Run it again, for example once a day, to\nrenew the certificate. A running member reloads it automatically.\n\nExample:\n  kubectl getvpn member certificate branch-gateway"
-    )]
-    Certificate {
-        /// GroupMember name
-        #[arg(value_parser = object_reference::parse_group_member)]
-        name: String,
-        /// Directory for the member's key and certificates
-        #[arg(long, default_value = CONFIG_DIRECTORY)]
-        directory: PathBuf,
     },
 }

@@ -38,7 +38,7 @@ pub enum SiteCommand {
     Init {
         #[command(flatten)]
         resources: ResourceFiles,
-        /// IP addresses of the key servers, which are named ks-0, ks-1 and so on
+        /// IP addresses of the key servers, which are named ks-0, ks-1 and so on. A known address keeps its name
         #[arg(long, value_delimiter = ',', value_name = "ADDRESSES")]
         key_servers: Vec<IpAddr>,
         /// Give each member the identity NAME.DOMAIN; by default NAME.NAMESPACE.member.getvpn
@@ -52,9 +52,18 @@ pub enum SiteCommand {
         #[arg(long, requires = "ca_certificate", value_name = "FILE")]
         ca_key: Option<PathBuf>,
     },
-    /// Create or update groups on the key servers, and reapply the evictions recorded in the site
-    /// directory
-    Apply(ResourceFiles),
+    /// Replace the policy of groups on the key servers and print the difference. Also reapply the
+    /// evictions recorded in the site directory
+    Apply {
+        #[command(flatten)]
+        resources: ResourceFiles,
+        /// Print the difference without changing anything
+        #[arg(long)]
+        dry_run: bool,
+        /// Remove a SecurityAssociation even if the file that it was applied from still has it
+        #[arg(long)]
+        prune: bool,
+    },
     /// Print a group's policy in the format of the admin API, without contacting a key server
     Policy {
         #[command(flatten)]
@@ -62,8 +71,8 @@ pub enum SiteCommand {
         /// Group name
         group: String,
     },
-    /// Show the key servers and their groups; exit code 3 if a key server does not respond or has
-    /// no quorum
+    /// Show the key servers, their groups, and when certificates expire; exit code 3 if a key server
+    /// does not respond or has no quorum
     Status,
     /// List the registered members of a group
     Members {
@@ -90,6 +99,17 @@ pub enum SiteCommand {
         group: String,
         /// GroupMember name, identity or registration ID
         member: String,
+    },
+    /// Evict a gateway from all groups, revoke its certificates or pre-shared key, and create new ones
+    Revoke {
+        /// GroupMember name
+        name: String,
+    },
+    /// Remove a gateway, or a key server that you have stopped. Revoke its credentials and delete its
+    /// files
+    Remove {
+        /// GroupMember name, or a key server's name such as ks-0
+        name: String,
     },
     /// Let an evicted member register again
     Admit {

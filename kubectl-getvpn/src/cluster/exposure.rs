@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use crds::v1alpha1::{ExposedFlow, ExposureReason, FlowDirection};
+use crds::v1alpha1::{ExposedFlow, ExposureReason, FlowDirection, GroupMember};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -21,6 +21,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::addresses::namespaced_name;
+use super::hosts::has_address;
 
 /// Label keys that identify a workload and do not change during a rollout.
 const WORKLOAD_LABEL_KEYS: [&str; 8] = [
@@ -54,6 +55,7 @@ pub struct PeerIndex {
     owners: BTreeMap<IpAddr, Vec<(FlowPeer, RangeInclusive<i64>)>>,
     /// The networks from which pods may get their addresses.
     pod_networks: BTreeSet<IpNet>,
+    hosts: Vec<GroupMember>,
 }
 
 /// Aggregated flows between two workloads on one port.
@@ -144,7 +146,12 @@ impl PeerIndex {
         Self {
             owners,
             pod_networks,
+            hosts: Vec::new(),
         }
+    }
+
+    pub fn with_hosts(self, hosts: Vec<GroupMember>) -> Self {
+        Self { hosts, ..self }
     }
 
     /// Returns the owner that `address` had at `time`.
@@ -154,7 +161,10 @@ impl PeerIndex {
         let latest = owners.max_by_key(|(_, lifetime)| *lifetime.start());
         latest.map_or_else(
             || FlowPeer {
-                name: address.to_string(),
+                name: (self.hosts.iter().find(|it| has_address(it, address))).map_or_else(
+                    || address.to_string(),
+                    |it| format!("host {}", it.name_any()),
+                ),
                 selector: None,
                 is_pod: self.pod_networks.iter().any(|it| it.contains(&address)),
             },

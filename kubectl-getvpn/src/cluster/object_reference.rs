@@ -13,7 +13,7 @@ use operator_core::labels;
 
 use super::connection::{Connection, NamespacedResource};
 use super::error::{ClusterError, is_forbidden};
-use super::member;
+use super::{hosts, member};
 
 /// Jaro similarity above which a name is suggested as a typo correction. clap uses the same
 /// threshold for subcommands.
@@ -151,11 +151,44 @@ pub async fn get_object<K: NamespacedResource>(
     }
 }
 
+/// Resolves `host/NAME`, or a `NAME` that a host has and no pod has, to the host's GroupMember.
+pub async fn resolve_host(
+    connection: &Connection,
+    text: &str,
+) -> Result<Option<GroupMember>, ClusterError> {
+    match text.split_once('/') {
+        Some(("host", name)) => {
+            let missing = || {
+                ClusterError::Usage(format!(
+                    "there is no host `{name}`; `kubectl get groupmembers -A` lists all GroupMembers"
+                ))
+            };
+            hosts::find_host(connection, name)
+                .await?
+                .ok_or_else(missing)
+                .map(Some)
+        }
+        None if matches!(
+            connection.namespaced_api::<Pod>().get_opt(text).await,
+            Ok(None)
+        ) =>
+        {
+            Ok(hosts::find_host(connection, text).await.unwrap_or_default())
+        }
+        _ => Ok(None),
+    }
+}
+
 /// Resolves `NAME`, `pod/NAME` or a workload reference such as `deployment/NAME` to a pod name. If
 /// several pods match, prefers a pod with a running member and prints the choice to stderr. Fails
 /// if no pod matches.
 pub async fn resolve_pod(connection: &Connection, text: &str) -> Result<String, ClusterError> {
     let (kind, name) = text.split_once('/').unwrap_or(("pod", text));
+    if resolve_host(connection, text).await?.is_some() {
+        return Err(ClusterError::Usage(format!(
+            "`{name}` is a gateway or VM; on it, `gm-sidecar reregister` registers again, and `journalctl -u gm-host` shows the log"
+        )));
+    }
     if !matches_kind::<Pod>(kind, "po") {
         return resolve_workload_pod(connection, kind, name).await;
     }

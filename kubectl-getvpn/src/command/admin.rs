@@ -147,19 +147,19 @@ pub(super) async fn recover(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Waits until there is a primary key server whose status satisfies `is_done`.
+/// Waits until there is a primary key server whose status satisfies `is_done`. Returns its name.
 pub(super) async fn wait_for_primary(
     servers: &KeyServerClients,
     goal: &str,
     is_done: impl Fn(&ServerStatus) -> bool,
-) -> Result<(), CommandError> {
+) -> Result<String, CommandError> {
     let deadline = runtime::clock::now() + PRIMARY_WAIT_TIMEOUT;
     loop {
         let mut states = Vec::new();
         for (name, status) in servers.fetch_statuses().await {
             states.push(match status {
                 Ok(status) if status.role == ServerRole::Primary && is_done(&status) => {
-                    return Ok(());
+                    return Ok(name);
                 }
                 Ok(status) => format!("\n  {name}: {:?}", status.role),
                 Err(error) => format!("\n  {name}: {error}"),

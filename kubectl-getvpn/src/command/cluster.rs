@@ -5,6 +5,7 @@ mod connectivity;
 mod diagnostics;
 mod explain;
 mod exposure;
+mod hosts;
 mod list;
 mod logs;
 mod migration;
@@ -126,10 +127,12 @@ impl ClusterSession {
                 .await
             }
             ClusterCommand::Evict { group, member } => {
+                let member = self.resolve_identity(member).await;
                 admin::evict_member(&self.connect_to_key_servers(&group).await?, &group, member)
                     .await
             }
             ClusterCommand::Admit { group, member } => {
+                let member = self.resolve_identity(member).await;
                 admin::readmit_member(&self.connect_to_key_servers(&group).await?, &group, member)
                     .await
             }
@@ -150,7 +153,12 @@ impl ClusterSession {
                         .await
                 }
             },
-            ClusterCommand::EncryptStatus { pod } => self.show_encrypt_status(&pod).await,
+            ClusterCommand::EncryptStatus { pod } => {
+                match object_reference::resolve_host(connection, &pod).await? {
+                    Some(host) => self.show_host_status(&host),
+                    None => self.show_encrypt_status(&pod).await,
+                }
+            }
             ClusterCommand::ConnectivityTest { group, members } => {
                 let (session, group) = self.resolve_group(group).await?;
                 session.run_connectivity_test(&group, members).await
@@ -160,10 +168,17 @@ impl ClusterSession {
             ClusterCommand::Sysdump { file } => self.write_support_bundle(&file).await,
             ClusterCommand::Logs(args) => self.show_logs(&args).await,
             ClusterCommand::Rsa(command) => self.run_signing_key_command(command).await,
+            ClusterCommand::Member(MemberCommand::Add(args)) => self.add_host(args).await,
+            ClusterCommand::Member(MemberCommand::Remove { name, now, timeout }) => {
+                self.remove_host(&name, now, timeout).await
+            }
             ClusterCommand::Member(MemberCommand::Config { name }) => {
                 self.print_member_config(&name).await
             }
             ClusterCommand::Member(MemberCommand::Certificate { name, directory }) => {
+                runtime::print_error!(
+                    "warning: `member certificate` is deprecated; a host that joins with `member add` renews its own certificate"
+                );
                 let message =
                     certificate::request_or_renew_certificate(connection, &name, &directory)
                         .await?;
@@ -266,6 +281,11 @@ impl ClusterSession {
                 "cannot generate a configuration file: GroupMember `{name}` selects pods, whose sidecars are configured automatically; for a gateway, create a GroupMember without `podSelector`"
             )));
         }
+        if member.spec.host.is_some() {
+            return Err(CommandError::usage_error(format!(
+                "cannot generate a configuration file: host `{name}` gets its configuration from the operator"
+            )));
+        }
         if is_cross_namespace(&member) {
             return Err(CommandError::usage_error(format!(
                 "cannot generate a configuration file: GroupMember `{name}` refers to a group in another namespace; for a gateway or VM, create the GroupMember in the group's namespace"
@@ -277,7 +297,17 @@ impl ClusterSession {
             Some(external) => external_key_servers(external, &member.spec),
             None => self.registration_addresses(&host).await?,
         };
-        for warning in operator_core::group_member::warnings::collect_member_warnings(&member) {
+        let mut warnings = operator_core::group_member::warnings::collect_member_warnings(&member);
+        warnings.extend(operator_core::ignored_fields::in_configuration_file(
+            &member.spec,
+        ));
+        if !member.spec.key_server_order.is_empty() && group.spec.external_key_servers.is_none() {
+            warnings.push(
+                "`keyServerOrder` has no effect, because the host registers through a Service"
+                    .to_owned(),
+            );
+        }
+        for warning in sorted_unique(warnings) {
             runtime::print_error!("note: {warning}");
         }
         for note in gateway_config::describe_omitted_settings(group) {

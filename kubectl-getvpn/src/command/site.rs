@@ -1,32 +1,41 @@
 //! The `site` subcommands, which manage key servers and gateways without Kubernetes.
 
-use std::collections::BTreeSet;
+mod apply;
+mod evictions;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crds::admin::request::{EvictRequest, RekeyRequest};
+use crds::admin::request::RekeyRequest;
 use crds::admin::status::ServerRole;
-use kube::ResourceExt;
 use serde_json::{Value, json};
 use testbed::resources::ValidatedManifests;
 
 use super::{CommandError, admin, exit_code_for_checks};
 use crate::cli::{OutputFormat, SiteArgs, SiteCommand};
-use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::KeyServerClients;
 use crate::cluster::resources::{
     EVICTED_MEMBER_COLUMNS, MEMBER_COLUMNS, add_registration_age, to_json,
 };
 use crate::cluster::table::{Column, format_duration, render, render_structured};
-use crate::site::Site;
+use crate::site::{Site, Written, describe_ignored_fields, format_date};
 
 const KEY_SERVER_COLUMNS: &[Column] = &[
     Column::new("KEY-SERVER", "/name"),
     Column::new("ROLE", "/role"),
     Column::new("VERSION", "/version"),
     Column::new("APPLIED", "/appliedIndex"),
+    Column::new("FILES", "/files"),
+    Column::new("EXPIRES", "/certificateExpires"),
     Column::new("ERROR", "/error"),
 ];
+
+const CERTIFICATE_COLUMNS: &[Column] = &[
+    Column::new("CERTIFICATE-IN-DIRECTORY", "/name"),
+    Column::new("EXPIRES", "/expires"),
+    Column::new("DAYS-LEFT", "/days"),
+];
+const EXPIRY_WARNING_DAYS: i64 = 30;
 
 const GROUP_COLUMNS: &[Column] = &[
     Column::new("GROUP", "/name"),
@@ -47,8 +56,11 @@ pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode
             ca_certificate,
             ca_key,
         } => {
-            if !key_servers.is_empty() {
-                site.key_servers = key_servers;
+            let is_new = site.key_server_directories().next().is_none();
+            for name in site.set_key_servers(key_servers)? {
+                runtime::print_error!(
+                    "note: {name} is no longer listed; stop it, and run `site remove {name}`"
+                );
             }
             let absolute = |path: PathBuf| std::path::absolute(&path).unwrap_or(path);
             site.member_ca = ca_certificate
@@ -56,16 +68,12 @@ pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode
                 .zip(ca_key.map(absolute))
                 .or(site.member_ca);
             site.domain = domain.or(site.domain);
-            for note in site.write_files(&load_resources(&resources.files)?)? {
-                runtime::print_error!("note: {note}");
+            print_written(site.write_files(&load_resources(&resources.files)?)?)?;
+            if is_new {
+                try_println!(
+                    "Start `keyserver`, run `kubectl-getvpn site apply -f FILE`, and then start `gm-sidecar`."
+                );
             }
-            try_println!("Copy each directory to /etc/getvpn on its host:");
-            for directory in site.host_directories() {
-                try_println!("  {}", directory.display());
-            }
-            try_println!(
-                "Start `keyserver`, run `kubectl-getvpn site apply -f FILE`, and then start `gm-sidecar`."
-            );
         }
         SiteCommand::Policy { resources, group } => {
             let policy = load_resources(&resources.files)?.build_policy(&group)?;
@@ -76,10 +84,20 @@ pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode
             };
             try_print!("{}", render_structured(output, &policy));
         }
-        SiteCommand::Apply(resources) => {
-            apply(&mut site, &load_resources(&resources.files)?).await?
+        SiteCommand::Apply {
+            resources,
+            dry_run,
+            prune,
+        } => {
+            apply::apply(
+                &mut site,
+                &load_resources(&resources.files)?,
+                dry_run,
+                prune,
+            )
+            .await?
         }
-        SiteCommand::Status => return print_status(&site.connect()?, output).await,
+        SiteCommand::Status => return print_status(&site, output).await,
         SiteCommand::Members { group, evicted } => {
             print_members(&site.connect()?, &group, evicted, output).await?
         }
@@ -100,120 +118,77 @@ pub(super) async fn run(args: SiteArgs, output: OutputFormat) -> Result<ExitCode
             .await;
         }
         SiteCommand::Evict { group, member } => {
-            let servers = site.connect()?;
-            let result =
-                admin::evict_member(&servers, &group, site.resolve_member_identity(member)).await;
-            // Record the eviction even if waiting for the members' acknowledgements failed.
-            let recorded = record_evictions(&mut site, &servers, &group).await;
-            return result.and_then(|code| Ok(recorded.map(|()| code)?));
+            return evictions::evict(&mut site, &group, member).await;
         }
-        SiteCommand::Admit { group, member } => {
-            let servers = site.connect()?;
-            let before = fetch_evictions(&servers, &group).await?;
-            admin::readmit_member(&servers, &group, site.resolve_member_identity(member)).await?;
-            let admitted = &before - &fetch_evictions(&servers, &group).await?;
-            site.evicted
-                .entry(group)
-                .or_default()
-                .retain(|it| !admitted.contains(it));
-            site.save()?;
-        }
+        SiteCommand::Revoke { name } => return evictions::revoke(&mut site, &name).await,
+        SiteCommand::Remove { name } => return evictions::remove(&mut site, &name).await,
+        SiteCommand::Admit { group, member } => evictions::admit(&mut site, group, member).await?,
         SiteCommand::Recover { force } => return admin::recover(&site.connect()?, force).await,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn load_resources(files: &[PathBuf]) -> Result<ValidatedManifests, CommandError> {
-    let resources = ValidatedManifests::load(files)?;
-    for note in resources.warning_messages() {
+    let resources = ValidatedManifests::load_for_site(files)?;
+    for note in resources
+        .warning_messages()
+        .into_iter()
+        .chain(describe_ignored_fields(&resources))
+    {
         runtime::print_error!("note: {note}");
     }
     Ok(resources)
 }
 
-async fn apply(site: &mut Site, resources: &ValidatedManifests) -> Result<(), CommandError> {
-    let policies = resources
-        .groups
-        .iter()
-        .map(|group| resources.build_policy(&group.name_any()));
-    let (policies, servers) = (policies.collect::<Result<Vec<_>, _>>()?, site.connect()?);
-    admin::wait_for_primary(&servers, "a primary", |_| true).await?;
-    for policy in policies {
-        let group = &policy.name;
-        let status = servers
-            .request(async |client| client.put_group(&policy).await)
-            .await?;
-        let known = fetch_evictions(&servers, group).await?;
-        for member in site
-            .evicted
-            .get(group)
-            .map(|recorded| recorded - &known)
-            .unwrap_or_default()
-        {
-            let request = EvictRequest { member };
-            servers
-                .request(async |client| client.evict(group, &request).await)
-                .await?;
-            try_println!("{} is evicted from {group} again", request.member);
-        }
-        record_evictions(site, &servers, group).await?;
-        admin::wait_for_primary(&servers, "the group's first keys", |primary| {
-            primary
-                .groups
-                .iter()
-                .any(|it| it.name == *group && it.rekey_sa.is_some())
-        })
-        .await?;
-        try_println!(
-            "group {group} is active with policy revision {}",
-            status.policy_revision
-        );
+fn print_written(written: Written) -> Result<(), CommandError> {
+    for note in written.notes {
+        runtime::print_error!("note: {note}");
+    }
+    try_println!("Copy each directory to /etc/getvpn on its host:");
+    for directory in written.directories {
+        try_println!("  {}", directory.display());
     }
     Ok(())
 }
 
-/// Fetches a group's evicted members from the primary key server. A secondary may not have applied
-/// the latest eviction yet.
-async fn fetch_evictions(
-    servers: &KeyServerClients,
-    group: &str,
-) -> Result<BTreeSet<String>, ClusterError> {
-    let listed =
-        servers.request(
-            async |client| match client.status().await?.primary_admin_address {
-                Some(primary) => {
-                    client
-                        .clone()
-                        .with_addresses(vec![primary])
-                        .evicted(group)
-                        .await
-                }
-                None => client.evicted(group).await,
-            },
-        );
-    Ok(listed.await?.into_iter().map(|it| it.exact).collect())
+fn print_expiry_times(site: &Site, output: OutputFormat) -> Result<(), CommandError> {
+    let (now, mut rows) = (
+        runtime::clock::since_epoch().as_secs().cast_signed(),
+        Vec::new(),
+    );
+    for (name, time) in site.list_expiry_times()? {
+        let (date, days) = (format_date(time), (time - now).div_euclid(86_400));
+        if days < EXPIRY_WARNING_DAYS {
+            runtime::print_error!(
+                "warning: renew the certificate of {name}, which is valid until {date}"
+            );
+        }
+        rows.push(json!({ "name": name, "expires": date, "days": days }));
+    }
+    if output.is_table() {
+        try_print!("\n{}", render(output, &rows, CERTIFICATE_COLUMNS));
+    }
+    Ok(())
 }
 
-async fn record_evictions(
-    site: &mut Site,
-    servers: &KeyServerClients,
-    group: &str,
-) -> Result<(), ClusterError> {
-    site.evicted
-        .entry(group.to_owned())
-        .or_default()
-        .extend(fetch_evictions(servers, group).await?);
-    site.save()
-}
-
-async fn print_status(
-    servers: &KeyServerClients,
-    output: OutputFormat,
-) -> Result<ExitCode, CommandError> {
-    let statuses = servers.fetch_statuses().await;
-    let rows = Vec::from_iter(statuses.iter().map(|(name, status)| match status {
-        Ok(status) => to_json(status),
-        Err(error) => json!({"name": name, "role": "NoAnswer", "error": error.to_string()}),
+async fn print_status(site: &Site, output: OutputFormat) -> Result<ExitCode, CommandError> {
+    let statuses = site.connect()?.fetch_statuses().await;
+    let installed = site.fetch_installed_certificates()?;
+    let rows = Vec::from_iter(statuses.iter().map(|(name, status)| {
+        let mut row = match status {
+            Ok(status) => to_json(status),
+            Err(error) => json!({"name": name, "role": "NoAnswer", "error": error.to_string()}),
+        };
+        if let Some(Some(certificate)) = installed.get(name) {
+            row["files"] = if certificate.is_current {
+                "current"
+            } else {
+                "outdated"
+            }
+            .into();
+            row["certificateExpires"] = format_date(certificate.expiry).into();
+        }
+        row
     }));
     try_print!("{}", render(output, &rows, KEY_SERVER_COLUMNS));
     let responding = statuses
@@ -232,6 +207,7 @@ async fn print_status(
         });
         try_print!("\n{}", render(output, &Vec::from_iter(rows), GROUP_COLUMNS));
     }
+    print_expiry_times(site, output)?;
     Ok(exit_code_for_checks(
         responding
             .filter(|it| it.role != ServerRole::NoQuorum)

@@ -12,18 +12,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crds::feed::{FeedState, Frontend, PortMap, PortMapping};
-use crds::v1alpha1::{HeldBackNamespace, MigrationStep};
+use crds::v1alpha1::{GroupMember, HeldBackNamespace, MigrationStep};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::admissions::{NamespaceAdmissions, current_step};
-use crate::fingerprint;
 use crate::group_member::pods::{
     all_containers, is_finished, is_finished_or_terminating, is_leaving, pod_ip_addresses,
     runs_member,
 };
 use crate::group_sharing::GroupKey;
 use crate::services::{StreamedService, parse_protocol, port_number, with_optional_frontends};
+use crate::{fingerprint, host};
 
 pub use former_members::{AddressOwner, has_lost_sandbox};
 pub use topic::{MembershipTopic, POD_START_DELAY_AFTER_ELECTION, PodState, Subscriber};
@@ -57,7 +57,7 @@ pub struct NamespaceState {
     pub revision: Option<u64>,
 }
 
-/// A member pod that has not terminated.
+/// A member pod that has not terminated, or a host.
 #[derive(Clone, Debug, Default)]
 pub struct PublishedMemberPod {
     pub uid: String,
@@ -82,6 +82,8 @@ pub struct PublishedMemberPod {
     /// members keep encrypting what they send to the pod.
     pub withdrawn_groups: Vec<String>,
     pub host_ports: Vec<(String, PortMapping)>,
+    /// The addresses of a host and the networks behind it. Empty for a pod.
+    pub networks: Vec<IpNet>,
 }
 
 impl PublishedMemberPod {
@@ -112,6 +114,25 @@ impl PublishedMemberPod {
                 .map(|(group, _)| GroupKey::from_group(group).to_string())
                 .collect(),
             host_ports: build_host_port_mappings(pod),
+            networks: Vec::new(),
+        })
+    }
+
+    /// Returns `None` unless the GroupMember has a host on the roster.
+    pub fn from_host(member: &GroupMember) -> Option<Self> {
+        let metadata = host::is_on_roster(member).then_some(&member.metadata)?;
+        Some(Self {
+            uid: metadata.uid.clone()?,
+            namespace: metadata.namespace.clone()?,
+            name: metadata.name.clone()?,
+            is_terminating: metadata.deletion_timestamp.is_some(),
+            addresses: host::addresses(member),
+            networks: host::networks(member),
+            groups: vec![(
+                GroupKey::from_member(member).to_string(),
+                current_step(member),
+            )],
+            ..Self::default()
         })
     }
 }
@@ -198,6 +219,8 @@ impl ClusterState {
                         .endpoints
                         .iter()
                         .any(|it| items.members.contains(it) || items.former_members.contains(it))
+                    || (items.hosts.keys())
+                        .any(|network| service.endpoints.iter().any(|it| network.contains(it)))
                     || (service.endpoints.is_empty() && service.ports.keys().any(led_to_members));
                 if targets_members {
                     ports.extend(

@@ -30,6 +30,8 @@ pub mod flow;
 pub mod group;
 pub mod group_member;
 pub mod group_sharing;
+pub mod host;
+pub mod ignored_fields;
 pub mod injection;
 pub mod key_server;
 pub mod labels;

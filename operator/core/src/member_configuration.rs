@@ -197,6 +197,43 @@ pub fn build_pod_config(
         network_policies: environment.network_policies.clone(),
         ..build_base_member_config(pod_layout::MEMBER_NAME, identity, &specs, groups)
     };
+    Ok(build_response(&document, memberships))
+}
+
+/// Builds the configuration of a gateway or VM that has joined.
+pub fn build_joined_host_config(
+    host: PodIdentity<'_>,
+    membership: &Membership<'_>,
+) -> Result<WatchResponse, ConfigNotReadyError> {
+    let primary = host
+        .addresses
+        .first()
+        .ok_or(ConfigNotReadyError::NoAddress)?;
+    let environment = MemberEnvironment {
+        key_servers: key_servers_by_preference(host, primary, membership)?,
+        ..MemberEnvironment::default()
+    };
+    let (spec, transit) = (
+        &membership.member.spec,
+        expand_all_presets(&membership.member, &environment),
+    );
+    let mut group = build_pod_group_config(host, primary, membership, transit.clone())?;
+    // On the NAT traversal port, keepalives hold the path for rekeys open.
+    for server in &mut group.key_servers {
+        server.set_port(registration_service_port(server.port(), spec.nat_traversal));
+    }
+    let identity = member_ike_identity(membership.group, host.name, host.namespace);
+    let document = build_host_config(
+        crds::host::MEMBER_NAME,
+        identity,
+        &[spec],
+        &transit,
+        vec![group],
+    )?;
+    Ok(build_response(&document, std::slice::from_ref(membership)))
+}
+
+fn build_response(document: &MemberConfig, memberships: &[Membership<'_>]) -> WatchResponse {
     let document = serde_json::to_value(document).expect("the configuration has only string keys");
     let origins = memberships.iter().filter_map(|membership| {
         let uid_of = |group: &GetVpnGroup| group.metadata.uid.clone();
@@ -215,7 +252,7 @@ pub fn build_pod_config(
         })
     });
     let origins: Vec<GroupOrigin> = origins.collect();
-    Ok(WatchResponse {
+    WatchResponse {
         revision: format!(
             "{}.{}",
             fingerprint::hash_hex(&document),
@@ -224,7 +261,7 @@ pub fn build_pod_config(
         configuration: document,
         origins,
         feed: None,
-    })
+    }
 }
 
 /// Builds the flows that exempt the sidecar's own readiness probe from encryption.

@@ -141,6 +141,7 @@ pub fn validate_with_shared_groups<'a>(
         let checked = group.and_then(|group| {
             check_key_server_order(member, host.unwrap_or(group))?;
             check_nat_traversal(member, group)?;
+            crate::host::check_spec(member, group)?;
             check_selector_excludes_key_servers(member, &key_servers)
         });
         match (checked, validation) {

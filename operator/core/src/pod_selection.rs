@@ -16,7 +16,8 @@ pub const CONDITION_GATEWAY: &str = "Gateway";
 pub fn is_gateway(member: &GroupMember) -> bool {
     let status = member.status.as_ref();
     member.spec.pod_selector.is_none()
-        && status.is_some_and(|it| is_condition_true(&it.conditions, CONDITION_GATEWAY))
+        && (member.spec.host.is_some()
+            || status.is_some_and(|it| is_condition_true(&it.conditions, CONDITION_GATEWAY)))
 }
 
 /// The labels and annotations by which a pod is selected.

@@ -108,6 +108,14 @@ pub const RULES: &[Rule] = &[
     Rule {
         scope: Scope::Watched,
         group: "getvpn.dev",
+        resources: &["groupmembers"],
+        names: &[],
+        verbs: &["patch"],
+        reason: "sets a finalizer on a host's GroupMember, and removes it when the host is evicted",
+    },
+    Rule {
+        scope: Scope::Watched,
+        group: "getvpn.dev",
         resources: &[
             "getvpngroups/status",
             "securityassociations/status",
@@ -364,7 +372,7 @@ pub const RULES: &[Rule] = &[
         resources: &["secrets"],
         names: &[],
         verbs: &["get", "create", "delete"],
-        reason: "stores the private keys of the groups' CAs and of its own endpoints",
+        reason: "stores the private keys of the groups' CAs and of its own endpoints, and the hashes of hosts' credentials",
     },
 ];
 

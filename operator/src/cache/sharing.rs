@@ -113,3 +113,11 @@ pub(crate) fn authorized_namespaces(
     let labels: Vec<Labels> = labels.collect();
     group_sharing::authorized_namespaces(group, names.iter().map(String::as_str).zip(&labels))
 }
+
+/// Returns the group's GroupMembers that have `spec.host`.
+pub(crate) fn list_hosts(cache: &ClusterCache, group: &GetVpnGroup) -> Vec<Arc<GroupMember>> {
+    let key = GroupKey::from_group(group);
+    let mut members = cache.members.in_namespace(key.namespace);
+    members.retain(|it| it.spec.host.is_some() && GroupKey::from_member(it) == key);
+    members
+}

@@ -1,5 +1,6 @@
 //! GroupMember controller: reports the state of the selected pods in the status.
 
+mod host;
 mod migration;
 #[cfg(test)]
 mod tests;
@@ -31,7 +32,7 @@ use operator_core::injection::{
     detect_removed_namespace_label,
 };
 use operator_core::labels;
-use operator_core::pod_selection::{SelectorIndex, injected_member_names};
+use operator_core::pod_selection::{SelectorIndex, injected_member_names, is_gateway};
 use runtime::lock;
 
 use super::shared_state::ControllerState;
@@ -58,6 +59,9 @@ pub(super) async fn reconcile(
     object: Arc<GroupMember>,
     state: Arc<ControllerState>,
 ) -> Result<Action, Error> {
+    if object.spec.host.is_some() {
+        return host::reconcile(&object, &state).await;
+    }
     if object.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
@@ -116,7 +120,18 @@ pub(super) async fn reconcile(
     let group_validation = group_validation.as_ref();
     let policy = group_validation
         .and_then(|(validated, name)| validated.borrow_dependent().policies.get(name));
+    let identity = crds::pod::identity(&name, &member_namespace);
+    let has_registered = registered
+        .as_ref()
+        .is_some_and(|it| it.contains_key(&identity));
+    let is_host = is_gateway(&object)
+        || (has_registered
+            && object.spec.pod_selector.is_none()
+            && cache.pods.get(&member_namespace, &name).is_none());
     let plaintext_warning = policy.and_then(|policy| {
+        if is_host {
+            return policy_coverage::build_uncovered_host_condition(policy.as_ref().ok()?);
+        }
         policy_coverage::build_unencrypted_traffic_condition(
             policy.as_ref().ok()?,
             &object,
@@ -233,13 +248,7 @@ pub(super) async fn reconcile(
         exposure: accepted.and_then(|it| it.build_unencrypted_flows_status()),
         ..compute_status_with_conditions(&inputs, conditions)
     };
-    let previous = object.status.as_ref();
-    if status::write_if_changed(context, &*object, previous, &status, "GroupMember").await? {
-        let previous = previous.cloned().unwrap_or_default();
-        state
-            .publish_events(&*object, build_status_change_events(&previous, &status))
-            .await;
-    }
+    write_status(&state, &object, &status).await?;
     let starting = find_condition(&status.conditions, CONDITION_REGISTERED)
         .is_some_and(|it| it.reason == REASON_PODS_STARTING);
     let is_idle = !has_unjoined_pods && !starting && status.exposure.is_none();
@@ -251,6 +260,21 @@ pub(super) async fn reconcile(
             FAST_RESYNC_INTERVAL
         })
     })))
+}
+
+async fn write_status(
+    state: &ControllerState,
+    object: &GroupMember,
+    status: &GroupMemberStatus,
+) -> Result<(), Error> {
+    let previous = object.status.as_ref();
+    if status::write_if_changed(&state.context, object, previous, status, "GroupMember").await? {
+        let previous = previous.cloned().unwrap_or_default();
+        state
+            .publish_events(object, build_status_change_events(&previous, status))
+            .await;
+    }
+    Ok(())
 }
 
 /// Picks sample pods for diagnosing a selector that matches no active pod.

@@ -30,8 +30,10 @@ pub(super) async fn reconcile_companions(context: Context, applier: Applier) {
         (object.uid(), object.meta().generation)
     }
     let cache = &context.cache;
-    let (mut members, mut has_member_changed) =
-        (cache.members.subscribe(), build_change_filter(version));
+    let (mut members, mut has_member_changed) = (
+        cache.members.subscribe(),
+        build_change_filter(|it| (version(it), operator_core::host::networks(it))),
+    );
     let (mut groups, mut has_group_changed) =
         (cache.groups.subscribe(), build_change_filter(version));
     let (mut associations, mut has_association_changed) =
@@ -169,6 +171,8 @@ fn build_options(
         &Vec::from_iter(groups.iter().map(AsRef::as_ref)),
         &Vec::from_iter(associations.iter().map(AsRef::as_ref)),
     );
+    let hosts = Vec::from_iter(homes.iter().flat_map(|it| cache.members.in_namespace(it)));
+    options.add_hosts(&accepted, hosts.iter().map(AsRef::as_ref));
     // A pod enforces the policies if any of its GroupMembers says so.
     if !(protecting.spec.pod_selector.as_ref()).is_some_and(PodSelector::is_empty) {
         let ignoring = members.iter().filter(|it| !is_enforcing(it));

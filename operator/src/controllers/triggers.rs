@@ -133,6 +133,13 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
             if let Some(object) = cache.pods.get(&namespace, &name) {
                 enqueue_objects_affected_by_pod(queues, cache, &object);
             }
+            if let Some(host) = cache
+                .members
+                .get(&namespace, &name)
+                .filter(|it| it.spec.host.is_some())
+            {
+                queues.recounts.schedule_recount(&host);
+            }
         },
     );
     let (mut scans, scan_queues) = (cache.plugin_policies.subscribe(), queues.clone());

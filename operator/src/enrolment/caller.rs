@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue};
 use crds::enrolment::{ENFORCES_NETWORK_POLICIES, NEXT_HOPS};
 use crds::feed::ConfigurationWatch;
 use crds::node_member::{self, FOR_POD, POD_ADDRESSES, PodName};
@@ -16,7 +16,8 @@ use operator_core::group_member::pods::{has_sidecar, pod_ip_addresses, uses_node
 use operator_core::node_context::parse_next_hops;
 
 use super::change_notifier::ChangeScope;
-use super::tokens::{self, TokenReviewLimiter};
+use super::host_caller::AuthenticatedHost;
+use super::tokens::{self, TokenReviewLimiter, invalid_token_error};
 use super::{EnrolmentError, EnrolmentState};
 use crate::context::Context;
 
@@ -98,6 +99,7 @@ impl AuthenticatedPod {
         let (key, addresses) = match owner {
             StreamOwner::Agent { .. } => (&watch.pod, &watch.addresses[..]),
             StreamOwner::Sidecar(key) => (key, &[][..]),
+            StreamOwner::Host(_) => return Err(not_node_agent_error()),
         };
         let pod = find_pod(context, key).await?;
         if !owner.runs_member_of(&pod) {
@@ -144,11 +146,7 @@ async fn authenticate_user(
     enrolment: &EnrolmentState,
     headers: &HeaderMap,
 ) -> Result<UserInfo, EnrolmentError> {
-    let token = headers
-        .get(header::AUTHORIZATION)
-        .and_then(|value| value.to_str().ok())
-        .and_then(|value| value.strip_prefix("Bearer "))
-        .ok_or_else(|| invalid_token_error("the request has no `Authorization: Bearer TOKEN`"))?;
+    let token = tokens::bearer_token(headers)?;
     let (context, now) = (&enrolment.context, runtime::clock::now());
     // Use a cached TokenReview only while the token's pod exists. Deleting a pod revokes its
     // tokens.
@@ -177,6 +175,7 @@ pub(super) enum AuthenticatedSubscriber {
 pub(super) enum StreamOwner {
     Agent { node: String },
     Sidecar(PodName),
+    Host(AuthenticatedHost),
 }
 
 impl StreamOwner {
@@ -184,7 +183,13 @@ impl StreamOwner {
         match self {
             Self::Agent { node } => is_run_by_agent(pod, node),
             Self::Sidecar(key) => has_expected_uid(pod, key),
+            Self::Host(_) => false,
         }
+    }
+
+    /// Returns whether this is a host whose GroupMember is deleted or has another token.
+    pub(super) fn is_retired(&self, context: &Context) -> bool {
+        matches!(self, Self::Host(host) if host.member(context).is_err())
     }
 }
 
@@ -287,10 +292,6 @@ fn fill_missing_pod_ips(pod: Arc<Pod>, addresses: &str) -> Arc<Pod> {
     Arc::new(pod)
 }
 
-fn invalid_token_error(message: impl Into<String>) -> EnrolmentError {
-    EnrolmentError::new(StatusCode::UNAUTHORIZED, "TokenRejected", message)
-}
-
 /// Verifies the token with a TokenReview, after a local plausibility check. The API server rejects
 /// tokens of deleted pods.
 async fn review_token(
@@ -381,7 +382,8 @@ mod tests {
 
     #[tokio::test]
     async fn rejects_malformed_token_without_calling_api_server() {
-        let unresponsive: Router = Router::new().fallback(std::future::pending::<StatusCode>);
+        let unresponsive: Router =
+            Router::new().fallback(std::future::pending::<axum::http::StatusCode>);
         let client = Client::new(unresponsive, "default");
         let result = review_token(&client, &TokenReviewLimiter::default(), "nonsense").await;
         assert_eq!(result.expect_err("refused").reason, "TokenRejected");

@@ -12,13 +12,13 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use operator_core::group_member::pods::{is_finished, pod_ip_addresses};
 use operator_core::group_sharing::GroupKey;
-use operator_core::labels;
 use operator_core::migration::published_progress;
 use operator_core::network_policies::has_ip_block;
 use operator_core::node_context::{node_source_addresses, pod_location_for_node};
 use operator_core::opt_out::locked_namespaces;
 use operator_core::pod_selection::is_gateway;
 use operator_core::services::{DnatCandidateService, SERVICE_NAME_LABEL};
+use operator_core::{host, labels};
 use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
@@ -246,8 +246,14 @@ pub fn start_change_notifier(cache: &ClusterCache, tasks: &mut JoinSet<()>) -> C
         spec_hash,
         list_own_and_dependent_namespaces,
     );
-    let member_hash =
-        |member: &GroupMember| watch_store::hash((spec_hash(member), is_gateway(member)));
+    let member_hash = |member: &GroupMember| {
+        watch_store::hash((
+            spec_hash(member),
+            is_gateway(member),
+            host::networks(member),
+            host::is_on_roster(member),
+        ))
+    };
     // When a GroupMember changes, notify both its own namespace and its group's namespace. All
     // members of a group subscribe to the group's namespace.
     spawn_namespace_notifier(

@@ -10,7 +10,7 @@ use tokio::sync::mpsc::WeakSender;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::caller::{AuthenticatedPod, StreamOwner};
-use super::{EnrolmentState, next_configuration};
+use super::{EnrolmentState, host_config, next_configuration};
 
 /// Time that a node agent has to restart a member before the pod counts as having no keys.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,6 +48,7 @@ impl ConfigurationWatches {
         let pod = match &self.owner {
             StreamOwner::Agent { .. } => watch.pod.clone(),
             StreamOwner::Sidecar(pod) => pod.clone(),
+            StreamOwner::Host(host) => host.key.clone(),
         };
         self.cancel(&pod.uid);
         if self.pods.len() >= MAX_PODS_PER_STREAM {
@@ -60,6 +61,12 @@ impl ConfigurationWatches {
         let (queue, uid) = (self.queue.clone(), pod.uid.clone());
         let task = self.tasks.spawn(async move {
             let result = async {
+                if let StreamOwner::Host(host) = &owner {
+                    (enrolment.context.reports)
+                        .record_from_feed(host.key.clone(), watch.report.within_limits());
+                    return host_config::next_configuration(&enrolment, host, &watch.revision)
+                        .await;
+                }
                 let caller =
                     AuthenticatedPod::from_watch(&enrolment.context, &owner, &watch).await?;
                 let report = watch.report.within_limits();

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use axum::extract::{Request as HttpRequest, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use crds::feed::{self, IDLE_TIMEOUT, MAX_REQUEST_BYTES, Request};
 use crds::v1alpha1::GetVpnGroup;
@@ -106,7 +106,25 @@ impl FeedHandle {
 /// Handles `POST /v1/feed`. Upgrades the connection to a stream of pod and Service updates.
 pub(super) async fn subscribe(
     State(enrolment): State<EnrolmentState>,
+    request: HttpRequest,
+) -> Result<Response, EnrolmentError> {
+    serve_stream(enrolment.clone(), request, |headers, group| async move {
+        let peer = caller::authenticate_subscriber(&enrolment, &headers).await?;
+        Ok((
+            StreamOwner::from(&peer),
+            authorize_subscription(&enrolment, peer, &group)?,
+        ))
+    })
+    .await
+}
+
+/// Upgrades the connection if `authorize` accepts its headers for the requested group.
+pub(super) async fn serve_stream<
+    F: Future<Output = Result<(StreamOwner, Subscriber), EnrolmentError>>,
+>(
+    enrolment: EnrolmentState,
     mut request: HttpRequest,
+    authorize: impl FnOnce(HeaderMap, String) -> F,
 ) -> Result<Response, EnrolmentError> {
     // Check leadership before authenticating, so that requests that reach a follower cost no
     // TokenReview.
@@ -124,18 +142,15 @@ pub(super) async fn subscribe(
         .get(feed::GROUP_HEADER)
         .and_then(|it| it.to_str().ok());
     let group = group.unwrap_or_default().to_owned();
-    let peer = caller::authenticate_subscriber(&enrolment, &headers).await;
-    let subscriber = peer.and_then(|peer| {
-        let owner = StreamOwner::from(&peer);
-        Ok((owner, authorize_subscription(&enrolment, peer, &group)?))
-    });
+    let subscriber = authorize(headers, group.clone()).await;
     let (owner, subscriber) = subscriber.inspect_err(|rejection| {
         log_and_count_request(&enrolment, "watch", None, Some(rejection))
     })?;
     tokio::spawn(async move {
         let Ok(stream) = upgrade.await else { return };
         let (sender, outgoing) = json_lines::channel();
-        let mut watches = ConfigurationWatches::new(enrolment, owner, &sender);
+        let context = enrolment.context.clone();
+        let mut watches = ConfigurationWatches::new(enrolment, owner.clone(), &sender);
         let subscribe = StreamEvent::Subscribe {
             group,
             subscriber,
@@ -151,6 +166,7 @@ pub(super) async fn subscribe(
             IDLE_TIMEOUT,
             |request| {
                 match request {
+                    _ if owner.is_retired(&context) => return Err(std::io::ErrorKind::PermissionDenied.into()),
                     Request::Watch(watch) => {
                         watches.start(watch);
                         return Ok(());

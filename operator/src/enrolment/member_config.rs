@@ -29,7 +29,7 @@ use operator_core::services::{
     build_pod_dnat_table, cluster_ips_of_service, dnat_exempt_addresses, find_services_for_dnat,
     rule_networks,
 };
-use operator_core::{fingerprint, labels, names};
+use operator_core::{fingerprint, host, labels, names};
 
 use super::caller::AuthenticatedPod;
 use super::change_notifier::{ChangeScope, ChangeSubscription};
@@ -208,7 +208,10 @@ pub(super) fn build_config_and_subscribe(
         enrolment,
         caller,
         &group_members,
-        !networks.is_empty(),
+        !networks.is_empty()
+            || groups
+                .iter()
+                .any(|it| !sharing::list_hosts(cache, it.0).is_empty()),
         || &*namespaces,
         subscription,
     )?;
@@ -239,9 +242,9 @@ pub(super) fn build_config_and_subscribe(
                 .iter()
                 .any(|it| it.migration().is_some_and(|it| it.from.is_some())),
             denies_outsiders: group_members.iter().any(|it| denies_non_members(it)),
+            host: None,
         };
-        response.revision = format!("{}.{}", response.revision, fingerprint::hash_hex(&settings));
-        response.feed = Some(settings);
+        add_feed_settings(&mut response, settings);
     }
     let certificate_groups = resolved
         .iter()
@@ -254,6 +257,14 @@ pub(super) fn build_config_and_subscribe(
         certificate_groups,
         groups,
     })
+}
+
+pub(super) fn add_feed_settings(
+    response: &mut WatchResponse,
+    settings: feed::SubscriptionSettings,
+) {
+    response.revision = format!("{}.{}", response.revision, fingerprint::hash_hex(&settings));
+    response.feed = Some(settings);
 }
 
 /// Returns the Services in `namespace` whose IPs a member may have to translate to pod IPs (DNAT)
@@ -342,22 +353,30 @@ fn resolve_group_and_key_server_owner<'a>(
     let group = catalog.resolve_group(member);
     let group =
         group.map_err(|conflict| EnrolmentError::service_unavailable(conflict.to_string()))?;
-    let mut key = GroupKey::from_group(group);
+    let key = GroupKey::from_group(group);
     if requires_node_agent(group, &caller.key.namespace) && !caller.is_via_agent {
         return Err(EnrolmentError::service_unavailable(format!(
             "GetVpnGroup `{key}` requires pods in other namespaces to use a node agent, but this pod has a sidecar; recreate the pod"
         )));
     }
+    Ok((group, find_key_server_owner(cache, group)?))
+}
+
+pub(super) fn find_key_server_owner(
+    cache: &ClusterCache,
+    group: &GetVpnGroup,
+) -> Result<Arc<GetVpnGroup>, EnrolmentError> {
+    let mut key = GroupKey::from_group(group);
     if let Some(from) = &group.spec.key_servers_from {
         key.name = &from.group_ref.name;
     }
     let host = sharing::find_group(cache, key);
     let missing =
         || EnrolmentError::service_unavailable(format!("GetVpnGroup `{key}` does not exist"));
-    Ok((group, host.ok_or_else(missing)?))
+    host.ok_or_else(missing)
 }
 
-fn resolve_group_membership<'a>(
+pub(super) fn resolve_group_membership<'a>(
     enrolment: &EnrolmentState,
     member: &'a GroupMember,
     group: &'a GetVpnGroup,
@@ -414,7 +433,7 @@ fn resolve_group_membership<'a>(
 }
 
 /// Returns whether members send a copy of each multicast packet to every other member.
-fn replicates_multicast(group: &GetVpnGroup) -> bool {
+pub(super) fn replicates_multicast(group: &GetVpnGroup) -> bool {
     group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication
 }
 
@@ -449,9 +468,15 @@ fn resolve_bypass_pods<'a>(
     )))
 }
 
-/// Returns the addresses of the group's member pods that have not terminated.
+/// Returns the addresses of the group's hosts, and of its pods that have not terminated.
 fn member_addresses(context: &Context, group: &GetVpnGroup) -> Vec<IpAddr> {
     let pods = group_pods::list_group_pods(context, group).into_iter();
     let running = pods.filter(|pod| MemberState::new(pod).is_some());
-    running.flat_map(|pod| pod_ip_addresses(&pod)).collect()
+    let hosts = sharing::list_hosts(&context.cache, group)
+        .into_iter()
+        .flat_map(|it| host::addresses(&it));
+    running
+        .flat_map(|pod| pod_ip_addresses(&pod))
+        .chain(hosts)
+        .collect()
 }

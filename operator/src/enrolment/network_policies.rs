@@ -26,7 +26,7 @@ pub(super) fn resolve_policies_for_pod<'a>(
     enrolment: &EnrolmentState,
     caller: &AuthenticatedPod,
     members: &[&GroupMember],
-    has_address_rules: bool,
+    has_hosts: bool,
     namespaces: impl FnOnce() -> &'a BTreeSet<String>,
     subscription: &mut ChangeSubscription,
 ) -> Result<Option<NetworkPolicies>, EnrolmentError> {
@@ -54,7 +54,7 @@ pub(super) fn resolve_policies_for_pod<'a>(
                 "cannot evaluate NetworkPolicies: the operator has not identified the network plugin yet; the member will retry",
             )
         })?;
-    let needs_all_pods = excludes_pods && has_address_rules;
+    let needs_all_pods = excludes_pods && has_hosts;
     let namespaces: BTreeMap<&str, _> = namespaces()
         .iter()
         .map(|name| (name.as_str(), namespace_labels(cache, name)))
@@ -92,7 +92,7 @@ pub(super) fn resolve_policies_for_pod<'a>(
     let policies = policies.iter().map(AsRef::as_ref);
     let addresses = members.iter().flat_map(|it| it.addresses).copied();
     let addresses = Vec::from_iter(addresses.filter(|_| needs_all_pods));
-    let ip_blocks = match (excludes_pods, has_address_rules) {
+    let ip_blocks = match (excludes_pods, has_hosts) {
         (false, _) => IpBlocks::AllAddresses,
         (true, true) => IpBlocks::ExceptMembers(&addresses),
         (true, false) => IpBlocks::Nothing,

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use axum::http::{HeaderMap, StatusCode, header};
 use crds::pod::TOKEN_AUDIENCE;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::authentication::v1::UserInfo;
@@ -114,6 +115,18 @@ fn decode_claims(token: &str) -> Option<Value> {
     let padded = Value::String(format!("{standard:=<width$}"));
     let ByteString(bytes) = serde_json::from_value(padded).ok()?;
     serde_json::from_slice(&bytes).ok()
+}
+
+pub(super) fn bearer_token(headers: &HeaderMap) -> Result<&str, EnrolmentError> {
+    headers
+        .get(header::AUTHORIZATION)
+        .and_then(|value| value.to_str().ok())
+        .and_then(|value| value.strip_prefix("Bearer "))
+        .ok_or_else(|| invalid_token_error("the request has no `Authorization: Bearer TOKEN`"))
+}
+
+pub(super) fn invalid_token_error(message: impl Into<String>) -> EnrolmentError {
+    EnrolmentError::new(StatusCode::UNAUTHORIZED, "TokenRejected", message)
 }
 
 #[cfg(test)]

@@ -221,10 +221,10 @@ async fn apply_enrolment_config_map(
 /// Adds the operator's namespace if node agents are enabled.
 pub(crate) fn namespaces_needing_config_map(context: &Context) -> Vec<String> {
     let arguments = &context.arguments;
-    let agents =
-        (arguments.node_agents == FeatureToggle::Enabled).then(|| arguments.namespace.clone());
     let mut namespaces = namespaces_with_injection_enabled(context);
-    namespaces.extend(agents);
+    if arguments.node_agents == FeatureToggle::Enabled || arguments.external_listen.is_some() {
+        namespaces.push(arguments.namespace.clone());
+    }
     namespaces
 }
 

@@ -132,6 +132,7 @@ async fn issue_credentials(
         None => Arc::clone(&enrolment_tls),
     };
     let identity = OperatorIdentity {
+        ca_bundle: [ca.certificate(), &cas.next].join("\n"),
         name,
         ca_fingerprints: [ca.certificate(), &cas.next]
             .into_iter()

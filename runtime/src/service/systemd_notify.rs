@@ -17,7 +17,7 @@ pub fn notify_ready(health: &Health) {
     let Some(socket_path) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
     };
-    match connect_notify_socket(&socket_path) {
+    match connect_notify_socket(&socket_path).and_then(UnixDatagram::from_std) {
         Ok(socket) => drop(tokio::spawn(send_status_updates(socket, health.clone()))),
         Err(error) => {
             tracing::warn!(%error, place = ?socket_path, "cannot notify the service manager: NOTIFY_SOCKET is invalid");
@@ -25,8 +25,15 @@ pub fn notify_ready(health: &Health) {
     }
 }
 
+/// Sends `READY=1` before there is a status to report. [`notify_ready`] logs an invalid socket.
+pub fn notify_started() {
+    if let Some(path) = std::env::var_os("NOTIFY_SOCKET") {
+        let _ = connect_notify_socket(&path).and_then(|it| it.send(b"READY=1"));
+    }
+}
+
 /// Connects to the notification socket. A leading `@` denotes an abstract socket name.
-fn connect_notify_socket(socket_path: &OsStr) -> io::Result<UnixDatagram> {
+fn connect_notify_socket(socket_path: &OsStr) -> io::Result<StdUnixDatagram> {
     let address = match socket_path.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket_path)?,
@@ -34,7 +41,7 @@ fn connect_notify_socket(socket_path: &OsStr) -> io::Result<UnixDatagram> {
     let socket = StdUnixDatagram::unbound()?;
     socket.connect_addr(&address)?;
     socket.set_nonblocking(true)?;
-    UnixDatagram::from_std(socket)
+    Ok(socket)
 }
 
 async fn send_status_updates(socket: UnixDatagram, health: Health) {
@@ -77,7 +84,9 @@ mod tests {
         health.block_readiness("keys", "not registered yet");
         health.block_readiness("routes", "refused");
         tokio::spawn(send_status_updates(
-            connect_notify_socket(socket_path.as_os_str()).expect("connected"),
+            connect_notify_socket(socket_path.as_os_str())
+                .and_then(UnixDatagram::from_std)
+                .expect("connected"),
             health.clone(),
         ));
         assert_eq!(
@@ -100,7 +109,9 @@ mod tests {
         let name = format!("getvpn-notify-{}", std::process::id());
         let address = SocketAddr::from_abstract_name(&name).expect("an address");
         let manager = StdUnixDatagram::bind_addr(&address).expect("a socket");
-        let socket = connect_notify_socket(OsStr::new(&format!("@{name}"))).expect("connected");
+        let socket = connect_notify_socket(OsStr::new(&format!("@{name}")))
+            .and_then(UnixDatagram::from_std)
+            .expect("connected");
         socket.send(b"READY=1").await.expect("sent");
         let mut message = [0; 16];
         assert_eq!(manager.recv(&mut message).expect("a message"), 7);

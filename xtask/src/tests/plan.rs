@@ -110,7 +110,7 @@ const STOCK_KERNEL: &str = "test(/^stock_kernel::/)";
 /// Unit tests of the CEL rules, which run again to show that a real API server agrees.
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
-const LONG_SCENARIOS: &str = "test(/^(emergency_exit|gitops|key_servers|node_failures|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
+const LONG_SCENARIOS: &str = "test(/^(emergency_exit|gitops|hosts|key_servers|node_failures|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
 const OWN_CLUSTER: &str = "test(/^(production|upgrade)::/)";
 const ON_PRODUCTION: &str = "test(/^(injection|pod_life|production|quickstart|services)::/)";
 
@@ -177,7 +177,9 @@ impl Step {
             (Suite::Unit | Suite::Lab, Tier::Check) => "git openssl python3 tshark",
             (Suite::Unit, Tier::Test) => "ip nft python3 tshark",
             (Suite::Unit, Tier::All) => "valgrind",
-            (Suite::Lab, _) => "charon-systemd curl ip nft ping prometheus promtool swanctl",
+            (Suite::Lab, _) => {
+                "bird charon-systemd curl ip keepalived nft ping prometheus promtool swanctl"
+            }
             (Suite::Cluster, Tier::Check) => "lua5.4 promtool",
             // `cluster::check_prerequisites` checks for the tools that the cluster itself needs.
             (Suite::Cluster | Suite::Upgrade, _) => {

@@ -329,7 +329,9 @@ spec:
                 description: Restricts which authenticated members may join this group.
                 properties:
                   addresses:
-                    description: Addresses that members may register from.
+                    description: |-
+                      Addresses that members may register from, in any `mode`. This takes the place of a key
+                      server's registration interface.
                     items:
                       maxLength: 43
                       minLength: 1
@@ -358,7 +360,7 @@ spec:
                     description: |-
                       Authorization method. `Disabled`: every authenticated member may join. `Certificate`: the
                       member's certificate must match one of `subjects`. `PreSharedKey`: the member must match
-                      `addresses` (if set) and `hostnames` (if set).
+                      `hostnames`, if set. `addresses` applies in addition.
                     enum:
                     - Disabled
                     - Certificate
@@ -382,8 +384,8 @@ spec:
                   message: "`subjects` must be set when `mode` is 'Certificate' and may not be set otherwise"
                   rule: (self.mode == 'Certificate') == has(self.subjects)
                 - fieldPath: .addresses
-                  message: "`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey' and may not be set otherwise"
-                  rule: (self.mode == 'PreSharedKey') == (has(self.addresses) || has(self.hostnames))
+                  message: "`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey', and `hostnames` may not be set otherwise"
+                  rule: "self.mode == 'PreSharedKey' ? has(self.addresses) || has(self.hostnames) : !has(self.hostnames)"
               description:
                 description: Free-form description of the group.
                 maxLength: 256

@@ -589,10 +589,12 @@ spec:
                     - KubernetesAPI
                     - RegistrationTransit
                     description: |-
-                      Predefined exceptions for traffic that a pod needs at startup. `KubeletProbes`: probes from
+                      Predefined exceptions for traffic that a member needs at startup. `KubeletProbes`: probes from
                       the node. `ClusterDNS`: name resolution. `KubernetesAPI`: requests to the API server.
                       `RegistrationTransit`: registrations that a gateway forwards for other members. The
-                      destination must be one of the gateway's key servers.
+                      destination must be one of the gateway's key servers. Gateways and VMs can add two more.
+                      `RoutingProtocols`: BGP, OSPF, RIP, BFD and VRRP with neighbours on a protected link.
+                      `NetworkTime`: NTP and NTS, only until the first registration.
                     items:
                       description: A predefined exception for traffic that a pod needs at startup.
                       enum:
@@ -600,8 +602,10 @@ spec:
                       - ClusterDNS
                       - KubernetesAPI
                       - RegistrationTransit
+                      - RoutingProtocols
+                      - NetworkTime
                       type: string
-                    maxItems: 4
+                    maxItems: 6
                     type: array
                     x-kubernetes-list-type: set
                 type: object
@@ -642,10 +646,85 @@ spec:
                 x-kubernetes-validations:
                 - message: is immutable
                   rule: self == oldSelf
+              host:
+                description: >-
+                  Makes a gateway or VM a member, instead of pods. `kubectl getvpn member add`
+                  sets this field.
+                properties:
+                  addresses:
+                    description: |-
+                      The host's own addresses, each as a `/32` or `/128`, and the networks behind it. They must
+                      not overlap with pods, nodes, Services or other hosts. Two gateways may list the same
+                      network.
+                    items:
+                      maxLength: 43
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be a CIDR without host bits, for example '10.0.0.0/8'
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
+                    maxItems: 32
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: set
+                  certificateSeconds:
+                    default: 604800
+                    description: |-
+                      Maximum lifetime of the host's certificates, in seconds. The host renews a certificate after
+                      a third of its lifetime.
+                    format: int32
+                    maximum: 604800
+                    minimum: 30
+                    type: integer
+                  podNetworks:
+                    description: |-
+                      The networks from which the cluster's pods get their addresses. While the host cannot reach
+                      the operator, it opens no unencrypted connection into them.
+                    items:
+                      maxLength: 43
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be a CIDR without host bits, for example '10.0.0.0/8'
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
+                    maxItems: 16
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: set
+                  token:
+                    description: >-
+                      The token with which one host can join. Changing its hash evicts the host that
+                      has joined.
+                    properties:
+                      expiryTime:
+                        description: >-
+                          Time after which no host can join with the token. A host that has joined is not
+                          affected.
+                        format: date-time
+                        type: string
+                      sha256:
+                        description: SHA-256 of the token's secret, in hexadecimal.
+                        maxLength: 64
+                        minLength: 64
+                        type: string
+                        x-kubernetes-validations:
+                        - message: must consist of lower-case hexadecimal digits
+                          rule: self.matches('^[0-9a-f]*$')
+                    required:
+                    - expiryTime
+                    - sha256
+                    type: object
+                required:
+                - addresses
+                - podNetworks
+                - token
+                type: object
               interfaces:
                 default:
                 - eth0
-                description: Network interfaces whose traffic is protected.
+                description: |-
+                  Network interfaces whose traffic is protected. With `host`, the default stands for the
+                  interfaces that had the host's addresses when it joined.
                 items:
                   maxLength: 15
                   minLength: 1
@@ -873,6 +952,12 @@ spec:
             - fieldPath: .failClosed
               message: "`failClosed` may be set only when `failureMode` is 'FailClosed'"
               rule: self.failureMode == 'FailClosed' || !has(self.failClosed)
+            - fieldPath: .host
+              message: may not be set with `podSelector` or `bypassPods`
+              rule: "!has(self.host) || !(has(self.podSelector) || has(self.bypassPods))"
+            - fieldPath: .host
+              message: may not be added to or removed from an existing GroupMember; delete it first
+              rule: has(self.host) == has(oldSelf.host)
           status:
             default:
               observedGeneration: -1
@@ -1029,6 +1114,32 @@ spec:
                 required:
                 - sinceTime
                 - updateTime
+                type: object
+              host:
+                description: State of the gateway or VM. Present only with `spec.host`.
+                properties:
+                  addresses:
+                    description: The last value of `spec.host.addresses` that the operator accepted.
+                    items:
+                      maxLength: 43
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be a CIDR without host bits, for example '10.0.0.0/8'
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  joinTime:
+                    description: |-
+                      Time at which the host first had keys. Since then, members treat `addresses` as a member's,
+                      also while the host is off.
+                    format: date-time
+                    type: string
+                  version:
+                    description: Version of `gm-sidecar` on the host.
+                    maxLength: 64
+                    type: string
                 type: object
               migration:
                 description: |-

@@ -84,6 +84,9 @@ spec:
             - --webhook-client-authority=/run/getvpn/webhook-clients/ca.crt
             {{- end }}
             - --enrolment-listen=[::]:{{ .Values.ports.enrolment }}
+            {{- if ((.Values.external).service).type }}
+            - --external-listen=[::]:10252
+            {{- end }}
             {{- with .Values.traces.authoritiesConfigMap }}
             - --traces-authorities={{ . }}
             {{- end }}
@@ -126,6 +129,11 @@ spec:
             - name: enrolment
               containerPort: {{ .Values.ports.enrolment }}
               protocol: TCP
+            {{- if ((.Values.external).service).type }}
+            - name: external
+              containerPort: 10252
+              protocol: TCP
+            {{- end }}
           # Keep serving requests until the pod's endpoint removal has reached every node.
           lifecycle:
             preStop:

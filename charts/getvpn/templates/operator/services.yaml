@@ -31,6 +31,30 @@ spec:
       port: 10251
       targetPort: enrolment
       protocol: TCP
+{{- if ((.Values.external).service).type }}
+---
+# Service through which gateways and VMs join.
+apiVersion: v1
+kind: Service
+metadata:
+  name: getvpn-external
+  namespace: {{ .Release.Namespace }}
+  labels:
+    {{- include "getvpn.labels" . | nindent 4 }}
+  {{- with merge dict (.Values.external.service.annotations | default dict) (.Values.commonAnnotations | default dict) }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .Values.external.service.type }}
+  selector:
+    {{- include "getvpn.operatorSelector" . | nindent 4 }}
+  ports:
+    - name: external
+      port: 10252
+      targetPort: external
+      protocol: TCP
+{{- end }}
 {{- if .Values.metrics.serviceMonitor.enabled }}
 ---
 # Headless Service through which Prometheus discovers the operator pods.

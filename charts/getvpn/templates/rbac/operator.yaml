@@ -171,6 +171,13 @@ rules:
     verbs:
       - list
       - watch
+  # Sets a finalizer on a host's GroupMember, and removes it when the host is evicted.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - groupmembers
+    verbs:
+      - patch
   # Writes the status of these resources.
   - apiGroups:
       - getvpn.dev
@@ -340,7 +347,7 @@ rules:
     verbs:
       - get
       - patch
-  # Stores the private keys of the groups' CAs and of its own endpoints.
+  # Stores the private keys of the groups' CAs and of its own endpoints, and the hashes of hosts' credentials.
   - apiGroups:
       - ""
     resources:
@@ -382,6 +389,13 @@ rules:
     verbs:
       - list
       - watch
+  # Sets a finalizer on a host's GroupMember, and removes it when the host is evicted.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - groupmembers
+    verbs:
+      - patch
   # Writes the status of these resources.
   - apiGroups:
       - getvpn.dev

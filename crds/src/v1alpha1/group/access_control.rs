@@ -140,14 +140,14 @@ pub enum Identity {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = require_field_iff("subjects", "mode", "Certificate"),
-    validation = Rule::new("(self.mode == 'PreSharedKey') == (has(self.addresses) || has(self.hostnames))")
-        .message("`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey' and may not be set otherwise")
+    validation = Rule::new("self.mode == 'PreSharedKey' ? has(self.addresses) || has(self.hostnames) : !has(self.hostnames)")
+        .message("`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey', and `hostnames` may not be set otherwise")
         .field_path(".addresses"),
 )]
 pub struct Authorization {
     /// Authorization method. `Disabled`: every authenticated member may join. `Certificate`: the
     /// member's certificate must match one of `subjects`. `PreSharedKey`: the member must match
-    /// `addresses` (if set) and `hostnames` (if set).
+    /// `hostnames`, if set. `addresses` applies in addition.
     #[serde(default)]
     pub mode: AuthorizationMode,
     /// Certificate subjects that may join, as distinguished names such as
@@ -156,7 +156,8 @@ pub struct Authorization {
     #[schemars(length(min = 1, max = 64), inner(length(min = 1, max = 256)))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub subjects: Vec<String>,
-    /// Addresses that members may register from.
+    /// Addresses that members may register from, in any `mode`. This takes the place of a key
+    /// server's registration interface.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(min = 1, max = 64))]
     #[x_kube(merge_strategy = ListMerge::Set)]

@@ -19,8 +19,8 @@ use crate::load::{self, PORT};
 use crate::node_members::add_node_group_member;
 use crate::send_signal;
 
-pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
-pub(super) const AGENTS: &str = "daemonset/getvpn-node-agent";
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const AGENTS: &str = "daemonset/getvpn-node-agent";
 /// The port of the servers' liveness probe.
 const PROBE_PORT: u16 = 8081;
 const OPERATOR: &str = "deployment/getvpn-operator";
@@ -28,10 +28,10 @@ const OPERATOR: &str = "deployment/getvpn-operator";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Undoes a fault, also if the test fails.
-pub(super) struct OnDrop<'a>(Box<dyn FnMut() + 'a>);
+pub(crate) struct OnDrop<'a>(Box<dyn FnMut() + 'a>);
 
 impl<'a> OnDrop<'a> {
-    pub(super) fn new(undo: impl FnMut() + 'a) -> Self {
+    pub(crate) fn new(undo: impl FnMut() + 'a) -> Self {
         Self(Box::new(undo))
     }
 }
@@ -42,26 +42,26 @@ impl Drop for OnDrop<'_> {
     }
 }
 
-pub(super) struct Fixture<'a> {
-    pub(super) on_node: Application,
+pub(crate) struct Fixture<'a> {
+    pub(crate) on_node: Application,
     with_sidecars: Application,
     key_server: IpAddr,
-    pub(super) namespace: Namespace<'a>,
+    pub(crate) namespace: Namespace<'a>,
 }
 
 /// A client on the first node, and servers on the second.
-pub(super) struct Application {
+pub(crate) struct Application {
     /// The name of the GroupMember.
-    pub(super) group: &'static str,
-    pub(super) client: Pod,
-    pub(super) servers: [Pod; 2],
-    pub(super) service: SocketAddr,
+    pub(crate) group: &'static str,
+    pub(crate) client: Pod,
+    pub(crate) servers: [Pod; 2],
+    pub(crate) service: SocketAddr,
 }
 
-pub(super) struct Pod {
-    pub(super) name: String,
-    pub(super) address: SocketAddr,
-    network: PodNetns,
+pub(crate) struct Pod {
+    pub(crate) name: String,
+    pub(crate) address: SocketAddr,
+    pub(crate) network: PodNetns,
     node_network: String,
 }
 
@@ -91,7 +91,7 @@ fn apply_pods(namespace: &Namespace<'_>, group: &str) {
     Cluster::wait_for("the pods to be admitted", TIMEOUT, apply).expect("admitted");
 }
 
-pub(super) fn apply_service(namespace: &Namespace<'_>, name: &str, group: &str) -> SocketAddr {
+pub(crate) fn apply_service(namespace: &Namespace<'_>, name: &str, group: &str) -> SocketAddr {
     let selector = json!({ "app.kubernetes.io/part-of": group, "tier": "server" });
     let spec = json!({ "selector": selector, "ports": [{ "port": PORT }] });
     let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec });
@@ -111,7 +111,7 @@ fn http_get(network: &str, to: SocketAddr, path: &str) -> Result<String> {
 }
 
 impl Pod {
-    fn attach(namespace: &Namespace<'_>, name: String, node: &str) -> Self {
+    pub(crate) fn attach(namespace: &Namespace<'_>, name: String, node: &str) -> Self {
         let address = namespace.wait_for_pod_ready(&name, TIMEOUT).expect("ready");
         let network =
             PodNetns::attach(namespace.cluster, &namespace.name, &name).expect("its network");
@@ -124,7 +124,7 @@ impl Pod {
         }
     }
 
-    pub(super) fn request(&self, to: SocketAddr) -> Result<()> {
+    pub(crate) fn request(&self, to: SocketAddr) -> Result<()> {
         self.request_within(to, REQUEST_TIMEOUT)
     }
 
@@ -136,7 +136,7 @@ impl Pod {
         Ok(load::request(&stream)?)
     }
 
-    pub(super) fn wait_until_it_reaches(&self, to: SocketAddr) {
+    pub(crate) fn wait_until_it_reaches(&self, to: SocketAddr) {
         let request = || {
             self.request_within(to, Duration::from_millis(500))
                 .map(Some)
@@ -146,7 +146,7 @@ impl Pod {
     }
 
     /// Probes the pod from where the kubelet does.
-    pub(super) fn probe(&self) -> Result<String> {
+    pub(crate) fn probe(&self) -> Result<String> {
         http_get(
             &self.node_network,
             (self.address.ip(), PROBE_PORT).into(),
@@ -154,17 +154,17 @@ impl Pod {
         )
     }
 
-    pub(super) fn member_metrics(&self) -> Result<String> {
+    pub(crate) fn member_metrics(&self) -> Result<String> {
         let to = ([127, 0, 0, 1], crds::pod::METRICS_PORT).into();
         http_get(&self.network.name, to, "/metrics")
     }
 
-    pub(super) fn ip(&self, arguments: &str) -> String {
+    pub(crate) fn ip(&self, arguments: &str) -> String {
         let mut command = build_netns_command(&self.network.name, "ip");
         processes::run(command.args(arguments.split_whitespace())).expect(arguments)
     }
 
-    pub(super) fn list_table(&self, name: &str) -> Result<String> {
+    pub(crate) fn list_table(&self, name: &str) -> Result<String> {
         let mut command = build_netns_command(&self.network.name, "nft");
         Ok(processes::run(
             command.args(["list", "table", "inet", name]),
@@ -172,7 +172,7 @@ impl Pod {
     }
 
     /// Finds the member by its network namespace, which needs no API server.
-    pub(super) fn member_pid(&self) -> i32 {
+    pub(crate) fn member_pid(&self) -> i32 {
         let mut list = std::process::Command::new("ip");
         let pids =
             processes::run(list.args(["netns", "pids", &self.network.name])).expect("listed");
@@ -200,7 +200,7 @@ impl Application {
     }
 
     /// Waits until the first server responds at its address and through the Service.
-    pub(super) fn wait_until_reachable(&self, phase: &str) {
+    pub(crate) fn wait_until_reachable(&self, phase: &str) {
         let started = Instant::now();
         self.client.wait_until_it_reaches(self.servers[0].address);
         self.client.wait_until_it_reaches(self.service);
@@ -213,7 +213,7 @@ impl Application {
 }
 
 impl<'a> Fixture<'a> {
-    pub(super) fn new(cluster: &'a Cluster, name: &str) -> Self {
+    pub(crate) fn new(cluster: &'a Cluster, name: &str) -> Self {
         let namespace = Namespace::new(cluster, name).expect("a namespace");
         let by_address = format!("source: {0}, destination: {0}", pod_network());
         let group = group_manifest("wan", 1).replace(&by_address, "between: Members");
@@ -235,11 +235,11 @@ impl<'a> Fixture<'a> {
         }
     }
 
-    pub(super) fn copies(&self) -> [&Application; 2] {
+    pub(crate) fn copies(&self) -> [&Application; 2] {
         [&self.on_node, &self.with_sidecars]
     }
 
-    pub(super) fn capture(&self) -> ClusterCapture {
+    pub(crate) fn capture(&self) -> ClusterCapture {
         let capture = ClusterCapture::start(self.namespace.cluster, &*NODES).expect("a capture");
         for copy in self.copies() {
             capture.add_members([copy.service.ip()]);
@@ -254,7 +254,7 @@ impl<'a> Fixture<'a> {
     }
 
     /// Checks that no packet was unencrypted, and that the kubelet restarted no server.
-    pub(super) fn check(&self, capture: ClusterCapture) {
+    pub(crate) fn check(&self, capture: ClusterCapture) {
         let counts = capture.finish().expect("a complete capture");
         assert!(
             counts.esp > 0 && counts.plaintext + counts.canary == 0,
@@ -270,7 +270,7 @@ impl<'a> Fixture<'a> {
     }
 
     /// Deletes the client on the node with a long grace period, in which it keeps running.
-    pub(super) fn terminate_client(&self) -> OnDrop<'_> {
+    pub(crate) fn terminate_client(&self) -> OnDrop<'_> {
         let name = &self.on_node.client.name;
         let pod = self.namespace.json(&["pod", name]);
         let process = pod
@@ -281,19 +281,19 @@ impl<'a> Fixture<'a> {
         OnDrop::new(move || send_signal(process, "-KILL"))
     }
 
-    pub(super) fn system(&self, arguments: &[&str]) -> Result<String> {
+    pub(crate) fn system(&self, arguments: &[&str]) -> Result<String> {
         let all = [&["-n", OPERATOR_NAMESPACE], arguments].concat();
         self.namespace.cluster.kubectl(&all)
     }
 
-    pub(super) fn wait_for_condition(&self, object: &str, condition: &str) {
+    pub(crate) fn wait_for_condition(&self, object: &str, condition: &str) {
         let flag = format!("--for=condition={condition}");
         self.namespace
             .kubectl(&["wait", &flag, object, "--timeout=200s"])
             .expect(object);
     }
 
-    pub(super) fn stop_operator(&self) -> OnDrop<'_> {
+    pub(crate) fn stop_operator(&self) -> OnDrop<'_> {
         let cluster = self.namespace.cluster;
         let replicas = cluster.operator_pods().expect("listed").len();
         let scale = |replicas| self.system(&["scale", OPERATOR, &format!("--replicas={replicas}")]);
@@ -307,7 +307,7 @@ impl<'a> Fixture<'a> {
         restore
     }
 
-    pub(super) fn block_key_server(&self) -> OnDrop<'_> {
+    pub(crate) fn block_key_server(&self) -> OnDrop<'_> {
         let run_on_nodes = |command: &str| {
             for node in *NODES {
                 let mut nft = self.namespace.cluster.command_on_machine(node, "nft");
@@ -321,7 +321,7 @@ impl<'a> Fixture<'a> {
         OnDrop::new(move || run_on_nodes("delete table ip e2e_no_keys"))
     }
 
-    pub(super) fn agents(&self, node: Option<&str>) -> Result<Vec<Value>> {
+    pub(crate) fn agents(&self, node: Option<&str>) -> Result<Vec<Value>> {
         let list = [
             "-n",
             OPERATOR_NAMESPACE,
@@ -334,7 +334,7 @@ impl<'a> Fixture<'a> {
         Ok(pods)
     }
 
-    pub(super) fn agent_pid(&self, node: &str) -> i32 {
+    pub(crate) fn agent_pid(&self, node: &str) -> i32 {
         let agent = self
             .agents(Some(node))
             .and_then(|mut it| it.pop().context("no agent"));
@@ -344,7 +344,7 @@ impl<'a> Fixture<'a> {
     }
 
     /// Sends datagrams between the client and the first `servers` servers on nodes while `disrupt` runs.
-    pub(super) fn without_loss(&self, phase: &str, servers: usize, disrupt: impl FnOnce()) {
+    pub(crate) fn without_loss(&self, phase: &str, servers: usize, disrupt: impl FnOnce()) {
         let (client, servers) = (&self.on_node.client, &self.on_node.servers[..servers]);
         let end = |pod: &Pod| (pod.network.name.clone(), pod.address.ip());
         let pairs = servers.iter().flat_map(|it| [(client, it), (it, client)]);

@@ -159,7 +159,8 @@ mod tests {
     use super::*;
 
     fn packet(source: &str, destination: &str, protocol: u8, ports: (u16, u16)) -> Selector {
-        let range = |text: &str| AddressRange::from_network(text.parse::<IpAddr>().unwrap().into());
+        let range =
+            |text: &str| AddressRange::from_network(text.parse::<IpAddr>().expect("valid").into());
         Selector {
             source: range(source),
             destination: range(destination),
@@ -171,7 +172,7 @@ mod tests {
 
     #[test]
     fn presets_cover_only_the_hosts_own_packets_and_routing_only_on_its_link() {
-        let all = AddressRange::from_network("10.0.0.0/8".parse().unwrap());
+        let all = AddressRange::from_network("10.0.0.0/8".parse().expect("valid"));
         let mut plan = TrafficPlan::default();
         plan.entries.push(KernelPolicyEntry {
             origin: RuleOrigin::Group(1),
@@ -183,7 +184,7 @@ mod tests {
         });
         plan.add_presets(
             &[RoutingProtocols, NetworkTime],
-            &["10.9.0.2/24".parse().unwrap()],
+            &["10.9.0.2/24".parse().expect("valid")],
         );
         for (packet, before_registration, afterwards) in [
             (

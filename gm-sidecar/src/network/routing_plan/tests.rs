@@ -244,3 +244,21 @@ fn routes_ipv6_multicast_to_tun_in_local_table() {
         ]
     );
 }
+
+#[test]
+fn port_ranges_stay_within_what_the_kernel_accepts() {
+    let all = Family::V4.address_range();
+    let routed = |destination_ports| {
+        let selector = Selector {
+            protocol: Some(6),
+            destination_ports,
+            ..Selector::from_address_ranges(all, all)
+        };
+        build_acl_entry_rules(&selector, 1, &[None])
+            .pop()
+            .map(|it| it.destination_ports)
+    };
+    assert_eq!(routed(1024..=65_535), Some(Some((1024, 65_534))));
+    assert_eq!(routed(0..=1023), Some(Some((1, 1023))));
+    assert_eq!(routed(65_535..=65_535), None);
+}

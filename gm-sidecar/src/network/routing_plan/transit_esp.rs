@@ -9,8 +9,9 @@ use ipnet::IpNet;
 
 use super::{
     HostNetwork, MAIN_TABLE_ID, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule,
-    build_acl_entry_rules,
+    build_acl_entry_rules, to_routing_selector,
 };
+use crate::netfilter::layout::Mark;
 
 /// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
@@ -73,6 +74,14 @@ pub(super) fn build_rules(
                 destination_ports,
                 ..intercepted.clone()
             }));
+            if plan.protected_selectors().any(Selector::is_between_members) {
+                rules.push(RoutingRule {
+                    mark: Some(Mark::MEMBER),
+                    protocol,
+                    destination_ports,
+                    ..intercepted.clone()
+                });
+            }
             // Forward all other ESP, so that it is not encrypted twice.
             rules.push(RoutingRule {
                 protocol,
@@ -99,7 +108,7 @@ fn inbound_bypass_selectors(plan: &TrafficPlan) -> impl Iterator<Item = Selector
 fn protected_sources(plan: &TrafficPlan, family: Family) -> Vec<IpNet> {
     let selectors = plan
         .protected_selectors()
-        .filter(|selector| selector.family() == family);
+        .filter(|selector| selector.family() == family && !selector.is_between_members());
     let mut networks = IpNet::aggregate(
         &selectors
             .flat_map(|selector| selector.source.cidr_prefixes())
@@ -147,7 +156,7 @@ pub(super) fn add_routes(
 fn protected_destinations(plan: &TrafficPlan, family: Family) -> Vec<IpNet> {
     let mut networks: Vec<IpNet> = plan
         .protected_selectors()
-        .map(|selector| selector.destination)
+        .map(|selector| to_routing_selector(selector).destination)
         .filter(|range| Family::from_address(range.start()) == family)
         .flat_map(|range| range.cidr_prefixes())
         .collect();

@@ -60,6 +60,7 @@ pub(in crate::nftables) fn render(rules: &Rules) -> String {
     }
     if rules.has(TableId::Roster) {
         text += &peers::render(rules, TableId::Firewall);
+        text.extend(rules.pod.hosts.render_source_check(&rules.firewall.device));
         outbound.push("jump mark_outbound".to_owned());
         inbound.push("jump mark_inbound".to_owned());
     } else if rules.pod.has_resets {

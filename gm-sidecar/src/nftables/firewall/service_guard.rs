@@ -50,7 +50,9 @@ fn is_guarded(target: &ServiceFrontend, entry: &DnatEntry) -> bool {
 }
 
 pub(super) fn render(rules: &Rules) -> String {
-    let [mut text, mut guard, mut lookups, mut forwarded] = [const { String::new() }; 4];
+    let (mut text, mut lookups) = (String::new(), String::new());
+    let mut guard = rules.pod.hosts.skip_outsiders("saddr");
+    let mut forwarded = guard.clone();
     for (_, version) in FAMILIES {
         let _ = writeln!(text, "set nodes_{version} {{ type {version}_addr; }}");
         let _ = writeln!(text, "set passed_{version} {{ type {version}_addr; }}");

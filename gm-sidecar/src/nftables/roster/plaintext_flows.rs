@@ -12,7 +12,7 @@ use std::time::Duration;
 use crds::feed::ExposureReason::{self, Exception, Migrating, NoRule, Outsider};
 use crds::feed::FlowDirection::{self, Inbound, Outbound};
 use gm_core::member::flow::ANY_PORT;
-use gm_core::member::traffic_plan::{FlowAction, RuleOrigin, TrafficPlan};
+use gm_core::member::traffic_plan::{FlowAction, RuleOrigin};
 use gm_core::spd::Selector;
 
 use crate::netfilter::layout::Hook;
@@ -105,7 +105,7 @@ pub(super) fn render_chains(rules: &Rules) -> String {
         // flows is full.
         let _ = writeln!(text, "update @overflow {{ meta l4proto }}\n{verdict}\n}}");
     }
-    let (firewall, plan) = (&rules.firewall, &rules.plan);
+    let (firewall, hosts) = (&rules.firewall, &rules.pod.hosts);
     let (device, own_mark) = (&firewall.device, firewall.mark);
     let control: String = (firewall.ike_ports.iter().copied())
         .chain(firewall.rekey_groups.iter().map(|it| it.port()))
@@ -127,26 +127,40 @@ pub(super) fn render_chains(rules: &Rules) -> String {
         ),
     ] {
         let name = format!("{direction:?}").to_lowercase();
-        let _ = writeln!(
-            text,
-            "chain classify_{name} {{\n{}}}\n\
-             chain observe_{name} {{ {hook}\n\
-             {local}name \"{device}\" accept\n{frequent}\nct direction reply accept\n{local} lo accept\n\
+        let observe = format!(
+            "{local}name \"{device}\" accept\n{frequent}\nct direction reply accept\n{}\n{}\
              meta l4proto tcp ct state new,established goto classify_{name}\n\
              meta l4proto {{ esp, igmp }} accept\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} accept\n\
-             ct state related accept\ntcp flags & (syn | ack) != syn accept\ngoto classify_{name}\n}}",
-            render_classification_rules(plan, direction)
+             ct state related accept\ntcp flags & (syn | ack) != syn accept\ngoto classify_{name}\n",
+            rules.skip_unprotected(local),
+            hosts.skip_outsiders(if direction == Inbound {
+                "daddr"
+            } else {
+                "saddr"
+            }),
         );
+        let _ = writeln!(
+            text,
+            "chain classify_{name} {{\n{}}}\nchain observe_{name} {{ {hook}\n{observe}}}",
+            render_classification_rules(rules, direction)
+        );
+        if direction == Inbound && hosts.is_host() {
+            let _ = writeln!(
+                text,
+                "chain observe_forwarded {{ {}\n{observe}}}",
+                Hook::RECORD_PLAINTEXT_FORWARDED
+            );
+        }
     }
     text
 }
 
 /// Renders the nftables rules that determine why a flow is unencrypted (`ExposureReason`). The
 /// rules see only packets from the side that opened the connection.
-fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> String {
+fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> String {
     let (mut exceptions, mut outsiders, mut members) =
         (String::new(), String::new(), String::new());
-    for entry in &plan.entries {
+    for entry in &rules.plan.entries {
         let selector = match (entry.origin, direction) {
             (RuleOrigin::Local, Inbound) => entry.selector.reversed(),
             _ => entry.selector.clone(),
@@ -175,12 +189,17 @@ fn render_classification_rules(plan: &TrafficPlan, direction: FlowDirection) -> 
         }
     }
     for (ip, version) in FAMILIES {
-        let _ = writeln!(
-            outsiders,
-            "{ip} {} != @members_{version} goto {}",
-            peer_address_keyword(direction),
-            chain_name(direction, Outsider)
-        );
+        let sets = [format!("@members_{version}")]
+            .into_iter()
+            .chain(rules.pod.hosts.network_set(ip, ..));
+        for set in sets {
+            let _ = write!(
+                outsiders,
+                "{ip} {} != {set} ",
+                peer_address_keyword(direction)
+            );
+        }
+        let _ = writeln!(outsiders, "goto {}", chain_name(direction, Outsider));
     }
     format!(
         "{exceptions}{outsiders}{members}goto {}\n",

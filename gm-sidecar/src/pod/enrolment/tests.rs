@@ -54,6 +54,7 @@ fn enrolment(home: &Path) -> Enrolment {
         was_running: false,
         joins_inbound_only: false,
         is_resuming: false,
+        is_host: false,
         name: "web-0".to_owned(),
         namespace: "wan".to_owned(),
         interfaces: vec!["eth0".to_owned()],
@@ -163,7 +164,7 @@ async fn rate_limits_requests_after_immediate_empty_response() {
     });
     let (updates, _feed) = mpsc::channel(1);
     let started = runtime::clock::now();
-    let follower = tokio::spawn(enrolment.watch_config(updates));
+    let follower = tokio::spawn(enrolment.watch_config(None, updates));
     requests.recv().await.expect("first request");
     let second = requests.recv().await.expect("second request");
     follower.abort();

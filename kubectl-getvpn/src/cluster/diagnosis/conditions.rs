@@ -15,6 +15,7 @@ use operator_core::group_member::status::{
     CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
     CONDITION_VERSION_CURRENT, REASON_POD_CUT_OFF,
 };
+use operator_core::host::{REASON_HOST_NOT_JOINED, REASON_HOST_UNREACHABLE};
 use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
     CONDITION_SIGNING_KEY_READY, REASON_KEY_SERVER_MISMATCH,
@@ -22,6 +23,7 @@ use operator_core::key_server::status::{
 use operator_core::migration::{REASON_HELD_BACK, REASON_MIGRATING, REASON_REHEARSAL_PASSED};
 use operator_core::opt_out::{CONDITION_PLAINTEXT_SENT, REASON_NAMESPACE_NOT_ENCRYPTING};
 use operator_core::plugin_policies::{REASON_IGNORED, REASON_NOT_ENFORCED};
+use operator_core::pod_selection::CONDITION_GATEWAY;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -89,6 +91,14 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
     (
         REASON_NODE_NOT_READY,
         "`kubectl describe node` shows why the node is not ready",
+    ),
+    (
+        REASON_HOST_NOT_JOINED,
+        "repeat `kubectl getvpn member add`, and pass its output to `gm-sidecar join` on the host",
+    ),
+    (
+        REASON_HOST_UNREACHABLE,
+        "on the host, see `gm-sidecar status` and `journalctl -u gm-host`; if it is gone, run `kubectl getvpn member remove NAME --now`",
     ),
     (REASON_POD_CUT_OFF, CUT_OFF_REMEDY),
     (
@@ -186,7 +196,7 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
         let is_problem = if is_positive {
             status == "False" && !is_duplicate
         } else {
-            status == "True" && type_ != CONDITION_RECONCILING
+            status == "True" && ![CONDITION_RECONCILING, CONDITION_GATEWAY].contains(&type_)
         };
         if is_positive
             && status == "True"

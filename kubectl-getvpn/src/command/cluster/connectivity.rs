@@ -6,12 +6,14 @@ use std::process::ExitCode;
 
 use crds::policy::GroupPolicy;
 use crds::services::{Endpoint, ServiceProtocol};
+use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 use operator_core::explain::Flow;
 use operator_core::group_member::pods::all_containers;
-use operator_core::labels;
+use operator_core::group_sharing::GroupKey;
 use operator_core::services::build_pod_dnat_table;
+use operator_core::{host, labels};
 use serde_json::json;
 
 use super::ClusterSession;
@@ -21,6 +23,7 @@ use crate::cluster::connectivity::{
     count_plaintext_packets, send_probe,
 };
 use crate::cluster::error::ClusterError;
+use crate::cluster::hosts::list_hosts;
 use crate::cluster::table::{Column, render, render_structured};
 use crate::cluster::{addresses, member, protected_flows, resources};
 use crate::command::{CommandError, exit_code_for_checks};
@@ -66,7 +69,7 @@ impl ClusterSession {
             .iter()
             .flat_map(|(pod, _)| all_containers(pod))
             .any(|it| MESH_PROXIES.contains(&it.name.as_str()));
-        let all: Vec<MemberUnderTest> = pods
+        let mut all: Vec<MemberUnderTest> = pods
             .into_iter()
             // Skip pods whose member process is not running. Checking for a pod IP is not enough,
             // because completed Job pods keep their IP.
@@ -84,7 +87,17 @@ impl ClusterSession {
             })
             .collect();
         let members = select_members_round_robin(&all, max_members.into());
-        if members.len() < 2 {
+        let mut hosts = list_hosts(connection).await?;
+        hosts.retain(|it| {
+            host::is_on_roster(it) && GroupKey::from_member(it) == GroupKey::from_group(&object)
+        });
+        let hosts = Vec::from_iter(
+            hosts
+                .into_iter()
+                .filter_map(|it| to_probe_target(it, members.first()?.address)),
+        );
+        all.extend_from_slice(&hosts);
+        if members.len() + hosts.len() < 2 {
             return Err(CommandError::usage_error(format!(
                 "group {group} has {} pods with a running sidecar in namespace {}; the test needs at least two",
                 members.len(),
@@ -99,6 +112,21 @@ impl ClusterSession {
                     peer,
                     protected_flows::find_encrypted_flow(&policy, from, peer),
                 ));
+            }
+        }
+        for (from, host) in members
+            .iter()
+            .flat_map(|from| hosts.iter().map(move |it| (from, it)))
+        {
+            match protected_flows::find_encrypted_flow(&policy, from, host) {
+                Some(flow) if flow.protocol == ServiceProtocol::Udp.number() => {
+                    runtime::print_error!(
+                        "note: {} is not tested from {}, because a host answers no UDP probe",
+                        host.pod,
+                        from.pod
+                    )
+                }
+                flow => pairs.push((from, host, flow)),
             }
         }
         if pairs.iter().all(|(_, _, flow)| flow.is_none()) {
@@ -246,6 +274,19 @@ impl ClusterSession {
         }
         Ok(probes)
     }
+}
+
+fn to_probe_target(member: GroupMember, from: IpAddr) -> Option<MemberUnderTest> {
+    Some(MemberUnderTest {
+        pod: format!("host {}", member.name_any()),
+        namespace: member.namespace()?,
+        location: Default::default(),
+        address: host::addresses(&member)
+            .into_iter()
+            .find(|it| it.is_ipv4() == from.is_ipv4())?,
+        bypass: member.spec.bypass,
+        direction: member.spec.direction,
+    })
 }
 
 /// Selects up to `count` members, round-robin across namespaces.

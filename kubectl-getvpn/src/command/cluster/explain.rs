@@ -19,7 +19,7 @@ use crate::cluster::addresses::{find_pod_by_ip, list_services, namespaced_name, 
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::render_structured;
-use crate::cluster::{object_reference, protected_flows};
+use crate::cluster::{hosts, object_reference, protected_flows};
 use crate::command::CommandError;
 use crate::explain::{PacketEndpoint, PacketQuery, explain_packet_between};
 
@@ -115,6 +115,15 @@ async fn resolve_address_and_pod(
         return Ok((address, find_pod_by_ip(connection, address).await?));
     }
     let (namespaced, text) = split_namespace(connection, text);
+    if let Some(host) = object_reference::resolve_host(&namespaced, text).await? {
+        let rejected = || ClusterError::Usage(format!("the operator has not accepted `{text}`"));
+        return Ok((
+            *operator_core::host::addresses(&host)
+                .first()
+                .ok_or_else(rejected)?,
+            None,
+        ));
+    }
     let name = object_reference::resolve_pod(&namespaced, text).await?;
     let pod: Pod =
         object_reference::get_object(&namespaced, "pod", &name, "it was just deleted").await?;
@@ -205,20 +214,32 @@ async fn load_packet_endpoint(
     address: IpAddr,
     pod: Option<&Pod>,
 ) -> Result<PacketEndpoint, ClusterError> {
-    let mut groups = Vec::new();
-    if let Some(pod) = pod {
-        let namespaced = connection.with_namespace(&pod.namespace().unwrap_or_default());
-        let members: Vec<GroupMember> = namespaced.list(None, "list GroupMembers").await?;
-        for member in group_members_for_pod(pod, &SelectorIndex::new(&members)) {
-            let group = GroupKey::from_member(member);
-            let policy = protected_flows::load_policy(
-                &connection.with_namespace(group.namespace),
-                group.name,
+    let (name, members) = match pod {
+        Some(pod) => {
+            let namespaced = connection.with_namespace(&pod.namespace().unwrap_or_default());
+            let members: Vec<GroupMember> = namespaced.list(None, "list GroupMembers").await?;
+            let selecting = group_members_for_pod(pod, &SelectorIndex::new(&members));
+            (
+                namespaced_name(pod),
+                selecting.into_iter().cloned().collect(),
             )
-            .await?;
-            groups.push((member.clone(), policy));
         }
+        None => match hosts::list_hosts(connection)
+            .await?
+            .into_iter()
+            .find(|it| hosts::has_address(it, address))
+        {
+            Some(host) => (format!("{address} of host {}", host.name_any()), vec![host]),
+            None => (address.to_string(), Vec::new()),
+        },
+    };
+    let mut groups = Vec::new();
+    for member in members {
+        let group = GroupKey::from_member(&member);
+        let policy =
+            protected_flows::load_policy(&connection.with_namespace(group.namespace), group.name)
+                .await?;
+        groups.push((member, policy));
     }
-    let name = pod.map_or_else(|| address.to_string(), namespaced_name);
     Ok(PacketEndpoint { name, groups })
 }

@@ -14,6 +14,7 @@ use super::ClusterSession;
 use crate::cli::OutputFormat;
 use crate::cluster::addresses::namespaced_name;
 use crate::cluster::exposure::{PeerIndex, UnencryptedFlowRow, build_bypass_entries};
+use crate::cluster::hosts::list_hosts;
 use crate::cluster::table::{align_columns, format_age, render_structured};
 use crate::command::CommandError;
 
@@ -103,6 +104,7 @@ impl ClusterSession {
             &services,
             &nodes.map(|it| it.items).unwrap_or_default(),
         )
+        .with_hosts(list_hosts(connection).await.unwrap_or_default())
     }
 }
 

@@ -72,13 +72,23 @@ impl ClusterSession {
     pub(super) async fn list(
         &self,
         list: ListKind,
-        args: ListArgs,
+        mut args: ListArgs,
     ) -> Result<ExitCode, CommandError> {
-        let group = args.group.as_deref();
-        let connection = Connection {
+        let mut connection = Connection {
             group_selector: args.selector.clone(),
             ..self.connection.clone()
         };
+        // A protected namespace has members, but its group is elsewhere.
+        if args.group.is_none()
+            && args.selector.is_none()
+            && !connection.all_namespaces
+            && !matches!(list, ListKind::Groups { .. })
+            && let Ok((namespace, name)) = self.default_group().await
+            && namespace != connection.namespace
+        {
+            (connection.namespace, args.group) = (namespace, Some(name));
+        }
+        let group = args.group.as_deref();
         let has_headings =
             self.output.is_table() || matches!(self.output, OutputFormat::CustomColumns(_));
         let skipped_lines = usize::from(args.no_headers && has_headings);

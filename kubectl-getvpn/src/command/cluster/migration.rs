@@ -40,11 +40,6 @@ impl ClusterSession {
         let (session, name) = self.resolve_group(group).await?;
         let group: GetVpnGroup = resources::get_group(&session.connection, &name).await?;
         let key = GroupKey::from_group(&group);
-        let spec = group.spec.migration.as_ref().ok_or_else(|| {
-            CommandError::usage_error(format!(
-                "GetVpnGroup `{key}` has no migration; add `spec.migration: {{}}` to enable it"
-            ))
-        })?;
         let mut members = self
             .connection
             .list_in_accessible_namespaces::<GroupMember>(
@@ -53,7 +48,12 @@ impl ClusterSession {
             )
             .await?;
         members.retain(|it| GroupKey::from_member(it) == key);
-        let mut rows = Vec::new();
+        if group.spec.migration.is_none() && members.iter().all(|it| it.spec.host.is_none()) {
+            return Err(CommandError::usage_error(format!(
+                "GetVpnGroup `{key}` has no migration; add `spec.migration: {{}}` to enable it"
+            )));
+        }
+        let (spec, mut rows) = (group.spec.migration.clone().unwrap_or_default(), Vec::new());
         if let Some(status) = networks::migration_status(&group) {
             let mut row = self.build_migration_row(&group, status, retry).await?;
             row["goal"] = json!(networks::target_step(&group));

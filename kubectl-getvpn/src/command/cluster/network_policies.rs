@@ -16,6 +16,7 @@ use serde_json::json;
 
 use super::ClusterSession;
 use crate::cluster::error::ClusterError;
+use crate::cluster::hosts::list_hosts;
 use crate::cluster::installation::Installation;
 use crate::cluster::table::render_structured;
 use crate::command::CommandError;
@@ -53,7 +54,7 @@ impl ClusterSession {
                 operator.namespace
             );
         }
-        let mut companions = Vec::new();
+        let (hosts, mut companions) = (list_hosts(connection).await?, Vec::new());
         for policies in policies.chunk_by(|a, b| a.metadata.namespace == b.metadata.namespace) {
             let namespace = policies.first().and_then(ResourceExt::namespace);
             let members: Vec<&GroupMember> = members
@@ -62,6 +63,7 @@ impl ClusterSession {
                 .collect();
             let mut options =
                 VpnTrafficPolicyOptions::new(operator, &members, &groups, &associations);
+            options.add_hosts(&members, &hosts);
             let note = exclude_members_that_do_not_enforce(&members, &mut options);
             let before = companions.len();
             companions.extend(

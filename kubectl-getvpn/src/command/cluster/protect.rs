@@ -3,7 +3,7 @@
 
 mod dry_run;
 mod nodes;
-mod progress;
+pub(super) mod progress;
 mod release;
 mod summary;
 mod undo;

@@ -22,6 +22,7 @@ use crds::v1alpha1::MigrationStep;
 
 use super::ClusterState;
 use super::former_members::FormerMembers;
+use crate::host::OFFLINE_TIMEOUT;
 use contact::Contact;
 pub use reports::PodState;
 
@@ -89,6 +90,7 @@ struct MemberPodEntry {
     namespace: String,
     name: String,
     node: String,
+    is_host: bool,
     is_terminating: bool,
     is_withdrawn: bool,
     is_released: bool,
@@ -239,6 +241,7 @@ impl MembershipTopic {
             .copied();
         let mut items = FeedState {
             members: members.collect(),
+            hosts: self.list_host_networks(),
             ..FeedState::default()
         };
         self.add_tenant_rules(&mut items, cluster, participants, now);
@@ -321,8 +324,15 @@ impl MembershipTopic {
             .map(|id| publisher.last_acked_sequence(id))
             .min();
         let lagging = LazyCell::new(|| {
+            let is_offline = |entry: &MemberPodEntry| {
+                entry.is_host
+                    && entry
+                        .last_contact(&self.contacts)
+                        .is_some_and(|it| now > it.last + OFFLINE_TIMEOUT)
+            };
             let all = pods
                 .iter()
+                .filter(|(_, it)| !is_offline(it))
                 .map(|(uid, it)| (it.last_applied_sequence(publisher), uid, &it.addresses));
             all.filter(|(applied, ..)| *applied < publisher.last_sequence())
                 .collect::<Vec<_>>()

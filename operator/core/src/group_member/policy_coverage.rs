@@ -169,6 +169,19 @@ pub fn build_unencrypted_traffic_condition(
     ))
 }
 
+/// Returns the `TrafficInClear` condition of a gateway or VM that is not on the roster, if the group
+/// encrypts only between members.
+pub fn build_uncovered_host_condition(policy: &GroupPolicy) -> Option<ConditionUpdate> {
+    let mut permits = policy
+        .rules()
+        .filter(|it| it.action == Action::Permit)
+        .peekable();
+    (permits.peek().is_some() && permits.all(Rule::is_between_members)).then(|| {
+        let message = "this gateway or VM encrypts nothing, because `between: Members` covers only hosts that have joined; add it again with `kubectl getvpn member add`, or add a Permit rule for its address";
+        ConditionUpdate::new(CONDITION_TRAFFIC_UNENCRYPTED, true, REASON_NO_PERMIT_RULE, message)
+    })
+}
+
 /// Converts a member's bypass flow into Deny rules for both directions.
 pub fn bypass_flow_to_deny_rules(flow: &Flow) -> Vec<Rule> {
     let mut rules = Vec::new();

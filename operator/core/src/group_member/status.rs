@@ -106,8 +106,8 @@ pub fn compute_status(inputs: &MemberStatusInputs<'_>) -> GroupMemberStatus {
     compute_status_with_conditions(inputs, Vec::new())
 }
 
-/// Computes a GroupMember's status and appends `extra_conditions`. Each extra condition must have
-/// the status `True`.
+/// Computes a GroupMember's status and appends `extra_conditions`. A `Registered` condition among
+/// them replaces the one for pods.
 pub fn compute_status_with_conditions(
     inputs: &MemberStatusInputs<'_>,
     extra_conditions: Vec<ConditionUpdate>,
@@ -138,6 +138,7 @@ pub fn compute_status_with_conditions(
         conditions: build_conditions(&updates, &previous.conditions, generation, &now),
         unhealthy: list_unhealthy_pods(&health, &previous.unhealthy, &now),
         pods: Some(pods),
+        host: previous.host,
         migration: previous.migration,
         exposure: previous.exposure,
     }
@@ -216,11 +217,18 @@ fn evaluate_pod_health<'a>(inputs: &MemberStatusInputs<'a>, pod: &'a MemberPod) 
 fn build_condition_updates(
     inputs: &MemberStatusInputs<'_>,
     pods: &[PodHealth<'_>],
-    extra_conditions: Vec<ConditionUpdate>,
+    mut extra_conditions: Vec<ConditionUpdate>,
 ) -> Vec<ConditionUpdate> {
+    let registered = extra_conditions
+        .extract_if(.., |it| it.kind == CONDITION_REGISTERED)
+        .next();
+    let healthy = registered
+        .as_ref()
+        .map_or("all pods are healthy", |it| &it.message)
+        .to_owned();
     let parts = [
         inputs.injection.clone(),
-        build_registered_condition(inputs, pods),
+        registered.unwrap_or_else(|| build_registered_condition(inputs, pods)),
         build_policy_in_sync_condition(inputs, pods),
         build_version_current_condition(pods),
     ];
@@ -258,9 +266,7 @@ fn build_condition_updates(
             let no_match = extra_conditions
                 .iter()
                 .find(|it| it.kind == CONDITION_NO_MATCHING_PODS);
-            let healthy = || "all pods are healthy".to_owned();
-            let mut messages =
-                vec![no_match.map_or_else(healthy, |no_match| no_match.message.clone())];
+            let mut messages = vec![no_match.map_or(healthy, |no_match| no_match.message.clone())];
             let partial_coverage = extra_conditions
                 .iter()
                 .filter(|it| it.reason == REASON_ADDRESS_WITHOUT_PERMIT_RULE);

@@ -2,7 +2,8 @@
 
 use crds::v1alpha1::{FailureMode, Flow, GroupMember, LocalBypass, PortRange, Protocol};
 
-use crate::labels;
+use crate::pod_selection::is_gateway;
+use crate::{ignored_fields, labels};
 
 /// Management ports: SSH and HTTPS.
 const MANAGEMENT_PORTS: [u16; 2] = [22, 443];
@@ -15,6 +16,13 @@ const IPPROTO_TCP: i32 = 6;
 pub fn collect_member_warnings(member: &GroupMember) -> Vec<String> {
     let mut warnings = build_admin_lockout_warnings(member);
     warnings.extend(build_blocked_bypass_warnings(member));
+    warnings.extend(match &member.spec {
+        spec if spec.host.is_some() => ignored_fields::on_joined_host(spec),
+        spec if is_gateway(member) => ignored_fields::in_configuration_file(spec),
+        spec if spec.pod_selector.is_some() => ignored_fields::in_pods(spec),
+        _ => None,
+    });
+    warnings.extend(ignored_fields::with_node_agents(&member.spec));
     warnings
 }
 

@@ -57,6 +57,8 @@ pub struct InjectionTemplate {
 /// The operator's TLS identity. A member verifies this identity before requesting a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorIdentity {
+    /// The current and the next CA, in PEM.
+    pub ca_bundle: String,
     /// The server name in the operator's TLS certificate.
     pub name: String,
     /// Fingerprints of the CAs that may sign the operator's TLS certificate. Includes the CA that

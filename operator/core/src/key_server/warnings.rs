@@ -16,6 +16,7 @@ pub fn collect_group_warnings(group: &GetVpnGroup, members: usize) -> Vec<String
         .chain(key_servers.and_then(build_two_replicas_warning))
         .chain(build_request_limit_warning(&spec.registration, members))
         .chain(build_unused_lifetimes_warning(&spec.registration))
+        .chain(crate::ignored_fields::with_external_key_servers(spec))
         .collect()
 }
 
@@ -65,7 +66,7 @@ fn build_interface_name_warning(key_servers: &KeyServers) -> Option<String> {
     name.filter(|name| !name.is_empty()).map(|name| {
         format!(
             "`keyServers.registration.interfaceName` '{name}' has no effect: key servers accept \
-             registrations on every interface"
+             registrations on every interface; restrict them with `authorization.addresses`"
         )
     })
 }

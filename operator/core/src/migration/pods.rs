@@ -295,6 +295,7 @@ impl MemberMigrationInputs<'_> {
             _ => format!("`{}`", pod.name),
         };
         match pod.is_silent() {
+            true if pod.is_host => format!("{name} (no contact with this host)"),
             true => format!("{name} (no contact with node `{}`)", pod.node),
             false => name,
         }

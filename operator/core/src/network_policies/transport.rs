@@ -43,7 +43,7 @@ pub struct VpnTrafficPolicyOptions {
     /// decrypted traffic, so allowing ESP would bypass the user's policies.
     pub excluded_members: Vec<String>,
     operator: NetworkPolicyEgressRule,
-    /// The other members, or `None` if some are hosts, which no label selects.
+    /// The other members, or `None` if address rules admit any host.
     members: Option<Vec<NetworkPolicyPeer>>,
     key_servers: Vec<NetworkPolicyEgressRule>,
     has_external_key_servers: bool,
@@ -114,6 +114,30 @@ impl VpnTrafficPolicyOptions {
         }
         options
     }
+
+    /// Allows encrypted packets to and from those `hosts` that are in a group of the `members`.
+    pub fn add_hosts<'a>(
+        &mut self,
+        members: &[&GroupMember],
+        hosts: impl IntoIterator<Item = &'a GroupMember>,
+    ) {
+        let is_peer = |host: &&GroupMember| {
+            members
+                .iter()
+                .any(|it| GroupKey::from_member(it) == GroupKey::from_member(host))
+        };
+        let networks = hosts
+            .into_iter()
+            .filter(is_peer)
+            .flat_map(crate::host::networks);
+        if let Some(peers) = &mut self.members {
+            peers.extend(
+                IpNet::aggregate(&networks.collect())
+                    .into_iter()
+                    .map(select_network),
+            );
+        }
+    }
 }
 
 fn extend_unique<T: PartialEq>(list: &mut Vec<T>, items: impl IntoIterator<Item = T>) {
@@ -174,14 +198,18 @@ fn allow_key_servers(namespace: &str, host: Option<&GetVpnGroup>) -> NetworkPoli
     )
 }
 
-fn allow_external_key_server(server: SocketAddr) -> NetworkPolicyEgressRule {
-    let peer = NetworkPolicyPeer {
+fn select_network(network: IpNet) -> NetworkPolicyPeer {
+    NetworkPolicyPeer {
         ip_block: Some(IPBlock {
-            cidr: IpNet::from(server.ip()).to_string(),
+            cidr: network.to_string(),
             except: None,
         }),
         ..NetworkPolicyPeer::default()
-    };
+    }
+}
+
+fn allow_external_key_server(server: SocketAddr) -> NetworkPolicyEgressRule {
+    let peer = select_network(server.ip().into());
     allow_egress(Some(vec![peer]), [build_policy_port("UDP", server.port())])
 }
 

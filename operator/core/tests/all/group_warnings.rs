@@ -109,7 +109,7 @@ fn warns_about_fields_without_effect() {
     assert_eq!(
         accepted_message("  keyServers: { registration: { interfaceName: wan0 } }\n"),
         "revision abc; `keyServers.registration.interfaceName` 'wan0' has no effect: key servers \
-         accept registrations on every interface"
+         accept registrations on every interface; restrict them with `authorization.addresses`"
     );
     assert_eq!(
         accepted_message("  keyServers: {}\n  registration: { memberLifetimeSeconds: 600 }\n"),

@@ -8,6 +8,7 @@ mod explain;
 mod group;
 mod group_status;
 mod group_warnings;
+mod host;
 mod injection;
 mod key_servers;
 mod member;

@@ -110,6 +110,7 @@ pub(super) async fn sync_group(
     primary
         .restore_evictions(cluster_id.as_deref(), &view)
         .await?;
+    primary.evict_retired_hosts().await?;
     outcome.signing_key_error = primary.sync_signing_key(&view).await?;
     outcome.handled_rekey_request = primary.handle_rekey_request().await?;
     let listed = primary.list_members(&view).await?;

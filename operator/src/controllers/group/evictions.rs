@@ -8,9 +8,12 @@ use crds::admin::error::ErrorCode;
 use crds::admin::request::EvictRequest;
 use crds::admin::status::GroupStatus;
 use crds::v1alpha1::EvictedStatus;
+use operator_core::host;
 
 use super::admin_sync::PrimaryKeyServerSession;
+use crate::cache::sharing;
 use crate::error::{AdminResultExt as _, Error};
+use crate::host_records;
 
 /// Maximum number of evicted (banned) members that a group's status lists.
 const MAX_EVICTED_IDENTITIES: usize = 1_000;
@@ -61,6 +64,22 @@ impl PrimaryKeyServerSession<'_> {
             members = recorded.identities.len(),
             "the key servers may have lost their state; reapplied the recorded evictions"
         );
+        Ok(())
+    }
+
+    /// Evicts the hosts whose GroupMember is deleted or has a new token, and removes their records.
+    pub(super) async fn evict_retired_hosts(&mut self) -> Result<(), Error> {
+        let context = &self.state.context;
+        for object in sharing::list_hosts(&context.cache, self.group) {
+            for name in host::retired_names(&object) {
+                let member = format!("FQDN:{}", name.identity());
+                tracing::info!(group = self.name, member, "evicting a removed host");
+                let evicted = self.client.evict(self.name, &EvictRequest { member }).await;
+                evicted.admin_context("evict a removed host")?;
+                self.group_state.last_member_listing = None;
+            }
+            host_records::forget_retired(context, &object).await?;
+        }
         Ok(())
     }
 

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use crds::policy::{Action, GroupPolicy, Rule};
 use crds::v1alpha1::{
-    ExposureStatus, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep, Outsiders, Rehearsal,
+    ExposureStatus, GetVpnGroup, GroupMember, Migration, MigrationStatus, MigrationStep, Outsiders,
+    Rehearsal,
 };
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -19,11 +20,11 @@ use operator_core::feed::is_node_ready;
 use operator_core::group_member::pods::{is_active_and_has_ip, pod_ip_addresses};
 use operator_core::group_member::status::CONDITION_INJECTION_ALLOWED;
 use operator_core::group_sharing::GroupKey;
-use operator_core::labels;
 use operator_core::migration::{self, MigrationPlanner, pods};
 use operator_core::node_context::pod_location_for_node;
 use operator_core::plugin_policies::{NamespacePods, PluginPolicies, REASON_NOT_ENFORCED};
 use operator_core::services::find_stale_endpoints;
+use operator_core::{host, labels};
 use runtime::{clock, lock};
 
 use crate::cache::sharing;
@@ -58,7 +59,7 @@ pub(super) fn check_release(
 
 fn is_released(context: &Context, member: &GroupMember) -> bool {
     let namespace = member.namespace().unwrap_or_default();
-    context.cache.is_namespace_released(&namespace)
+    member.spec.host.is_none() && context.cache.is_namespace_released(&namespace)
 }
 
 fn list_unready_nodes(context: &Context) -> BTreeSet<String> {
@@ -156,7 +157,7 @@ impl AcceptedMember<'_> {
         policies.build_condition(self.group, &pods)
     }
 
-    async fn compute_migration_status(
+    pub(super) async fn compute_migration_status(
         &self,
         unjoined_pods: &[String],
         plugin_policies: Option<&ConditionUpdate>,
@@ -169,10 +170,10 @@ impl AcceptedMember<'_> {
         } = *self;
         let has_only_networks = !self.has_member_to_member_rule()
             && self.policy.rules().any(|it| it.action == Action::Permit);
-        let Some(spec) = group
-            .spec
-            .migration
-            .as_ref()
+        // A host has traffic before it joins, so it always takes the steps.
+        let for_host = member.spec.host.as_ref().map(|_| Migration::default());
+        let Some(spec) = (group.spec.migration.as_ref())
+            .or(for_host.as_ref())
             .filter(|_| self.is_for_pods() && !has_only_networks)
         else {
             return Ok(None);
@@ -203,6 +204,9 @@ impl AcceptedMember<'_> {
         let is_rehearsal = member.spec.rehearsal == Rehearsal::Enabled;
         let plugin_policies = plugin_policies.filter(|it| it.reason == REASON_NOT_ENFORCED);
         let Some(status) = member.migration() else {
+            if for_host.is_some() {
+                return Ok(Some(planner.initial_status(!host::is_on_roster(member))));
+            }
             // A migration starts with plaintext, so a recreated GroupMember whose pods encrypt skips
             // it. A member alone proves nothing: `unprotect` leaves sidecars on dead nodes behind.
             let encrypts = self.pods.iter().any(|it| is_active_and_has_ip(it))
@@ -225,8 +229,12 @@ impl AcceptedMember<'_> {
         let policies =
             (context.cache.network_policies).in_namespace(&member.namespace().unwrap_or_default());
         let unready_nodes = list_unready_nodes(context);
-        let stale_endpoints =
-            list_stale_endpoints(context, &member.namespace().unwrap_or_default());
+        let stale_endpoints = match status.step {
+            MigrationStep::InboundOptional => {
+                list_stale_endpoints(context, &member.namespace().unwrap_or_default())
+            }
+            _ => BTreeSet::new(),
+        };
         let topics = lock(&context.topics);
         let topic = topics.get(&GroupKey::from_group(group).to_string());
         let inputs = pods::MemberMigrationInputs {

@@ -60,12 +60,20 @@ impl NamespaceStateBuilder {
             published.is_released = is_released;
             Some((published, pod))
         };
-        let (pods, sources): (Vec<_>, Vec<_>) = cache
+        let (mut pods, sources): (Vec<_>, Vec<_>) = cache
             .pods
             .in_namespace(&name)
             .into_iter()
             .filter_map(convert)
             .unzip();
+        // Hosts come last, because they have no entry in `sources`.
+        pods.extend(
+            cache
+                .members
+                .in_namespace(&name)
+                .iter()
+                .filter_map(|it| PublishedMemberPod::from_host(it)),
+        );
         let (services, slices) = (
             cache.services.in_namespace(&name),
             cache.endpoint_slices.in_namespace(&name),

@@ -186,6 +186,7 @@ pub(super) async fn start_state(server: &FakeApiServer) -> (EnrolmentState, Join
     let created = ca_store.get_or_create("wan", "news").await;
     created.expect("the group's CAs are created");
     let identity = OperatorIdentity {
+        ca_bundle: String::new(),
         name: "getvpn-enrolment.getvpn-system.svc".to_owned(),
         ca_fingerprints: Vec::new(),
     };

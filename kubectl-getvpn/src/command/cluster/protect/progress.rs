@@ -48,7 +48,7 @@ pub(super) async fn wait_until(
 }
 
 /// Works like [`wait_until`], and prints `advice` on timeout.
-pub(super) async fn wait_until_or_advise(
+pub(in crate::command::cluster) async fn wait_until_or_advise(
     subject: &str,
     deadline: Instant,
     advice: &str,
@@ -191,7 +191,9 @@ pub(super) async fn wait_for_migrations(
 
 /// Fetches an object's status. Returns JSON `null` if the status is stale, meaning that
 /// `observedGeneration` differs from `generation`.
-pub(super) async fn fetch_current_status<K: NamespacedResource + serde::Serialize>(
+pub(in crate::command::cluster) async fn fetch_current_status<
+    K: NamespacedResource + serde::Serialize,
+>(
     connection: &Connection,
     name: &str,
 ) -> Result<Value, ClusterError> {
@@ -208,7 +210,7 @@ pub(super) async fn fetch_current_status<K: NamespacedResource + serde::Serializ
     })
 }
 
-pub(super) fn check_condition(status: &Value, kind: &str) -> ReadinessResult {
+pub(in crate::command::cluster) fn check_condition(status: &Value, kind: &str) -> ReadinessResult {
     let mut conditions = status["conditions"].as_array().into_iter().flatten();
     let found = conditions
         .find(|it| it["type"] == kind)

@@ -326,7 +326,7 @@ impl RemainingWork {
             let allowed = group.as_ref().and_then(managed_namespace_names);
             if allowed.is_some_and(|names| names.is_empty()) {
                 try_println!(
-                    "No namespace uses group {namespace}/{name} now. To remove it: kubectl delete getvpngroup,securityassociation {name} -n {namespace}"
+                    "No namespace uses group {namespace}/{name} now. If no gateway or VM does, remove it: kubectl delete getvpngroup,securityassociation {name} -n {namespace}"
                 );
             }
         }

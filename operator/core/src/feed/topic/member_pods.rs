@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use crds::feed::{JoinRequest, PortMapping};
 use crds::v1alpha1::MigrationStep;
+use ipnet::IpNet;
 
 use super::contact::Contact;
 use super::{ADDRESS_ACK_TIMEOUT, MemberPodEntry, MembershipTopic, PendingAddressAck, Subscriber};
@@ -20,6 +21,8 @@ pub(super) struct NamespaceMemberPods {
     pub(super) uids: BTreeSet<String>,
     pub(super) addresses: Vec<IpAddr>,
     pub(super) host_ports: Vec<(String, PortMapping)>,
+    /// The networks of the hosts, each with its host's step and address.
+    host_networks: Vec<(MigrationStep, IpNet, IpAddr)>,
     /// Whether any pod in the namespace is still migrating to encryption, and so accepts plaintext
     /// from other members.
     pub(super) has_migrating_pods: bool,
@@ -118,6 +121,7 @@ impl MembershipTopic {
             .or_insert_with(|| MemberPodEntry {
                 namespace: pod.namespace.clone(),
                 name: pod.name.clone(),
+                is_host: !pod.networks.is_empty(),
                 contact: Some(Contact::new(now)),
                 ..MemberPodEntry::default()
             });
@@ -161,8 +165,27 @@ impl MembershipTopic {
         roster.uids.insert(pod.uid.clone());
         roster.addresses.extend(&addresses);
         roster.host_ports.extend_from_slice(&pod.host_ports);
+        roster
+            .host_networks
+            .extend(pod.networks.iter().filter_map(|network| {
+                let own = addresses
+                    .iter()
+                    .find(|it| it.is_ipv4() == network.addr().is_ipv4());
+                Some((step, *network, *own?))
+            }));
         roster.has_migrating_pods |= step < MigrationStep::Bidirectional;
         (entry.addresses, entry.step, entry.is_terminating) = (addresses, step, pod.is_terminating);
+    }
+
+    /// Returns `FeedState::hosts`. A network with two gateways follows the one at the later step, so
+    /// that adding or removing the other one releases no traffic.
+    pub(super) fn list_host_networks(&self) -> BTreeMap<IpNet, IpAddr> {
+        let by_step =
+            BTreeSet::from_iter(self.namespaces.values().flat_map(|it| &it.host_networks));
+        by_step
+            .into_iter()
+            .map(|(_, network, host)| (*network, *host))
+            .collect()
     }
 
     /// Returns the migration step of each pod that is still moving from plaintext to encryption,

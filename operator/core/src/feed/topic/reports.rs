@@ -19,6 +19,8 @@ pub struct PodState<'a> {
     pub name: &'a str,
     pub node: &'a str,
     pub addresses: &'a [IpAddr],
+    /// Whether this is a gateway or VM. Its `uid` and `name` are those of its GroupMember.
+    pub is_host: bool,
     pub is_terminating: bool,
     /// The pod's step in the migration from plaintext to encryption, as published to other members.
     /// The `Strict` step affects only non-members, so it is published as `Bidirectional`.
@@ -94,6 +96,7 @@ impl MembershipTopic {
             name: &entry.name,
             node: &entry.node,
             addresses: &entry.addresses,
+            is_host: entry.is_host,
             is_terminating: entry.is_terminating,
             step: entry.step,
             addresses_since: entry.addresses_since,

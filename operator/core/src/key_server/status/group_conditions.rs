@@ -104,7 +104,15 @@ fn build_ready_condition(
     }
     if inputs.host.is_none() && inputs.group.spec.external_key_servers.is_some() {
         let message = "members register with key servers that the operator does not watch";
-        return ConditionUpdate::new(CONDITION_READY, true, "ExternalKeyServers", message);
+        let parts = [message.to_owned()]
+            .into_iter()
+            .chain(collect_group_warnings(inputs.group, 0));
+        return ConditionUpdate::new(
+            CONDITION_READY,
+            true,
+            "ExternalKeyServers",
+            join(parts, "; "),
+        );
     }
     ConditionUpdate::new(CONDITION_READY, true, "Ready", "the group is served")
 }

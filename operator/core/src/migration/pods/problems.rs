@@ -108,12 +108,15 @@ impl MemberMigrationInputs<'_> {
         };
         let outdated = reports().filter(|(_, it)| !it.supports_held_back);
         let outdated: BTreeSet<&str> = outdated.map(|(pod, _)| pod.namespace).collect();
+        // Holding back applies to whole namespaces, so it would make the other hosts step back.
+        let is_host = own.states.iter().any(|it| it.is_host);
         let is_separable = |namespace: &str| {
             ![namespace, self.namespace()]
                 .iter()
                 .any(|it| outdated.contains(it))
                 && namespace != self.namespace()
                 && !self.is_turning_off()
+                && !is_host
         };
         // Other namespaces already drop whatever a locked namespace does not encrypt.
         let is_locked = opt_out::is_locked(self.group, self.namespace());
@@ -153,6 +156,13 @@ impl MemberMigrationInputs<'_> {
                         format!("{} port {port} to {service}", name())
                     }
                     // Only this GroupMember's own probes may cause a rollback.
+                    MigrationProblem::Unanswered(2..) if is_own && pod.is_host != peer.is_host => {
+                        format!(
+                            "{} with {} (check for masquerading on the pod's node)",
+                            name(),
+                            self.display_name(peer)
+                        )
+                    }
                     _ if is_own => format!("{} with {}", name(), self.display_name(peer)),
                     _ => continue,
                 };

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::MemberMigrationInputs;
 use crate::feed::PodState;
+use crate::host::OFFLINE_TIMEOUT;
 
 /// Maximum time for which a silent member on a ready node delays turning encryption off.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
@@ -15,6 +16,9 @@ impl MemberMigrationInputs<'_> {
     /// Returns whether the migration continues without `pod`. If its member returns, it receives
     /// the current step in a snapshot.
     pub(super) fn is_skipped(&self, pod: &PodState<'_>) -> bool {
+        if pod.is_host && self.controller.object.uid.as_deref() != Some(pod.uid) {
+            return pod.silent_for > OFFLINE_TIMEOUT;
+        }
         let is_dead = pod.is_silent() && self.unready_nodes.contains(pod.node);
         if self.is_turning_off() {
             return is_dead || pod.silent_for > MAX_SILENCE;

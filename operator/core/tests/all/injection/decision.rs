@@ -243,6 +243,7 @@ fn rejects_pod_that_references_gateway_group_member() {
 fn passes_operator_identity_to_sidecar() {
     let template = operator_core::injection::InjectionTemplate {
         operator: Some(OperatorIdentity {
+            ca_bundle: String::new(),
             name: "getvpn-enrolment.getvpn-system.svc".to_owned(),
             ca_fingerprints: vec!["aa".to_owned(), "bb".to_owned()],
         }),

@@ -1,0 +1,56 @@
+//! The subcommands for a gateway or VM that joins a cluster's group.
+
+use std::io::{IsTerminal, stdin};
+
+use runtime::{exit, systemd_notify, text};
+
+use super::{
+    ExitError, build_tokio_runtime, check, classify_error, enrol_and_run, print_output,
+    to_preflight_error,
+};
+use crate::cli::JoinArguments;
+use crate::host::{self, HostError};
+
+impl From<HostError> for ExitError {
+    fn from(error: HostError) -> Self {
+        match error {
+            HostError::Refused(_) => Self::usage_error(error),
+            HostError::NotReady(_) => Self(exit::CHECKS_FAILED, error.to_string()),
+            HostError::Run(error) => classify_error(error),
+            _ => Self::runtime_error(error),
+        }
+    }
+}
+
+pub(super) fn join(arguments: &JoinArguments) -> Result<(), ExitError> {
+    let text = match &arguments.token_file {
+        Some(path) => text::read(path).map_err(|error| format!("{}: {error}", path.display())),
+        None if stdin().is_terminal() => Ok(Default::default()),
+        None => text::read_from(stdin()).map_err(|error| format!("standard input: {error}")),
+    };
+    let token = host::parse_token(&text.map_err(to_preflight_error)?)?;
+    if let Some(missing) = check::check_requirements().first() {
+        return Err(to_preflight_error(missing));
+    }
+    let result = build_tokio_runtime()?.block_on(host::join(token, arguments))?;
+    print_output(format_args!("{result}\n"))
+}
+
+pub(super) fn leave() -> Result<(), ExitError> {
+    build_tokio_runtime()?.block_on(host::leave())?;
+    print_output(format_args!(
+        "This host encrypts nothing now. Members drop its traffic for as long as its GroupMember exists.\n"
+    ))
+}
+
+pub(super) fn run() -> Result<(), ExitError> {
+    if build_tokio_runtime()?.block_on(host::clean_up_if_removed())? {
+        return Ok(());
+    }
+    let (environment, rules) = build_tokio_runtime()?.block_on(host::install_initial_firewall())?;
+    // At boot, the network starts after this unit, and enrolling may need the network.
+    systemd_notify::notify_started();
+    enrol_and_run(environment, rules, None)?;
+    build_tokio_runtime()?.block_on(host::clean_up_if_removed())?;
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! `site apply`.
+
+use crds::admin::client::ClientError;
+use crds::admin::error::ErrorCode;
+use crds::admin::request::EvictRequest;
+use crds::policy::GroupPolicy;
+use kube::ResourceExt;
+use testbed::resources::{ValidatedManifests, has_association};
+
+use super::evictions::{fetch_evictions, record_evictions};
+use crate::cluster::key_servers::KeyServerClients;
+use crate::command::{CommandError, admin};
+use crate::site::{Site, policy_diff};
+
+pub(super) async fn apply(
+    site: &mut Site,
+    resources: &ValidatedManifests,
+    dry_run: bool,
+    prune: bool,
+) -> Result<(), CommandError> {
+    let policies = resources
+        .groups
+        .iter()
+        .map(|group| resources.build_policy(&group.name_any()));
+    let (policies, servers) = (policies.collect::<Result<Vec<_>, _>>()?, site.connect()?);
+    let primary = admin::wait_for_primary(&servers, "a primary", |_| true).await?;
+    let mut forgotten = Vec::new();
+    for policy in &policies {
+        let old = servers.send_request_to_server(&primary, async |client| {
+            match client.policy(&policy.name).await {
+                Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::GroupNotFound => {
+                    Ok(None)
+                }
+                result => result.map(Some),
+            }
+        });
+        print_difference(old.await?.as_ref(), policy)?;
+        // The records count, not the key servers, which may have lost their data.
+        for (name, file) in site.records.sources.get(&policy.name).into_iter().flatten() {
+            if resources
+                .security_associations
+                .iter()
+                .all(|it| it.name_any() != *name)
+                && has_association(file, name)
+            {
+                forgotten.push(format!(
+                    "SecurityAssociation `{name}` would be removed, but {} still has it",
+                    file.display()
+                ));
+            }
+        }
+    }
+    for note in site.describe_outdated_gateways(resources) {
+        runtime::print_error!("note: {note}");
+    }
+    for (name, installed) in site.fetch_installed_certificates()? {
+        if installed.is_some_and(|it| !it.is_current) {
+            runtime::print_error!(
+                "note: the files on `{name}` are outdated; copy hosts/{name} to it"
+            );
+        }
+    }
+    if !forgotten.is_empty() && !prune {
+        return Err(CommandError::usage_error(format!(
+            "{}; pass all of a group's files with -f, or add --prune.\nNothing was changed.",
+            forgotten.join("\n")
+        )));
+    }
+    if dry_run {
+        try_println!("Nothing was changed.");
+        return Ok(());
+    }
+    for policy in &policies {
+        let names = policy.security_associations.iter().map(|it| &it.name);
+        let sources =
+            names.filter_map(|name| Some((name.clone(), resources.sources.get(name)?.clone())));
+        site.records
+            .sources
+            .insert(policy.name.clone(), sources.collect());
+        put_group(site, &servers, policy).await?;
+    }
+    Ok(())
+}
+
+fn print_difference(old: Option<&GroupPolicy>, new: &GroupPolicy) -> Result<(), CommandError> {
+    let lines = policy_diff::describe_changes(old, new);
+    let state = match old {
+        None => "new",
+        Some(_) if lines.is_empty() => "unchanged",
+        Some(_) => "changed",
+    };
+    try_println!("group {}: {state}", new.name);
+    for line in &lines {
+        try_println!("  {line}");
+    }
+    for traffic in old
+        .iter()
+        .filter(|_| !lines.is_empty())
+        .flat_map(|old| policy_diff::describe_exposure(old, new))
+    {
+        runtime::print_error!("warning: group {} will encrypt less: {traffic}", new.name);
+    }
+    Ok(())
+}
+
+async fn put_group(
+    site: &mut Site,
+    servers: &KeyServerClients,
+    policy: &GroupPolicy,
+) -> Result<(), CommandError> {
+    let group = &policy.name;
+    let status = servers
+        .request(async |client| client.put_group(policy).await)
+        .await?;
+    let known = fetch_evictions(servers, group).await?;
+    for member in site
+        .evicted
+        .get(group)
+        .map(|recorded| recorded - &known)
+        .unwrap_or_default()
+    {
+        let request = EvictRequest { member };
+        servers
+            .request(async |client| client.evict(group, &request).await)
+            .await?;
+        try_println!("{} is evicted from {group} again", request.member);
+    }
+    record_evictions(site, servers, group).await?;
+    admin::wait_for_primary(servers, "the group's first keys", |primary| {
+        primary
+            .groups
+            .iter()
+            .any(|it| it.name == *group && it.rekey_sa.is_some())
+    })
+    .await?;
+    try_println!(
+        "group {group} is active with policy revision {}",
+        status.policy_revision
+    );
+    Ok(())
+}
