@@ -10,6 +10,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use crds::feed::{FeedState, Frontend, PortMap, PortMapping};
 use crds::v1alpha1::{GroupMember, HeldBackNamespace, MigrationStep};
@@ -40,6 +41,8 @@ pub struct ClusterState {
     pub outsiders: Vec<Arc<AddressOwner>>,
     /// Names of the nodes that are ready. The Pod objects of other nodes may be stale.
     pub ready_nodes: BTreeSet<String>,
+    /// Names of the nodes that are ready, or have [`remaining_node_grace`].
+    pub serving_nodes: BTreeSet<String>,
     /// Unix time, in seconds, at which this operator replica became the leader.
     pub elected_at: i64,
 }
@@ -141,6 +144,16 @@ impl PublishedMemberPod {
 pub fn is_node_ready(node: &Node) -> bool {
     let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
     conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+}
+
+/// Returns for how much longer the pods of a node that has become unready stay fallback endpoints.
+/// Kubernetes needs about as long to take that node's other pods out of their Services.
+pub fn remaining_node_grace(node: &Node, since_epoch: Duration) -> Option<Duration> {
+    const GRACE: Duration = Duration::from_secs(30);
+    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
+    let unready = conditions.find(|it| it.type_ == "Ready" && it.status != "True")?;
+    let since = unready.last_transition_time.as_ref()?.0.as_second();
+    (Duration::from_secs(since.try_into().ok()?) + GRACE).checked_sub(since_epoch)
 }
 
 /// Returns the pod's `hostPort` mappings. Ignores a mapping if its `hostIP` does not belong to the

@@ -16,7 +16,9 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::feed::{ClusterState, MembershipTopic, Subscriber, is_node_ready};
+use operator_core::feed::{
+    ClusterState, MembershipTopic, Subscriber, is_node_ready, remaining_node_grace,
+};
 use operator_core::group_sharing::GroupKey;
 use operator_core::node_context::pod_location_for_node;
 use operator_core::opt_out::locked_namespaces;
@@ -79,6 +81,7 @@ impl FeedHandle {
             streams: BTreeMap::new(),
             stale_namespaces: None,
             needs_publish: false,
+            node_grace_end: None,
         };
         server.run(events, changes.subscribe()).await;
     }
@@ -230,6 +233,8 @@ struct FeedServer {
     /// The namespaces that changed since they were last read. `None` means that all must be reread.
     stale_namespaces: Option<BTreeSet<String>>,
     needs_publish: bool,
+    /// The next time at which a node leaves `serving_nodes` without an event.
+    node_grace_end: Option<Instant>,
 }
 
 impl Drop for FeedServer {
@@ -291,6 +296,7 @@ impl FeedServer {
         topics
             .values()
             .filter_map(MembershipTopic::next_publish)
+            .chain(self.node_grace_end)
             .min()
     }
 
@@ -324,7 +330,7 @@ impl FeedServer {
     }
 
     fn publish_cluster_updates(&mut self, now: Instant) {
-        self.needs_publish = false;
+        (self.needs_publish, self.node_grace_end) = (false, None);
         if lock(&self.context.topics).is_empty() {
             self.reader.clear_namespaces(&mut self.cluster);
             self.stale_namespaces = None;
@@ -349,11 +355,19 @@ impl FeedServer {
                     .filter_map(|it| it.namespace());
                 pod_namespaces.chain(service_namespaces).collect()
             });
-        let ready = cache.nodes.all().into_iter().filter(|it| is_node_ready(it));
-        let ready = BTreeSet::from_iter(ready.map(|it| it.name_any()));
-        let changed = &ready ^ &self.cluster.ready_nodes;
-        self.cluster.ready_nodes = ready;
-        // Only pods on ready nodes are fallback endpoints.
+        let nodes = cache.nodes.all();
+        let ready = nodes.iter().filter(|it| is_node_ready(it));
+        self.cluster.ready_nodes = ready.map(|it| it.name_any()).collect();
+        let in_grace = BTreeMap::from_iter(nodes.iter().filter_map(|it| {
+            Some((
+                it.name_any(),
+                now + remaining_node_grace(it, clock::since_epoch())?,
+            ))
+        }));
+        self.node_grace_end = in_grace.values().min().copied();
+        let serving = &self.cluster.ready_nodes | &in_grace.into_keys().collect();
+        let changed = &serving ^ &self.cluster.serving_nodes;
+        self.cluster.serving_nodes = serving;
         let affected = self.cluster.namespaces.iter().filter(|(_, namespace)| {
             !changed.is_empty() && namespace.pods.iter().any(|it| changed.contains(&it.node))
         });

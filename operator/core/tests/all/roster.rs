@@ -320,3 +320,14 @@ fn a_group_member_without_a_first_step_does_not_change_the_record() {
         assert_eq!(has_encrypted(&fixture.groups[0], "shop"), expected);
     }
 }
+
+#[test]
+fn pods_stay_fallback_endpoints_for_a_while_after_their_node_fails() {
+    let condition = json!({ "type": "Ready", "status": "Unknown", "lastTransitionTime": "1970-01-01T00:01:00Z" });
+    let node = parse(&json!({ "status": { "conditions": [condition] } }));
+    let left = |now| {
+        operator_core::feed::remaining_node_grace(&node, std::time::Duration::from_secs(now))
+            .map(|it| it.as_secs())
+    };
+    assert_eq!([left(60), left(78), left(91)], [Some(30), Some(12), None]);
+}

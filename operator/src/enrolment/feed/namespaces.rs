@@ -86,7 +86,7 @@ impl NamespaceStateBuilder {
             &member_config::list_dnat_service_candidates(context, &name),
         );
         let fallbacks = pods.iter().zip(&sources).filter(|(published, pod)| {
-            is_unready_only_for_member(pod) && cluster.ready_nodes.contains(&published.node)
+            is_unready_only_for_member(pod) && cluster.serving_nodes.contains(&published.node)
         });
         let fallbacks = BTreeSet::from_iter(fallbacks.flat_map(|(it, _)| &it.addresses));
         for service in &mut services {
