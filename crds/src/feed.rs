@@ -11,6 +11,7 @@
 mod publisher;
 mod report;
 mod state;
+mod traffic;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ pub use report::{ExposureReason, Flow, FlowDirection, MigrationProblem, TrafficR
 pub use state::{
     Endpoint, FeedState, Frontend, MigrationStep, PortMap, PortMapping, TopologyHints, Update,
 };
+pub use traffic::{CountedFlow, TrafficCounts, Treatment, Verdict};
 
 /// URL path of the endpoint that streams member addresses and Services.
 pub const ENDPOINT_PATH: &str = "/v1/feed";
@@ -114,6 +116,9 @@ pub enum Request {
     /// request. Send it only if the snapshot has [`FeedState::serves_configuration`], because older
     /// publishers close the stream.
     Watch(Box<ConfigurationWatch>),
+    /// Adds to the traffic of a pod that has joined. Send it only if the snapshot has
+    /// [`FeedState::sums_traffic`].
+    Traffic(TrafficCounts),
 }
 
 /// A member's status, and its request for a configuration that differs from the current one. The

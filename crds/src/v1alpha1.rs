@@ -6,6 +6,7 @@
 
 mod common_fields;
 mod condition;
+mod edges;
 mod exposure;
 mod group;
 mod group_member;
@@ -18,6 +19,7 @@ pub use common_fields::{
     Cidr, GroupRef, LogLevel, Ordinal, PortRange, Resources, SecretRef, StringMap,
 };
 pub use condition::{MAX_CONDITION_MESSAGE_LEN, NEVER_OBSERVED};
+pub use edges::*;
 pub use exposure::*;
 pub use group::*;
 pub use group_member::*;

@@ -11,6 +11,7 @@ mod staleness;
 mod stuck_attempts;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -89,6 +90,7 @@ struct State {
     mtu: usize,
     connections: OpenConnections,
     monitor: FlowMonitor,
+    traffic: traffic::Traffic,
     /// `None` until the member starts, because the previous process may still own the kernel state.
     running: Option<Running>,
 }

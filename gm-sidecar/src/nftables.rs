@@ -5,6 +5,7 @@
 
 mod devices;
 pub(crate) mod firewall;
+pub(crate) mod flow_sets;
 mod hosts;
 mod match_expressions;
 pub(crate) mod network_policies;

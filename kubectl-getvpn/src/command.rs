@@ -15,7 +15,7 @@ use runtime::version;
 use serde_json::json;
 
 use crate::cli::completion::{self, CompletionTarget};
-use crate::cli::{Arguments, Command, ImportCommand};
+use crate::cli::{Arguments, ClusterCommand, Command, ImportCommand, OutputFormat};
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::render_structured;
 use crate::explain::explain;
@@ -68,6 +68,16 @@ fn build_runtime() -> Result<tokio::runtime::Runtime, CommandError> {
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, CommandError> {
     let output = arguments.cluster.output;
+    match (output, &arguments.command) {
+        (OutputFormat::Dot | OutputFormat::Mermaid, Command::Cluster(ClusterCommand::Edges))
+        | (OutputFormat::File(_), Command::Cluster(ClusterCommand::Report { .. })) => {}
+        (OutputFormat::Dot | OutputFormat::Mermaid | OutputFormat::File(_), _) => {
+            return Err(CommandError::usage_error(
+                "`-o dot` and `-o mermaid` are for `edges`, and `-o FILE` is for `report`",
+            ));
+        }
+        _ => {}
+    }
     match arguments.command {
         Command::Cluster(command) => cluster::run(&arguments.cluster, command),
         Command::Site(site) => build_runtime()?.block_on(site::run(site, output)),

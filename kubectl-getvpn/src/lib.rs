@@ -13,4 +13,5 @@ mod explain;
 pub mod import;
 mod private_file;
 pub mod program;
+mod report;
 mod site;

@@ -48,6 +48,7 @@ pub struct ContextInner {
     /// One publish/subscribe topic per group, keyed by `NAMESPACE/NAME`. The operator's leader
     /// replica uses it to send pod and Service updates to the group's members.
     pub topics: Arc<Mutex<BTreeMap<String, MembershipTopic>>>,
+    pub(crate) traffic: Mutex<crate::traffic::Traffic>,
     /// UIDs of the GroupMembers for which this operator replica has issued a gateway certificate.
     /// The GroupMember controller reads this set to add the `Gateway` condition to their status.
     pub certified_gateways: Arc<Mutex<HashSet<String>>>,
@@ -76,6 +77,7 @@ impl Context {
             unwatched_pods: UnwatchedPods::default(),
             reports: MemberReports::default(),
             topics: Arc::default(),
+            traffic: Mutex::default(),
             certified_gateways: Arc::default(),
             ca_store: CaStore::new(client.clone(), &arguments.namespace),
             events: EventPublisher::new(client.clone(), &arguments.pod_name),

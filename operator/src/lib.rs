@@ -31,5 +31,6 @@ pub mod status;
 pub mod supervisor;
 #[cfg(test)]
 mod test_support;
+mod traffic;
 mod uninstall_check;
 pub mod webhook;

@@ -1,4 +1,5 @@
-//! Prometheus metrics of the operator. All label values come from fixed sets.
+//! Prometheus metrics of the operator. All label values but the names of workloads come from fixed
+//! sets.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -66,6 +67,25 @@ struct FlowLabel {
     reason: String,
 }
 
+/// Labels for the traffic of a workload. Prometheus uses `namespace` for the operator's own.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct TrafficLabels {
+    workload_namespace: String,
+    workload: String,
+    verdict: &'static str,
+}
+
+impl TrafficLabels {
+    pub fn new(namespace: &str, workload: &str, verdict: &'static str) -> Self {
+        Self {
+            workload_namespace: namespace.to_owned(),
+            // A pod can name any owner, and the encoder escapes nothing.
+            workload: workload.replace(|it: char| it.is_control() || it == '"' || it == '\\', "_"),
+            verdict,
+        }
+    }
+}
+
 /// Idle timeout of an unencrypted flow, in seconds. The metrics stop counting a flow once it has
 /// carried no packets for this long.
 const FLOW_IDLE_TIMEOUT_SECONDS: i64 = 300;
@@ -90,6 +110,7 @@ pub struct Metrics {
     /// Time that the webhook takes to review one pod.
     pub injection_seconds: Histogram,
     pub enrolments: Family<EnrolmentLabel, Counter>,
+    pub traffic: Family<TrafficLabels, Counter>,
     unencrypted_flows: Family<FlowLabel, Gauge>,
     nodes_without_agent: Gauge,
 }
@@ -112,6 +133,7 @@ impl Metrics {
             injections: Family::default(),
             injection_seconds: Histogram::new(exponential_buckets(0.000_1, 2.0, 14)),
             enrolments: Family::default(),
+            traffic: Family::default(),
             unencrypted_flows: Family::default(),
             nodes_without_agent: Gauge::default(),
         };
@@ -176,6 +198,7 @@ impl Metrics {
             "Unencrypted flows of the last five minutes in the status of GroupMembers, by direction and reason",
             metrics.unencrypted_flows.clone(),
         );
+        registry.register("workload_bytes", "Bytes that the members of a workload sent and received, by verdict: `encrypted`, `plaintext` or `dropped`", metrics.traffic.clone());
         registry.register(
             "nodes_without_agent",
             "Nodes that have pods with `placement: Node` but no running node agent",

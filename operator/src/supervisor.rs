@@ -183,6 +183,7 @@ async fn update_gauges(context: Context) {
         context
             .metrics
             .update_unencrypted_flow_gauge(&context.cache.members.all());
+        runtime::lock(&context.traffic).prune(&context.metrics);
         context.metrics.update_missing_agent_gauge(
             &context.cache.pods.all(),
             &node_agents::nodes_with_running_agent(&context),

@@ -65,6 +65,9 @@ pub struct FeedState {
     /// this field.
     #[serde(skip_serializing_if = "is_default")]
     pub serves_configuration: bool,
+    /// Whether the publisher accepts [`Request::Traffic`](super::Request::Traffic). Set only in snapshots.
+    #[serde(skip_serializing_if = "is_default")]
+    pub sums_traffic: bool,
     /// Whether the stream from the operator is interrupted, so that the state may be out of date.
     /// An update can set this field, and only a snapshot clears it.
     #[serde(skip_serializing_if = "is_default")]

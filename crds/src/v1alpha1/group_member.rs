@@ -15,6 +15,7 @@ use super::common_fields::{
 use super::condition::{
     conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
 };
+use super::edges::TrafficStatus;
 use super::exposure::{ExposureStatus, Outsiders};
 use super::host::{Host, HostStatus};
 use super::migration::MigrationStatus;
@@ -450,6 +451,10 @@ pub struct GroupMemberStatus {
     /// rule. Run `kubectl getvpn exposure` to see names instead of addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exposure: Option<ExposureStatus>,
+    /// Who talks to whom, and whether it is encrypted. Present only if the group has a
+    /// `between: Members` rule. `kubectl getvpn edges` shows it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traffic: Option<TrafficStatus>,
 }
 
 /// The pods of a GroupMember.

@@ -113,6 +113,14 @@ fn operator_registry() -> Arc<Registry> {
         request: "enrol",
         outcome: "Accepted",
     };
+    metrics
+        .traffic
+        .get_or_create(&operator::metrics::TrafficLabels::new(
+            "shop",
+            "api",
+            "encrypted",
+        ))
+        .inc();
     metrics.enrolments.get_or_create(&enrolment).inc();
     registry
 }

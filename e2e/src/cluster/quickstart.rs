@@ -127,6 +127,29 @@ impl<'a> Quickstart<'a> {
         Ok(ProtectReport { before, after })
     }
 
+    /// Writes a report once all members have reported, and returns what the plugin printed.
+    pub fn write_report(&self, plugin: &Path, file: &Path) -> Result<String> {
+        let run = |arguments: &[&str]| {
+            processes::run(
+                Command::new(plugin)
+                    .env("KUBECONFIG", self.cluster.paths.kubeconfig())
+                    .args(arguments),
+            )
+        };
+        for [namespace, ..] in self.workloads {
+            Cluster::wait_for("the members' counts", TIMEOUT, || {
+                let edges: serde_json::Value =
+                    serde_json::from_str(&run(&["edges", "-ojson", "-n", namespace])?)?;
+                ensure!(
+                    edges["passed"] == true && edges["bytes"]["encrypted"] != 0,
+                    "{edges}"
+                );
+                Ok(Some(()))
+            })?;
+        }
+        Ok(run(&["report", "-o", &file.display().to_string()])?)
+    }
+
     /// Applies the example, and waits for its pods.
     pub fn apply(&self) -> Result<()> {
         let overlay = self.overlay.path().display().to_string();

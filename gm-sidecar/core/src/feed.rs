@@ -9,10 +9,12 @@ mod relay;
 mod replica;
 mod service_dnat;
 mod shared_map;
+mod traffic_meter;
 mod traffic_report;
 
 pub use relay::{Relay, RelayOutput};
 pub use replica::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer, ReplicaChanges};
 pub use service_dnat::{DnatEntry, DnatTable, ServiceFrontend};
 pub use shared_map::SharedMap;
+pub use traffic_meter::{CounterKind, FlowCounter, TrafficMeter, find_bypass};
 pub use traffic_report::{ProbeTracker, SOURCE_PORTS, report_unencrypted_flows};

@@ -7,15 +7,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crds::feed::{MigrationProblem, MigrationStep, TrafficReport};
+use crds::feed::{MigrationProblem, MigrationStep, TrafficReport, Verdict};
 use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::feed::{ProbeTracker, report_unencrypted_flows};
 use runtime::clock;
 use tokio::time::MissedTickBehavior;
 
 use super::probes::ProbeSocket;
+use super::roster_reader::select_exposed;
 use super::{Feed, State};
 use crate::await_or_pending;
+use crate::nftables::flow_sets::FlowSet;
 use crate::open_connections::TcpSockets;
 
 /// Interval for probing other members during a migration to encryption. The report to the operator
@@ -138,7 +140,15 @@ impl State {
         let mut peers = running.roster.read_peer_addresses()?;
         if self.rules.step == MigrationStep::Bidirectional {
             // That set no longer changes, but the pod may still be held back with some peers.
-            peers.extend(running.roster.read_flows()?.iter().map(|(it, _)| it.peer));
+            let plaintext =
+                FlowSet::all().filter(|it| it.treatment.verdict() == Verdict::Plaintext);
+            peers.extend(
+                running
+                    .roster
+                    .read_counters(plaintext)?
+                    .iter()
+                    .filter_map(|it| it.flow.peer),
+            );
         }
         // Probe even from a quiet pod whose routes would cut it off.
         peers.extend(
@@ -199,9 +209,7 @@ impl State {
         let senders: BTreeSet<IpAddr> = senders.map(|it| it.source).collect();
         drop(status);
         let is_ready = running.health.check_readiness().is_ok();
-        let reader = &mut running.roster;
-        let (flows, seconds_since_overflow) =
-            (reader.read_flows()?, reader.seconds_since_last_overflow()?);
+        let (flows, seconds_since_overflow) = select_exposed(&self.count_traffic(&rules, now)?);
         let observed = now.duration_since(*self.monitor.observes_since.get_or_insert(now));
         let mut report = TrafficReport {
             observed_seconds: u32::try_from(observed.as_secs()).unwrap_or(u32::MAX),

@@ -1,27 +1,33 @@
-//! Reads the sets of the roster's table.
+//! Reads the sets of the roster's table, and the traffic counters of all tables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
+use std::time::Duration;
 
-use crds::feed::Flow;
+use crds::feed::{CountedFlow, ExposureReason, Flow, FlowDirection, Treatment};
+use gm_core::feed::{CounterKind, FlowCounter};
 
 use crate::netfilter::conntrack_table::SocketPair;
 use crate::netfilter::layout::TableId;
+use crate::netfilter::messages::ListedElement;
 use crate::netfilter::set_elements::{SetElementClient, encode_fields};
-use crate::nftables::roster::plaintext_flows::{FLOW_TIMEOUT, chain_name, flow_categories};
+use crate::nftables::firewall::plaintext_sources;
+use crate::nftables::flow_sets::FlowSet;
 use crate::open_connections;
+
+const FAMILIES: [&str; 2] = ["ipv4", "ipv6"];
 
 pub(super) struct RosterReader {
     netlink: SetElementClient,
-    table: String,
+    member: String,
 }
 
 impl RosterReader {
     pub(super) fn new(member: &str) -> Self {
         Self {
             netlink: SetElementClient::default(),
-            table: TableId::Roster.name(member).name,
+            member: member.to_owned(),
         }
     }
 
@@ -34,38 +40,60 @@ impl RosterReader {
 
     /// Returns the open connections that the table resets.
     pub(super) fn read_resets(&mut self) -> io::Result<BTreeSet<SocketPair>> {
-        let keys = BTreeMap::from_iter(self.read_ipv4_and_ipv6_sets("resets")?);
+        let keys = BTreeSet::from_iter(
+            self.read_sets(TableId::Roster, "resets", &FAMILIES)?
+                .into_iter()
+                .map(|it| it.key),
+        );
         let open = open_connections::list_on_wire()?.into_keys();
         Ok(open
-            .filter(|it| keys.contains_key(&encode_fields(&it.to_set_key())))
+            .filter(|it| keys.contains(&encode_fields(&it.to_set_key())))
             .collect())
     }
 
-    /// Returns the plaintext flows, each with its idle time in seconds.
-    pub(super) fn read_flows(&mut self) -> io::Result<Vec<(Flow, u32)>> {
-        let mut flows = Vec::new();
-        for (direction, reason) in flow_categories() {
-            let decode = |(key, idle): (Vec<u8>, u32)| {
-                let (peer, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk()?;
-                let (peer, port) = (parse_address(peer)?, u16::from_be_bytes([high, low]));
-                Some((
-                    Flow {
-                        reason,
-                        direction,
-                        peer,
+    /// Reads the counters of the `sets`.
+    pub(super) fn read_counters(
+        &mut self,
+        sets: impl Iterator<Item = FlowSet>,
+    ) -> io::Result<Vec<FlowCounter>> {
+        let mut counters = Vec::new();
+        for set in sets {
+            for element in self.read_sets(set.table(), &set.name(), &["ipv4", "ipv6", "full"])? {
+                let mut counter = to_counter(&element, set.treatment, set.direction, set.timeout());
+                if let Some((peer, &[protocol, _, _, _, high, low, _, _])) =
+                    element.key.split_last_chunk()
+                {
+                    let flow = &mut counter.flow;
+                    (flow.peer, flow.protocol, flow.port) = (
+                        parse_address(peer),
                         protocol,
-                        port,
-                    },
-                    idle,
-                ))
-            };
-            flows.extend(
-                self.read_ipv4_and_ipv6_sets(&chain_name(direction, reason))?
-                    .into_iter()
-                    .filter_map(decode),
-            );
+                        u16::from_be_bytes([high, low]),
+                    );
+                }
+                counters.push(counter);
+            }
         }
-        Ok(flows)
+        Ok(counters)
+    }
+
+    /// Reads the counters of the peers whose plaintext the firewall drops for a group.
+    pub(super) fn read_plaintext_senders(&mut self, group_id: u32) -> io::Result<Vec<FlowCounter>> {
+        let senders = self.read_sets(
+            TableId::Firewall,
+            &plaintext_sources::chain_name(group_id),
+            &FAMILIES,
+        )?;
+        let count = |element: &ListedElement| {
+            let mut counter = to_counter(
+                element,
+                Treatment::PlaintextRefused,
+                FlowDirection::Inbound,
+                plaintext_sources::PLAINTEXT_SOURCE_TIMEOUT,
+            );
+            counter.flow.peer = parse_address(&element.key);
+            counter
+        };
+        Ok(senders.iter().map(count).collect())
     }
 
     /// Returns the addresses of members that exchanged packets with this pod. They are recorded
@@ -75,33 +103,85 @@ impl RosterReader {
     }
 
     fn read_addresses(&mut self, name: &str) -> io::Result<BTreeSet<IpAddr>> {
-        Ok(self
-            .read_ipv4_and_ipv6_sets(name)?
+        let elements = self.read_sets(TableId::Roster, name, &FAMILIES)?;
+        Ok(elements
             .iter()
-            .filter_map(|(key, _)| parse_address(key))
+            .filter_map(|it| parse_address(&it.key))
             .collect())
     }
 
-    pub(super) fn seconds_since_last_overflow(&mut self) -> io::Result<Option<u32>> {
-        Ok(self
-            .read_set("overflow".to_owned())?
-            .into_iter()
-            .map(|(_, idle)| idle)
-            .min())
-    }
-
-    fn read_ipv4_and_ipv6_sets(&mut self, name: &str) -> io::Result<Vec<(Vec<u8>, u32)>> {
-        let mut elements = self.read_set(format!("{name}_ipv4"))?;
-        elements.extend(self.read_set(format!("{name}_ipv6"))?);
+    fn read_sets(
+        &mut self,
+        table: TableId,
+        name: &str,
+        suffixes: &[&str],
+    ) -> io::Result<Vec<ListedElement>> {
+        let (table, mut elements) = (table.name(&self.member).name, Vec::new());
+        for suffix in suffixes {
+            elements.extend(
+                self.netlink
+                    .list_elements(&table, format!("{name}_{suffix}"))?,
+            );
+        }
         Ok(elements)
     }
+}
 
-    fn read_set(&mut self, name: String) -> io::Result<Vec<(Vec<u8>, u32)>> {
-        let idle =
-            |left| u32::try_from(FLOW_TIMEOUT.saturating_sub(left).as_secs()).unwrap_or(u32::MAX);
-        let elements = self.netlink.list_elements(&self.table, name)?.into_iter();
-        Ok(elements.map(|(key, left)| (key, idle(left))).collect())
+fn to_counter(
+    element: &ListedElement,
+    treatment: Treatment,
+    direction: FlowDirection,
+    timeout: Duration,
+) -> FlowCounter {
+    FlowCounter {
+        kind: if treatment == Treatment::Unclassified {
+            CounterKind::Responses
+        } else {
+            CounterKind::Classified
+        },
+        flow: CountedFlow {
+            direction,
+            ..CountedFlow::overflow(treatment)
+        },
+        bytes: element.bytes,
+        idle_seconds: u32::try_from(timeout.saturating_sub(element.expires_in).as_secs())
+            .unwrap_or(u32::MAX),
     }
+}
+
+/// Returns the flows whose requests are plaintext, each with its idle time in seconds. Also returns
+/// the seconds since such a flow last did not fit.
+pub(super) fn select_exposed(counters: &[FlowCounter]) -> (Vec<(Flow, u32)>, Option<u32>) {
+    let (mut flows, mut overflows) = (Vec::new(), Vec::new());
+    for counter in counters {
+        let CountedFlow {
+            direction,
+            protocol,
+            port,
+            ..
+        } = counter.flow;
+        let reason = match counter.flow.treatment {
+            Treatment::Outsider => ExposureReason::Outsider,
+            Treatment::Migrating => ExposureReason::Migrating,
+            Treatment::NoRule => ExposureReason::NoRule,
+            Treatment::Exception => ExposureReason::Exception,
+            _ => continue,
+        };
+        match counter.flow.peer {
+            Some(peer) => flows.push((
+                Flow {
+                    reason,
+                    direction,
+                    peer,
+                    protocol,
+                    port,
+                },
+                counter.idle_seconds,
+            )),
+            None => overflows.push(counter.idle_seconds),
+        }
+    }
+    (flows, overflows.into_iter().min())
 }
 
 fn parse_address(bytes: &[u8]) -> Option<IpAddr> {

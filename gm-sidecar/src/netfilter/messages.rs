@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::c_int;
 use std::io;
+use std::time::Duration;
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable, NlasIterator,
@@ -26,7 +27,22 @@ const NFTA_HOOK_HOOKNUM: u16 = 1;
 const NFTA_GEN_ID: u16 = 1;
 const NFTA_OBJ_NAME: u16 = 2;
 const NFTA_OBJ_DATA: u16 = 4;
+const NFTA_COUNTER_BYTES: u16 = 1;
 const NFTA_COUNTER_PACKETS: u16 = 2;
+const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+const NFTA_SET_ELEM_KEY: u16 = 1;
+const NFTA_SET_ELEM_EXPIRATION: u16 = 5;
+const NFTA_SET_ELEM_EXPR: u16 = 7;
+const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_EXPR_DATA: u16 = 2;
+
+pub(crate) struct ListedElement {
+    pub(crate) key: Vec<u8>,
+    /// Zero for an element without a timeout.
+    pub(crate) expires_in: Duration,
+    /// Zero for an element without a counter.
+    pub(crate) bytes: u64,
+}
 
 pub(crate) struct Message {
     kind: c_int,
@@ -91,6 +107,31 @@ impl Message {
         self.text(NFTA_CHAIN_TYPE).filter(|it| *it == kind)?;
         let number = find_attribute(self.attribute(NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
         number.try_into().ok().map(c_int::from_be_bytes)
+    }
+
+    pub(crate) fn elements(&self) -> impl Iterator<Item = ListedElement> {
+        let list = self
+            .attribute(NFTA_SET_ELEM_LIST_ELEMENTS)
+            .unwrap_or_default();
+        NlasIterator::new(list)
+            .map_while(Result::ok)
+            .filter_map(|element| {
+                let find = |path: &[u16]| {
+                    path.iter()
+                        .copied()
+                        .try_fold(element.value(), find_attribute)
+                };
+                let number = |path| {
+                    find(path)
+                        .and_then(|it| it.try_into().ok())
+                        .map_or(0, u64::from_be_bytes)
+                };
+                Some(ListedElement {
+                    key: find(&[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?.to_vec(),
+                    expires_in: Duration::from_millis(number(&[NFTA_SET_ELEM_EXPIRATION])),
+                    bytes: number(&[NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, NFTA_COUNTER_BYTES]),
+                })
+            })
     }
 
     /// Returns the name and packet count of a counter.

@@ -8,7 +8,6 @@ use std::fmt::{self, Write as _};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP};
 use netlink_packet_netfilter::nftables::{
@@ -16,12 +15,11 @@ use netlink_packet_netfilter::nftables::{
     SetElementMessage, Verdict, VerdictAttribute,
 };
 use netlink_packet_netfilter::none::ControlMessage;
-use netlink_packet_netfilter::{
-    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
-};
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use netlink_sys::Socket;
 
 use super::layout::TableName;
+use super::messages::{ListedElement, Message};
 use crate::netlink;
 
 /// nfnetlink subsystem ID of nftables. Used in the messages that begin and end a batch.
@@ -280,13 +278,11 @@ impl SetElementClient {
         Some(address.port_number())
     }
 
-    /// Lists the elements of a set as `(key, time until expiry)` pairs. The time is zero for
-    /// elements without a timeout.
     pub(crate) fn list_elements(
         &mut self,
         table: &str,
         set: String,
-    ) -> io::Result<Vec<(Vec<u8>, Duration)>> {
+    ) -> io::Result<Vec<ListedElement>> {
         let socket = self.0.take().map_or_else(super::connect, Ok)?;
         let attributes = vec![
             SetElementList::Table(table.to_owned()),
@@ -295,37 +291,10 @@ impl SetElementClient {
         let request = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
         super::send(&socket, NetfilterProtoFamily::Inet, request, NLM_F_DUMP)?;
         let mut found = Vec::new();
-        netlink::receive(&socket, |response: NetfilterMessage| {
-            if let NetfilterMessageInner::NfTables(NfTablesMessage::NewSetElement(message)) =
-                response.inner
-            {
-                for attribute in message.attributes {
-                    if let SetElementList::Elements(elements) = attribute {
-                        found.extend(elements.into_iter().filter_map(decode_key_and_expiry));
-                    }
-                }
-            }
+        netlink::receive(&socket, |response: Message| {
+            found.extend(response.elements())
         })?;
         self.0 = Some(socket);
         Ok(found)
     }
-}
-
-fn decode_key_and_expiry(
-    element: ListAttribute<SetElementAttribute>,
-) -> Option<(Vec<u8>, Duration)> {
-    let ListAttribute::Element(attributes) = element else {
-        return None;
-    };
-    let (mut key, mut expires_in) = (None, None);
-    for attribute in attributes {
-        match attribute {
-            SetElementAttribute::Key(DataAttribute::Value(bytes)) => key = Some(bytes),
-            SetElementAttribute::Expiration(milliseconds) => {
-                expires_in = Some(Duration::from_millis(milliseconds))
-            }
-            _ => {}
-        }
-    }
-    Some((key?, expires_in.unwrap_or_default()))
 }

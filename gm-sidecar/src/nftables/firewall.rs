@@ -12,7 +12,7 @@ mod host_rules;
 mod icmp_errors;
 mod nat_forwarding;
 mod operator_connections;
-mod plaintext_sources;
+pub(crate) mod plaintext_sources;
 mod rule_order;
 mod ruleset;
 pub(super) mod service_guard;

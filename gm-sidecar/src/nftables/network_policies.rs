@@ -6,11 +6,14 @@
 
 use std::fmt::Write as _;
 
+use crds::feed::FlowDirection::{Inbound, Outbound};
+use crds::feed::Treatment;
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
 use crds::pod::{HELLO_PORT, PROBE_PORT};
 use crds::services::ServiceProtocol;
 use ipnet::IpNet;
 
+use super::flow_sets::{FlowSet, peer_address_keyword};
 use crate::netfilter::layout::{Hook, Mark};
 
 /// The reasons that the status and metrics report for packets that a NetworkPolicy drops. The
@@ -20,14 +23,14 @@ pub(crate) const DROP_REASONS: [&str; 2] = ["network_policy_ingress", "network_p
 pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
     let mut text = String::new();
     let [ingress, egress] = DROP_REASONS;
-    for (chain, hook, interface, address, allowed) in [
+    for (chain, hook, interface, direction, allowed) in [
         // A service mesh uses DNAT to redirect all ports to its proxy. Filter before DNAT, so that
         // the rules see the original destination port.
         (
             ingress,
             Hook::NETWORK_POLICIES_IN,
             "iifname",
-            "saddr",
+            Inbound,
             &policies.ingress,
         ),
         // Use postrouting, because in the output hook a packet to a Service still has its pre-DNAT
@@ -36,13 +39,21 @@ pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
             egress,
             Hook::NETWORK_POLICIES_OUT,
             "oifname",
-            "daddr",
+            Outbound,
             &policies.egress,
         ),
     ] {
         let _ = writeln!(text, "\tcounter {chain} {{ }}");
         // Every packet would pass the chain twice, before and after encryption.
         let Some(allowed) = allowed else { continue };
+        let (dropped, address) = (
+            FlowSet {
+                treatment: Treatment::NetworkPolicy,
+                direction,
+            },
+            peer_address_keyword(direction),
+        );
+        text += &dropped.render_declarations();
         let _ = write!(
             text,
             "\tchain {chain} {{\n\t\t{hook}\n\
@@ -67,7 +78,11 @@ pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
                 }
             }
         }
-        let _ = writeln!(text, "\t\tcounter name {chain} drop\n\t}}");
+        let _ = writeln!(
+            text,
+            "\t\tcounter name {chain}\n{}\t}}",
+            dropped.render_rules(direction, "drop")
+        );
     }
     text
 }
@@ -141,11 +156,12 @@ mod tests {
             "\t\tip saddr { 10.0.0.7/32, 10.0.1.0/24 } tcp dport 80-80 accept\n",
             "\t\tip6 saddr { fd00::7/128 } meta l4proto sctp accept\n",
             "\t\tip saddr { 10.2.0.0/16 } ip saddr != { 10.2.3.0/24, 10.2.5.0/24 } accept\n",
-            "\t\tudp dport 5000-5010 accept\n\t\tcounter name network_policy_ingress drop\n",
+            "\t\tudp dport 5000-5010 accept\n\t\tcounter name network_policy_ingress\n",
+            "\ndrop\n\t}",
         ] {
             assert!(text.contains(line), "{line}\n{text}");
         }
-        assert_eq!(text.matches("drop").count(), 1, "{text}");
+        assert_eq!(text.matches("\ndrop").count(), 1, "{text}");
         assert_eq!(text.matches("hook").count(), 1, "{text}");
     }
 

@@ -4,7 +4,7 @@
 //! starts or stops, only set elements change. During a migration, packets that may still be
 //! plaintext get no mark.
 
-pub(crate) mod plaintext_flows;
+mod counting;
 
 use std::fmt::Write as _;
 
@@ -31,10 +31,7 @@ pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &E
 
 pub(super) fn render(rules: &Rules) -> String {
     let (device, own) = (&rules.firewall.device, rules.firewall.mark);
-    let (mut text, seconds) = (
-        plaintext_flows::render_sets(),
-        LEARNED_MEMBER_TIMEOUT.as_secs(),
-    );
+    let (mut text, seconds) = (counting::render_sets(), LEARNED_MEMBER_TIMEOUT.as_secs());
     for (_, version) in FAMILIES {
         let _ = writeln!(
             text,
@@ -58,7 +55,7 @@ pub(super) fn render(rules: &Rules) -> String {
         rules.skip_unprotected("iif"),
     );
     text.extend(render_forwarding_chains(rules));
-    text + &plaintext_flows::render_chains(rules)
+    text + &counting::render_chains(rules)
 }
 
 /// Renders the chains that learn members and encrypted flows from decrypted packets.

@@ -276,7 +276,12 @@ impl Subscription {
             loop {
                 send_report()?;
                 let last = *lock(&last_report);
-                self.feed.wait_for_report(last).await;
+                tokio::select! {
+                    () = self.feed.wait_for_report(last) => {}
+                    all = self.feed.next_traffic_counts(group_id) => {
+                        all.into_iter().try_for_each(|it| send(&Request::Traffic(it)))?;
+                    }
+                }
             }
         };
         tokio::select! {

@@ -79,6 +79,7 @@ impl Runner {
 
     /// Copies the configuration's part of the desired rules. Returns whether they changed.
     pub(super) fn configure_rules(&self) -> bool {
+        self.feed.set_bypass(&self.config);
         self.kernel.update_rules(|rules| {
             rules
                 .network_policies

@@ -133,6 +133,21 @@ pub enum ClusterCommand {
         #[arg(long)]
         retry: bool,
     },
+    /// List who talked to whom in the last hour, how much, and whether it was encrypted
+    #[command(
+        after_help = "Examples:\n  kubectl getvpn edges -n shop\n  kubectl getvpn edges -A -o dot | dot -Tsvg > edges.svg"
+    )]
+    Edges,
+    /// Write the evidence of encryption to the HTML or JSON file that `-o` names. Covers all
+    /// namespaces unless you choose one with `-n`
+    #[command(
+        after_help = "Examples:\n  kubectl getvpn report -o report.html\n  kubectl getvpn report --check -n shop"
+    )]
+    Report {
+        /// Exit with code 3 if there is plaintext that no exception explains, or if data is missing
+        #[arg(long)]
+        check: bool,
+    },
     /// List unencrypted flows from the last hour, and why they were not encrypted
     #[command(
         after_help = "Examples:\n  kubectl getvpn exposure -A\n  kubectl getvpn exposure -n shop --if-strict"
@@ -143,7 +158,7 @@ pub enum ClusterCommand {
         #[arg(long)]
         if_strict: bool,
     },
-    /// Show an overview of a group: conditions, keys, key servers and members
+    /// Show an overview of a group, or of all with `-A`: encryption, keys, key servers and members
     #[command(after_help = "Example:\n  kubectl getvpn status wan -n branches")]
     Status {
         /// Group name; optional if the namespace defines or belongs to only one group

@@ -25,6 +25,13 @@ pub enum OutputFormat {
     Yaml,
     /// Names only; for list commands
     Name,
+    /// A Graphviz graph; for `edges`
+    Dot,
+    /// A Mermaid graph; for `edges`
+    Mermaid,
+    /// The path of a report.
+    #[value(skip)]
+    File(&'static str),
     #[value(skip)]
     JsonPath(&'static Template),
     /// A table with user-defined columns, as pairs of heading and JSONPath query.
@@ -60,6 +67,7 @@ impl TypedValueParser for OutputFormatParser {
 /// Parses the value of `-o`. Leaks the memory of JSONPath templates, because they are needed until
 /// the process exits.
 fn parse_output_format(text: &str) -> Result<OutputFormat, String> {
+    const FORMATS: &str = "must be table, wide, json, yaml, name, jsonpath=TEMPLATE or custom-columns=HEADING:JSONPATH,...; `edges` also takes dot and mermaid, and `report` FILE.html and FILE.json";
     let parse_column = |column: &str| {
         let (heading, query) = column
             .split_once(':')
@@ -70,13 +78,24 @@ fn parse_output_format(text: &str) -> Result<OutputFormat, String> {
         ))
     };
     match text.split_once('=') {
-   Some(("jsonpath", template)) => Ok(OutputFormat::JsonPath(Box::leak(Box::new(Template::parse(template)?)))),
-   Some(("custom-columns", columns)) => {
-     let columns = columns.split(',').map(parse_column).collect::<Result<Vec<_>, String>>()?;
-     Ok(OutputFormat::CustomColumns(columns.leak()))
-   }
-   _ => OutputFormat::from_str(text, true).map_err(|_| "must be table, wide, json, yaml, name, jsonpath=TEMPLATE or custom-columns=HEADING:JSONPATH,...".to_owned()),
- }
+        Some(("jsonpath", template)) => Ok(OutputFormat::JsonPath(Box::leak(Box::new(
+            Template::parse(template)?,
+        )))),
+        Some(("custom-columns", columns)) => {
+            let columns = columns
+                .split(',')
+                .map(parse_column)
+                .collect::<Result<Vec<_>, String>>()?;
+            Ok(OutputFormat::CustomColumns(columns.leak()))
+        }
+        _ if [".html", ".htm", ".json"]
+            .iter()
+            .any(|it| text.to_lowercase().ends_with(it)) =>
+        {
+            Ok(OutputFormat::File(text.to_owned().leak()))
+        }
+        _ => OutputFormat::from_str(text, true).map_err(|_| FORMATS.to_owned()),
+    }
 }
 
 impl OutputFormat {
@@ -164,10 +183,6 @@ pub fn with_namespace_column(columns: &[Column]) -> Vec<Column> {
 /// Renders `objects` in the given format. JSON and YAML ignore `columns` and include every field.
 pub fn render(output: OutputFormat, objects: &[Value], columns: &[Column]) -> String {
     match output {
-        OutputFormat::Json
-        | OutputFormat::Yaml
-        | OutputFormat::JsonPath(_)
-        | OutputFormat::CustomColumns(_) => render_structured(output, &objects),
         OutputFormat::Name => objects.iter().filter_map(format_name_line).collect(),
         OutputFormat::Table | OutputFormat::Wide => {
             let shown: Vec<&Column> = columns
@@ -183,6 +198,7 @@ pub fn render(output: OutputFormat, objects: &[Value], columns: &[Column]) -> St
             };
             align_columns(std::iter::once(headings).chain(objects.iter().map(cells)))
         }
+        _ => render_structured(output, &objects),
     }
 }
 
@@ -201,7 +217,7 @@ fn format_name_line(object: &Value) -> Option<String> {
 }
 
 /// Formats a table cell. Empty values become `-`, and lists are joined with commas.
-fn format_cell(object: &Value, pointer: &str) -> String {
+pub(crate) fn format_cell(object: &Value, pointer: &str) -> String {
     match object.pointer(pointer) {
         None | Some(Value::Null) => "-".to_owned(),
         Some(Value::String(text)) if text.is_empty() => "-".to_owned(),

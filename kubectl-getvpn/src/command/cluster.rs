@@ -12,6 +12,7 @@ mod migration;
 mod network_policies;
 mod preflight;
 mod protect;
+mod report;
 mod reregister;
 mod signing_key;
 mod status;
@@ -51,7 +52,10 @@ pub(crate) fn run(
         let message = "`-o name` is for lists: groups, keyservers, members and sa";
         return Err(CommandError::usage_error(message));
     }
-    with_session(arguments, async |session| session.run(command).await)
+    let mut arguments = arguments.clone();
+    arguments.all_namespaces |=
+        matches!(command, ClusterCommand::Report { .. }) && arguments.namespace.is_none();
+    with_session(&arguments, async |session| session.run(command).await)
 }
 
 pub(crate) fn explain(
@@ -91,10 +95,9 @@ impl ClusterSession {
             ClusterCommand::Unprotect { targets, .. } => self.unprotect(targets).await,
             ClusterCommand::Migration { group, retry } => self.show_migration(group, retry).await,
             ClusterCommand::Exposure { if_strict } => self.show_exposure(if_strict).await,
-            ClusterCommand::Status { group } => {
-                let (session, group) = self.resolve_group(group).await?;
-                session.show_status(&group).await
-            }
+            ClusterCommand::Edges => self.show_edges().await,
+            ClusterCommand::Report { check } => self.write_report(check).await,
+            ClusterCommand::Status { group } => self.show_statuses(group).await,
             ClusterCommand::Groups { listing, array } => {
                 self.list(ListKind::Groups { array }, listing).await
             }

@@ -22,7 +22,7 @@ fn plugin(server: &ApiServer, arguments: &[&str]) -> Command {
     command
 }
 
-fn run(server: &ApiServer, arguments: &[&str]) -> (i32, String, String) {
+pub(crate) fn run(server: &ApiServer, arguments: &[&str]) -> (i32, String, String) {
     run_to_completion(&mut plugin(server, arguments))
 }
 

@@ -4,5 +4,6 @@ mod api_server;
 mod cluster_command_line;
 mod command_line;
 mod import_cisco_ios;
+mod report;
 mod teardown;
 mod unprotect;

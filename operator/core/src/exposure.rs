@@ -8,10 +8,10 @@ use crds::v1alpha1::{ExposedFlow, ExposureStatus, MAX_EXPOSED_FLOWS};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::group_member::pods::owning_workload;
+use crate::group_member::pods::workload_name;
 
 /// Minimum interval between status updates if nothing but the timestamps has changed.
-const TIMESTAMP_REFRESH_INTERVAL_SECONDS: i64 = 50;
+pub(crate) const TIMESTAMP_REFRESH_INTERVAL_SECONDS: i64 = 50;
 
 /// Builds the status that lists a GroupMember's unencrypted flows. `pods` yields each pod with its
 /// latest flow report and that report's age. Returns `None` if no pod has reported.
@@ -28,10 +28,7 @@ pub fn build_status<'a>(
             continue;
         };
         let ago = |seconds: u32| now.0 - Duration::from_secs(age.as_secs() + u64::from(seconds));
-        let name = owning_workload(pod)
-            .map(|(_, name)| name)
-            .or(pod.metadata.name.as_deref())
-            .unwrap_or_default();
+        let name = workload_name(pod);
         let since = observed_since.entry(name).or_insert(now.0);
         *since = ago(report.observed_seconds).min(*since);
         for (flow, idle) in &report.flows {

@@ -21,6 +21,7 @@ pub mod association;
 pub mod bypass_pods;
 pub mod conditions;
 pub mod decode;
+pub mod edges;
 pub mod events;
 pub mod explain;
 pub mod exposure;

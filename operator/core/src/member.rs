@@ -179,7 +179,7 @@ pub fn registration_service_port(ike_port: u16, nat_traversal: NatTraversal) -> 
     }
 }
 
-fn preset_name(preset: Preset) -> &'static str {
+pub(crate) fn preset_name(preset: Preset) -> &'static str {
     match preset {
         Preset::KubeletProbes => "kubelet-probes",
         Preset::ClusterDns => "cluster-dns",

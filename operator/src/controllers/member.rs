@@ -245,13 +245,19 @@ pub(super) async fn reconcile(
     };
     let status = GroupMemberStatus {
         migration,
+        traffic: accepted
+            .as_ref()
+            .filter(|_| !is_host)
+            .and_then(|it| it.build_traffic_status())
+            .filter(|it| it.reporting + it.silent > 0 || !it.edges.is_empty()),
         exposure: accepted.and_then(|it| it.build_unencrypted_flows_status()),
         ..compute_status_with_conditions(&inputs, conditions)
     };
     write_status(&state, &object, &status).await?;
     let starting = find_condition(&status.conditions, CONDITION_REGISTERED)
         .is_some_and(|it| it.reason == REASON_PODS_STARTING);
-    let is_idle = !has_unjoined_pods && !starting && status.exposure.is_none();
+    let is_idle =
+        !has_unjoined_pods && !starting && status.exposure.is_none() && status.traffic.is_none();
     let interval = status::migration_requeue_delay(object.migration(), status.migration.as_ref());
     Ok(Action::requeue(interval.unwrap_or_else(|| {
         with_jitter(if is_idle {

@@ -1,6 +1,7 @@
 //! Serves each group's feed: a stream of pod and Service updates for the group's members. Only the
 //! leader replica serves feeds.
 
+mod counts;
 mod namespaces;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,6 +84,7 @@ impl FeedHandle {
             needs_publish: false,
             node_grace_end: None,
         };
+        lock(&server.context.traffic).start_period();
         server.run(events, changes.subscribe()).await;
     }
 
@@ -317,6 +319,13 @@ impl FeedServer {
                 });
                 topic.subscribe(id, subscriber);
                 self.streams.insert(id, (group, sender));
+            }
+            (StreamEvent::Request(Request::Traffic(counts)), Some(topic)) => {
+                if let Some((pod, (group, _))) = topic.identify_sender(id, &counts.pod).zip(stream)
+                {
+                    drop(topics);
+                    counts::record(&self.context, group, pod, &counts);
+                }
             }
             (StreamEvent::Request(request), Some(topic)) => {
                 self.needs_publish |= topic.handle_request(id, request, clock::now())

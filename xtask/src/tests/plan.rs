@@ -175,7 +175,7 @@ impl Step {
         match (self.suite, self.tier) {
             (Suite::Static, _) => "git",
             (Suite::Unit | Suite::Lab, Tier::Check) => "git openssl python3 tshark",
-            (Suite::Unit, Tier::Test) => "ip nft python3 tshark",
+            (Suite::Unit, Tier::Test) => "chromium dot ip nft python3 tshark",
             (Suite::Unit, Tier::All) => "valgrind",
             (Suite::Lab, _) => {
                 "bird charon-systemd curl ip keepalived nft ping prometheus promtool swanctl"

@@ -1293,6 +1293,132 @@ spec:
                     maxLength: 32
                     type: string
                 type: object
+              traffic:
+                description: |-
+                  Who talks to whom, and whether it is encrypted. Present only if the group has a
+                  `between: Members` rule. `kubectl getvpn edges` shows it.
+                properties:
+                  edges:
+                    description: The traffic of each workload with each peer.
+                    items:
+                      description: >-
+                        The connections of a workload with one peer and server port that are treated
+                        alike.
+                      properties:
+                        bytes:
+                          description: The size of the IP packets in both directions, before encryption.
+                          format: int64
+                          maximum: 9007199254740991
+                          minimum: 0
+                          type: integer
+                        direction:
+                          description: "`Inbound`: the peer opened the connections. `Outbound`: the workload opened them."
+                          enum:
+                          - Inbound
+                          - Outbound
+                          type: string
+                        exception:
+                          description: The preset, bypass or Deny rule that exempts the traffic.
+                          maxLength: 400
+                          type: string
+                        peer:
+                          description: The peer's `NAMESPACE/NAME` or address. Empty for `Node` and `Overflow`.
+                          maxLength: 317
+                          type: string
+                        peerKind:
+                          description: |-
+                            The kind of peer: `Workload`, `Host`, `Service`, `Node`, `Address`, or `Overflow` for the
+                            peers that did not fit into a table.
+                          enum:
+                          - Workload
+                          - Host
+                          - Service
+                          - Node
+                          - Address
+                          - Overflow
+                          type: string
+                        port:
+                          description: The server's port, or 0 if there is none.
+                          format: int32
+                          maximum: 65535
+                          minimum: 0
+                          type: integer
+                        protocolNumber:
+                          description: The IP protocol number, or 0 if it is unknown.
+                          format: int32
+                          maximum: 255
+                          minimum: 0
+                          type: integer
+                        treatment:
+                          description: |-
+                            `Encrypted`; plaintext because of `Exception`, `Outsider`, `Migrating`, `NoRule` or
+                            `Unclassified`; or dropped because of `OutsiderRefused`, `PlaintextRefused` or `NetworkPolicy`.
+                          enum:
+                          - NoRule
+                          - Migrating
+                          - Outsider
+                          - Unclassified
+                          - OutsiderRefused
+                          - PlaintextRefused
+                          - NetworkPolicy
+                          - Exception
+                          - Encrypted
+                          type: string
+                        workload:
+                          description: >-
+                            The name of the workload or host. Empty for the sum of the edges that did not
+                            fit.
+                          maxLength: 253
+                          type: string
+                      required:
+                      - bytes
+                      - direction
+                      - peer
+                      - peerKind
+                      - port
+                      - protocolNumber
+                      - treatment
+                      - workload
+                      type: object
+                    maxItems: 1024
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  reporting:
+                    description: The number of running members that report their traffic.
+                    format: int32
+                    maximum: 2147483647
+                    minimum: 0
+                    type: integer
+                  silent:
+                    description: The number of members whose traffic is missing.
+                    format: int32
+                    maximum: 2147483647
+                    minimum: 0
+                    type: integer
+                  silentNames:
+                    description: The names of the first of those members.
+                    items:
+                      maxLength: 253
+                      type: string
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  sinceTime:
+                    description: |-
+                      Start of the period: at most an hour ago, and not before the operator's last change of
+                      leader or the last step of a migration.
+                    format: date-time
+                    type: string
+                  updateTime:
+                    description: End of the period.
+                    format: date-time
+                    type: string
+                required:
+                - reporting
+                - silent
+                - sinceTime
+                - updateTime
+                type: object
               unhealthy:
                 description: A sample of the unhealthy pods.
                 items:

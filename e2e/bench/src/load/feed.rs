@@ -84,6 +84,7 @@ pub fn run(plan: FeedPlan) -> Result<String> {
         anyhow::Ok((ResourceUsage::from_pids(&members)?, each?))
     };
 
+    let traffic = measure_traffic(&cluster, &operators, || agents.send_traffic(&population))?;
     let (reviews, before, started) = (token_reviews(&cluster)?, usage()?, Instant::now());
     let changes = cluster.with_client(async |client| {
         let change = async |number: u32| {
@@ -163,7 +164,34 @@ pub fn run(plan: FeedPlan) -> Result<String> {
         report,
         "from the API request to the kernel: median {median} ms, 99 % within {p99} ms"
     )?;
-    Ok(report)
+    Ok(report + &traffic)
+}
+
+/// Measures what the members' traffic counts cost all `operators` together, and the report's time.
+fn measure_traffic(
+    cluster: &Cluster,
+    operators: &[u32],
+    send: impl Fn() -> Result<()>,
+) -> Result<String> {
+    let (before, started) = (ResourceUsage::from_pids(operators)?, Instant::now());
+    (0..4).try_for_each(|_| send())?;
+    let after = ResourceUsage::from_pids(operators)?;
+    let cores = (after.cpu_time - before.cpu_time).div_duration_f64(started.elapsed());
+    let (plugin, started) = (
+        e2e::program::bin_dir(None)?.join("kubectl-getvpn"),
+        Instant::now(),
+    );
+    let mut command = std::process::Command::new(&plugin);
+    command
+        .env("KUBECONFIG", cluster.paths.kubeconfig())
+        .args(["report", "-o"])
+        .arg(plugin.with_file_name("load.html"));
+    let output = processes::run(&mut command)?;
+    Ok(format!(
+        "with traffic counts, all operators: {:+.0} MB, {cores:.3} cores; report: {:.1?}\n{output}",
+        (after.rss_bytes as f64 - before.rss_bytes as f64) / 1e6,
+        started.elapsed()
+    ))
 }
 
 fn start_members(cluster: &Cluster, count: u32) -> Result<Vec<PodNetns>> {

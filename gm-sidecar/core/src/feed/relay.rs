@@ -79,6 +79,17 @@ impl Relay {
                         })));
                 }
             }
+            Request::Traffic(mut counts) => {
+                // The operator may have been replaced by an older one.
+                let is_accepted = self
+                    .state()
+                    .is_some_and(|it| it.sums_traffic && !it.is_stale);
+                if let Some(join) = self.pods.get(&id).filter(|_| is_accepted) {
+                    counts.pod.clone_from(&join.pod);
+                    self.outputs
+                        .push(RelayOutput::Operator(Request::Traffic(counts)));
+                }
+            }
             Request::Watch(watch) => {
                 self.watchers.insert(id, watch.pod.uid.clone());
                 self.outputs

@@ -19,7 +19,7 @@ const DROP_CHAIN_PREFIX: &str = "clear_group_";
 const MAX_PLAINTEXT_SOURCES: usize = 64;
 /// Time that nftables remembers a plaintext sender after its last packet. The member polls the
 /// firewall much more often than this.
-const PLAINTEXT_SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const PLAINTEXT_SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A sender of plaintext packets, parsed from an nftables set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(crate) struct PlaintextSource {
 }
 
 /// Returns the name of the chain that drops a group's plaintext packets.
-pub(super) fn chain_name(group_id: u32) -> String {
+pub(crate) fn chain_name(group_id: u32) -> String {
     format!("{DROP_CHAIN_PREFIX}{group_id}")
 }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
-use crds::v1alpha1::{ExposureReason, ExposureStatus, FlowDirection, GroupMember};
+use crds::feed::Treatment;
+use crds::v1alpha1::{Edge, ExposureReason, ExposureStatus, FlowDirection, GroupMember};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
@@ -17,6 +18,7 @@ use crate::cluster::exposure::{PeerIndex, UnencryptedFlowRow, build_bypass_entri
 use crate::cluster::hosts::list_hosts;
 use crate::cluster::table::{align_columns, format_age, render_structured};
 use crate::command::CommandError;
+use crate::report::traffic::{describe_reason, format_port};
 
 impl ClusterSession {
     pub(super) async fn show_exposure(&self, if_strict: bool) -> Result<ExitCode, CommandError> {
@@ -45,7 +47,8 @@ impl ClusterSession {
                 describe_monitoring_coverage(status)
             );
             if status.is_some() {
-                page += &render_flow_table(&rows, if_strict);
+                let traffic = member.status.as_ref().and_then(|it| it.traffic.as_ref());
+                page += &render_flow_table(&rows, traffic.map_or(&[], |it| &it.edges), if_strict);
             }
             if !exceptions.is_empty() {
                 page += "\nTo allow these flows, add this to its `spec`:\n\n";
@@ -132,7 +135,7 @@ fn describe_monitoring_coverage(status: Option<&ExposureStatus>) -> String {
     lines.join("\n")
 }
 
-fn render_flow_table(rows: &[UnencryptedFlowRow], if_strict: bool) -> String {
+fn render_flow_table(rows: &[UnencryptedFlowRow], edges: &[Edge], if_strict: bool) -> String {
     if rows.is_empty() {
         return format!(
             "No {} was seen.\n",
@@ -149,25 +152,29 @@ fn render_flow_table(rows: &[UnencryptedFlowRow], if_strict: bool) -> String {
         } else {
             "out"
         };
-        let port = match (row.protocol(), row.protocol_number) {
-            (Some(name), _) => format!("{}/{name}", row.port),
-            (None, 1 | 58) => "ICMP".to_owned(),
-            (None, 132) => format!("{}/SCTP", row.port),
-            (None, number) => format!("protocol {number}"),
+        let port = format_port(row.protocol_number, row.port);
+        let treatment = match row.reason {
+            ExposureReason::Outsider => Treatment::Outsider,
+            ExposureReason::Refused => Treatment::OutsiderRefused,
+            ExposureReason::Migrating => Treatment::Migrating,
+            ExposureReason::NoRule => Treatment::NoRule,
+            ExposureReason::Exception => Treatment::Exception,
         };
-        let reason = match row.reason {
-            ExposureReason::Outsider => "not a member",
-            ExposureReason::Refused => "not a member; refused",
-            ExposureReason::Migrating => "migration not complete",
-            ExposureReason::NoRule => "no rule matches",
-            ExposureReason::Exception => "preset, bypass or Deny rule",
+        let is_same = |it: &&Edge| {
+            (&it.workload, it.direction, it.protocol_number, it.port)
+                == (&row.workload, row.direction, row.protocol_number, row.port)
+                && row.peer.ends_with(&it.peer)
         };
+        let exceptions = edges
+            .iter()
+            .filter(is_same)
+            .filter_map(|it| it.exception.clone());
         vec![
             row.workload.clone(),
             row.peer.clone(),
             format!("{direction} {port}"),
             format_age(&row.last_seen_time),
-            reason.to_owned(),
+            describe_reason(treatment, &exceptions.collect()),
         ]
     };
     let headings = ["WORKLOAD", "PEER", "PORT", "LAST-SEEN", "REASON"]

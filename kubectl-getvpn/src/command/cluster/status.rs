@@ -2,13 +2,20 @@
 
 use std::process::ExitCode;
 
+use crds::v1alpha1::GroupMember;
+use kube::ResourceExt;
+use operator_core::group_sharing::GroupKey;
+use operator_core::list_utils::sorted_unique;
 use serde_json::{Value, json};
 
 use super::ClusterSession;
 use crate::cluster::diagnosis::diagnose_group;
+use crate::cluster::error::ClusterError;
 use crate::cluster::table::{self, Column, array_items, render, render_section, render_structured};
 use crate::cluster::{addresses, member, object_reference, resources};
 use crate::command::CommandError;
+use crate::report::list_associations;
+use crate::report::traffic::Traffic;
 
 const MEMBER_KEY_COLUMNS: &[Column] = &[
     Column::new("SPI", "/spi"),
@@ -36,24 +43,91 @@ const ACCESS_LIST_COLUMNS: &[Column] = &[
 ];
 
 impl ClusterSession {
-    pub(super) async fn show_status(&self, group: &str) -> Result<ExitCode, CommandError> {
-        let connection = &self.connection;
-        let rows = resources::fetch_group_rows(connection, Some(group)).await?;
-        let Some(object) = rows.first() else {
-            return Ok(ExitCode::FAILURE);
+    pub(super) async fn show_statuses(
+        &self,
+        name: Option<String>,
+    ) -> Result<ExitCode, CommandError> {
+        let (mut groups, mut objects) = (Vec::new(), Vec::new());
+        if self.connection.all_namespaces && name.is_none() {
+            for group in resources::list_groups(&self.connection, None).await? {
+                let connection = self
+                    .connection
+                    .with_namespace(&group.namespace().unwrap_or_default());
+                groups.push((
+                    Self {
+                        connection,
+                        ..*self
+                    },
+                    group.name_any(),
+                ));
+            }
+        }
+        if groups.is_empty() {
+            groups.push(self.resolve_group(name).await?);
+        }
+        for (index, (session, group)) in groups.iter().enumerate() {
+            if index > 0 && self.output.is_table() {
+                try_print!("\n");
+            }
+            objects.extend(session.show_status(group).await?);
+        }
+        match objects.as_slice() {
+            [] => {}
+            [one] => try_print!("{}", render_structured(self.output, one)),
+            several => try_print!("{}", render_structured(self.output, &several)),
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns what the group's members have counted, and the ciphers of its policy.
+    async fn fetch_encryption(&self, group: &str, object: &Value) -> Result<Value, ClusterError> {
+        let (connection, namespaces) = (&self.connection, &object["status"]["namespaces"]);
+        let is_shared = array_items(namespaces).any(|it| *it != connection.namespace);
+        let scope = if is_shared {
+            connection.with_all_namespaces()
+        } else {
+            connection.clone()
         };
+        let mut members: Vec<GroupMember> = scope.list(None, "list GroupMembers").await?;
+        members.retain(|it| {
+            GroupKey::from_member(it)
+                == GroupKey {
+                    namespace: &connection.namespace,
+                    name: group,
+                }
+        });
+        let associations = list_associations(connection, group).await?;
+        let mut summary = Traffic::new(&members).summary();
+        summary["ciphers"] =
+            json!(sorted_unique(associations.iter().map(|it| {
+                table::format_json_value(&json!(it.spec.transform.encryption))
+            })));
+        Ok(summary)
+    }
+
+    /// Prints the status, or returns it if the output format is structured.
+    async fn show_status(&self, group: &str) -> Result<Option<Value>, CommandError> {
+        let connection = &self.connection;
+        let object = &resources::fetch_group_rows(connection, Some(group))
+            .await?
+            .pop()
+            .unwrap_or_default();
+        let encryption = self.fetch_encryption(group, object).await;
+        let encryption =
+            encryption.unwrap_or_else(|error| json!({ "verdict": format!("unknown: {error}") }));
         let servers = resources::fetch_key_server_rows(connection, Some(group)).await?;
         // Show the group's status even if no key server responds.
         let members = resources::fetch_member_rows(connection, Some(group)).await;
         let members_error = members.as_ref().err().map(ToString::to_string);
         let members = members.unwrap_or_default();
         if self.output.is_structured() {
-            let all = json!({
-                "group": object, "keyServers": servers, "members": members, "membersError": members_error,
-            });
-            try_print!("{}", render_structured(self.output, &all));
-            return Ok(ExitCode::SUCCESS);
+            return Ok(Some(json!({
+                "encryption": encryption, "group": object, "keyServers": servers, "members": members, "membersError": members_error,
+            })));
         }
+        let lines = [("Traffic", "/verdict"), ("Cipher", "/ciphers")]
+            .map(|(name, it)| (name, table::format_cell(&encryption, it)));
+        try_println!("{}", render_section("Encryption", &lines));
         let text = |pointer: &str| {
             table::format_json_value(object.pointer(pointer).unwrap_or(&Value::Null))
         };
@@ -109,7 +183,7 @@ impl ClusterSession {
             try_println!("  {}: {}", finding.object, finding.message);
             try_println!("    {}", finding.remedy);
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(None)
     }
 
     pub(super) async fn show_encrypt_status(&self, pod: &str) -> Result<ExitCode, CommandError> {

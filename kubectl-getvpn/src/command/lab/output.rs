@@ -20,12 +20,6 @@ pub(crate) fn print_status(lab: &Lab, output: OutputFormat) -> Result<(), LabErr
     let members: Vec<Value> = lab.members().map(fetch_member_status).collect();
     let all = json!({ "lab": lab.name, "keyServers": key_servers, "members": members });
     match output {
-        OutputFormat::Json
-        | OutputFormat::Yaml
-        | OutputFormat::JsonPath(_)
-        | OutputFormat::CustomColumns(_) => {
-            try_print!("{}", render_structured(output, &all))
-        }
         OutputFormat::Name | OutputFormat::Table | OutputFormat::Wide => {
             try_println!(
                 "{}",
@@ -39,6 +33,9 @@ pub(crate) fn print_status(lab: &Lab, output: OutputFormat) -> Result<(), LabErr
                 "{}",
                 render_member_table(&members, &names, output == OutputFormat::Wide)
             );
+        }
+        _ => {
+            try_print!("{}", render_structured(output, &all))
         }
     }
     Ok(())

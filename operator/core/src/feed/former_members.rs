@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crds::feed::{FORMER_MEMBER_TIMEOUT, FeedState};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::group_member::pods::{is_finished, pod_ip_addresses, uses_host_network};
+use crate::group_member::pods::{is_finished, pod_ip_addresses, uses_host_network, workload_name};
 use crate::labels;
 
 /// Time for which a new owner is announced. A member that was disconnected starts its own timer
@@ -23,6 +23,7 @@ const SANDBOX_CONDITION: &str = "PodReadyToStartContainers";
 pub struct AddressOwner {
     pub uid: String,
     pub namespace: String,
+    pub workload: String,
     pub node: String,
     pub addresses: Vec<IpAddr>,
     /// Unix time, in seconds, of the last start of the pod or one of its containers. If two Pod
@@ -48,6 +49,7 @@ impl AddressOwner {
             uid: pod.metadata.uid.clone()?,
             node: pod.spec.as_ref()?.node_name.clone()?,
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            workload: workload_name(pod).to_owned(),
             addresses,
             is_terminating: pod.metadata.deletion_timestamp.is_some(),
             started_at: last_start_time(pod),

@@ -216,7 +216,7 @@ impl MembershipTopic {
                 self.handle_report(id, uid.clone(), report, now)
             }
             (Request::Report(report), _) => self.handle_report(id, report.pod.clone(), report, now),
-            (Request::Ack | Request::Join(_) | Request::Watch(_), _) => {}
+            (Request::Ack | Request::Join(_) | Request::Watch(_) | Request::Traffic(_), _) => {}
         }
         false
     }
@@ -262,6 +262,7 @@ impl MembershipTopic {
         let line = match self.publisher.published_state() {
             None => Some(self.publisher.publish_snapshot(FeedState {
                 serves_configuration: true,
+                sums_traffic: true,
                 ..Update::diff_with_ports(&FeedState::default(), &items, ports).add
             })),
             Some(old) => {

@@ -160,6 +160,19 @@ pub fn owning_workload(pod: &Pod) -> Option<(&str, &str)> {
     )
 }
 
+/// Returns the name under which a pod's traffic is summed.
+pub fn workload_name(pod: &Pod) -> &str {
+    match owning_workload(pod) {
+        // A CronJob appends the minutes since 1970 to the names of its Jobs.
+        Some(("Job", name)) => name
+            .rsplit_once('-')
+            .filter(|(_, it)| it.len() == 8 && it.parse::<u32>().is_ok())
+            .map_or(name, |it| it.0),
+        Some(("Node", _)) | None => pod.metadata.name.as_deref().unwrap_or_default(),
+        Some((_, name)) => name,
+    }
+}
+
 /// Returns whether the pod's `Ready` condition is true.
 pub fn is_ready(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();

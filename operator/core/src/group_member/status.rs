@@ -141,6 +141,7 @@ pub fn compute_status_with_conditions(
         host: previous.host,
         migration: previous.migration,
         exposure: previous.exposure,
+        traffic: previous.traffic,
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod bulk;
 mod bypass_pods;
+mod edges;
 mod examples;
 mod explain;
 mod group;

@@ -101,7 +101,7 @@ pub(super) async fn reconcile(
         now: now(),
     };
     let host_status = observed.next_status(rejection.is_none() && policy.is_some());
-    let (mut migration, mut exposure) = (member.migration().cloned(), None);
+    let (mut migration, mut exposure, mut traffic) = (member.migration().cloned(), None, None);
     let reduced = |message| {
         ConditionUpdate::new(
             CONDITION_SECURITY_REDUCED,
@@ -126,6 +126,7 @@ pub(super) async fn reconcile(
             pods: &[&pod],
         };
         migration = accepted.compute_migration_status(&[], None).await?;
+        traffic = accepted.build_traffic_status();
         exposure = accepted.build_unencrypted_flows_status();
         conditions.extend(accepted.build_migration_conditions(migration.as_ref()));
         conditions.extend(accepted.build_peer_conditions());
@@ -157,6 +158,7 @@ pub(super) async fn reconcile(
         host: host_status,
         migration,
         exposure,
+        traffic,
         ..compute_status_with_conditions(&inputs, conditions)
     };
     status

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crds::policy::{Action, GroupPolicy, Rule};
 use crds::v1alpha1::{
     ExposureStatus, GetVpnGroup, GroupMember, Migration, MigrationStatus, MigrationStep, Outsiders,
-    Rehearsal,
+    Rehearsal, TrafficStatus,
 };
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -303,6 +303,17 @@ impl AcceptedMember<'_> {
         status
             .map(migration::build_migration_conditions)
             .unwrap_or_default()
+    }
+
+    pub(super) fn build_traffic_status(&self) -> Option<TrafficStatus> {
+        let running = Vec::from_iter(
+            self.pods
+                .iter()
+                .copied()
+                .filter(|it| is_active_and_has_ip(it)),
+        );
+        self.has_member_to_member_rule()
+            .then(|| lock(&self.context.traffic).build_status(self.member, &running))
     }
 
     pub(super) fn build_unencrypted_flows_status(&self) -> Option<ExposureStatus> {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use crds::enrolment::{GroupReport, MemberReport};
 use crds::feed::{
-    ConfigurationWatch, Flow, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request, Response,
-    TrafficReport, encode,
+    ConfigurationWatch, CountedFlow, Flow, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request,
+    Response, TrafficCounts, TrafficReport, Treatment, encode,
 };
 use crds::node_member::{CHANGES, Changes, RunningPods};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
@@ -29,6 +29,39 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Agents(Vec<(Sender, TempDir)>);
 
 impl Agents {
+    /// Sends each member's counts once, spread over their interval. Both ends count each flow.
+    pub(super) fn send_traffic(&self, population: &SimulatedCluster) -> Result<()> {
+        let mut flows = HashMap::<_, Vec<_>>::new();
+        for pod in &population.pods {
+            for server in population.servers_of(pod) {
+                for (own, peer, direction) in [
+                    (pod.address, server, FlowDirection::Outbound),
+                    (server, pod.address, FlowDirection::Inbound),
+                ] {
+                    let flow = CountedFlow {
+                        direction,
+                        peer: Some(peer.into()),
+                        protocol: 6,
+                        port: 80,
+                        ..CountedFlow::overflow(Treatment::Encrypted)
+                    };
+                    flows.entry(own).or_default().push((flow, 100_000, 0));
+                }
+            }
+        }
+        for pod in &population.pods {
+            let counts = TrafficCounts {
+                pod: pod.name.uid.clone(),
+                flows: flows.remove(&pod.address).unwrap_or_default(),
+            };
+            self.0[pod.node]
+                .0
+                .try_send(encode(&Request::Traffic(counts)))?;
+            std::thread::sleep(TrafficCounts::INTERVAL / population.pods.len() as u32);
+        }
+        Ok(())
+    }
+
     /// Notifies the operator that a pod's member has started or stopped.
     pub(super) fn announce(&self, pod: &SimulatedPod, running: bool) -> Result<()> {
         let send = |request| {

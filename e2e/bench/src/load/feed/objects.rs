@@ -46,6 +46,18 @@ impl SimulatedCluster {
         Ok(Self { pods, tokens })
     }
 
+    /// Returns the servers of `pod`: all pods of the next workload, and of one in another namespace.
+    pub(super) fn servers_of(&self, pod: &SimulatedPod) -> Vec<Ipv4Addr> {
+        let (first, count) = (self.pods[0].address.to_bits(), self.pods.len() as u32);
+        let own = (pod.address.to_bits() - first) / PODS_PER_SERVICE;
+        let indexes = [own + 1, own / 7]
+            .into_iter()
+            .flat_map(|it| it * PODS_PER_SERVICE..(it + 1) * PODS_PER_SERVICE);
+        indexes
+            .map(|it| Ipv4Addr::from_bits(first + it % count))
+            .collect()
+    }
+
     pub(super) fn pod(&self, number: u32) -> &SimulatedPod {
         &self.pods[number as usize % self.pods.len()]
     }
@@ -190,10 +202,13 @@ async fn fill_namespace(client: &Client, index: u32, nodes: u32) -> Result<Vec<S
             "tolerations": [{ "operator": "Exists" }],
             "containers": [{ "name": "main", "image": TOOLS_IMAGE }],
         });
+        // The garbage collector keeps pods whose owner is of an unknown kind.
+        let workload = format!("app-{}", number / PODS_PER_SERVICE);
+        let owner = json!({ "apiVersion": "example.com/v1", "kind": "App", "name": workload, "uid": workload, "controller": true });
         let object = create(
             client,
             core_api(&namespace, "pods"),
-            json!({ "metadata": { "name": name }, "spec": spec }),
+            json!({ "metadata": { "name": name, "ownerReferences": [owner] }, "spec": spec }),
         )
         .await?;
         // RFC 2544 reserves these addresses for benchmarks.

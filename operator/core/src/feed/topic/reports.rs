@@ -6,10 +6,11 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::TrafficReport;
+use crds::node_member::PodName;
 use crds::v1alpha1::MigrationStep;
 
-use super::MembershipTopic;
 use super::contact::SILENCE_THRESHOLD;
+use super::{MembershipTopic, Subscriber};
 
 /// A snapshot of a member pod, including its addresses, migration step and latest status report.
 #[derive(Clone, Copy, Debug, Default)]
@@ -74,6 +75,20 @@ impl MembershipTopic {
                 .extend(entry.map(|it| (it.namespace.clone(), it.name.clone())));
         }
         reports.insert(uid, (report, now));
+    }
+
+    /// Returns the pod for which stream `id` speaks, if it has joined. Only a node agent names a `uid`.
+    pub fn identify_sender(&self, id: u64, uid: &str) -> Option<PodName> {
+        let uid = match self.streams.get(&id)? {
+            Subscriber::Sidecar { uid, .. } => uid,
+            Subscriber::Agent { .. } => uid,
+        };
+        let entry = self.pods.get(uid).filter(|it| it.stream == Some(id))?;
+        Some(PodName {
+            namespace: entry.namespace.clone(),
+            name: entry.name.clone(),
+            uid: uid.to_owned(),
+        })
     }
 
     /// Returns `(namespace, name)` for each pod whose reported traffic flows have changed since the

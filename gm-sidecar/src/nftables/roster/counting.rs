@@ -1,122 +1,112 @@
-//! Records a pod's plaintext flows in nftables sets. Optionally rejects inbound flows from
-//! non-members.
+//! Counts a member's flows, and finds why a plaintext flow is not encrypted. Optionally rejects
+//! inbound flows from non-members.
 //!
-//! These rules run after the firewall, so they record only accepted packets.
-//!
-//! A set can fill up, so each combination of direction and `ExposureReason` has its own set. Flows
-//! from non-members then cannot fill the sets that record flows between members.
+//! These rules run after the firewall, so they count only accepted packets.
 
 use std::fmt::Write as _;
-use std::time::Duration;
 
-use crds::feed::ExposureReason::{self, Exception, Migrating, NoRule, Outsider};
 use crds::feed::FlowDirection::{self, Inbound, Outbound};
+use crds::feed::Treatment::{
+    self, Encrypted, Exception, Migrating, NoRule, Outsider, Unclassified,
+};
+use crds::pod::HELLO_PORT;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{FlowAction, RuleOrigin};
 use gm_core::spd::Selector;
 
-use crate::netfilter::layout::Hook;
+use crate::netfilter::layout::{Hook, TableId};
 use crate::nftables::Rules;
+use crate::nftables::firewall::OPERATOR_SOURCE_PORTS;
+use crate::nftables::flow_sets::{FlowSet, peer_address_keyword};
 use crate::nftables::match_expressions::{
     FAMILIES, ND_AND_MLD_TYPES, REFUSE_CHAIN, family_keywords, format_selector_match,
     format_transport_match,
 };
 
-/// Maximum number of elements in each flow set.
-const FLOW_SET_CAPACITY: usize = 512;
-/// The same for flows between members, each of which a migration checks against NetworkPolicies.
-const MIGRATING_FLOW_SET_CAPACITY: usize = 2048;
-
-/// Idle timeout of a recorded flow.
-pub(crate) const FLOW_TIMEOUT: Duration = Duration::from_secs(3600);
-
-pub(crate) fn flow_categories() -> impl Iterator<Item = (FlowDirection, ExposureReason)> {
-    [Outsider, Migrating, NoRule, Exception]
-        .into_iter()
-        .flat_map(|reason| [(Inbound, reason), (Outbound, reason)])
+fn chain_name(direction: FlowDirection, treatment: Treatment) -> String {
+    FlowSet {
+        treatment,
+        direction,
+    }
+    .name()
 }
 
-/// Returns the name of the nftables chain that records one category of plaintext flows. The chain's
-/// sets use this name as a prefix.
-pub(crate) fn chain_name(direction: FlowDirection, reason: ExposureReason) -> String {
-    format!("{direction:?}_{reason:?}").to_lowercase()
+fn sets() -> impl Iterator<Item = FlowSet> {
+    FlowSet::all().filter(|it| it.table() == TableId::Roster)
 }
 
 pub(super) fn render_sets() -> String {
-    let seconds = FLOW_TIMEOUT.as_secs();
-    let options =
-        |size| format!("size {size}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;");
-    let small = options(FLOW_SET_CAPACITY);
-    let mut text = format!("set overflow {{ type inet_proto; {small} }}\n");
-    for (_, version) in FAMILIES {
-        let _ = writeln!(
-            text,
-            "set peers_{version} {{ type {version}_addr; {small} }}"
+    let peers = FAMILIES.map(|(_, version)| format!("set peers_{version} {{ type {version}_addr; size 512; flags dynamic,timeout; timeout 3600s; gc-interval 60s; }}\n"));
+    peers
+        .into_iter()
+        .chain(sets().map(FlowSet::render_declarations))
+        .collect()
+}
+
+fn opposite(direction: FlowDirection) -> FlowDirection {
+    if direction == Inbound {
+        Outbound
+    } else {
+        Inbound
+    }
+}
+
+/// Renders the chains that count the requests and the responses of each set.
+fn render_counting_chains(rules: &Rules) -> String {
+    let mut text = REFUSE_CHAIN.to_owned();
+    for set @ FlowSet {
+        treatment,
+        direction,
+    } in sets()
+    {
+        let is_rejected =
+            rules.pod.denies_outsiders && (direction, treatment) == (Inbound, Outsider);
+        let (name, verdict) = (
+            set.name(),
+            if is_rejected { "goto refuse" } else { "accept" },
         );
-        for (direction, reason) in flow_categories() {
-            let name = chain_name(direction, reason);
-            let options = match reason {
-                Migrating => &options(MIGRATING_FLOW_SET_CAPACITY),
-                _ => &small,
-            };
+        if treatment != Unclassified {
             let _ = writeln!(
                 text,
-                "set {name}_{version} {{ type {version}_addr . inet_proto . inet_service; {options} }}"
+                "chain {name} {{\n{}}}",
+                set.render_rules(direction, verdict)
+            );
+        }
+        if matches!(treatment, Unclassified | Encrypted) {
+            let _ = writeln!(
+                text,
+                "chain {name}_reply {{\n{}}}",
+                set.render_rules(opposite(direction), verdict)
             );
         }
     }
     text
 }
 
-fn peer_address_keyword(direction: FlowDirection) -> &'static str {
-    match direction {
-        Inbound => "saddr",
-        Outbound => "daddr",
-    }
-}
-
 pub(super) fn render_chains(rules: &Rules) -> String {
-    let mut text = REFUSE_CHAIN.to_owned();
-    for (direction, reason) in flow_categories() {
-        let (name, peer) = (
-            chain_name(direction, reason),
-            peer_address_keyword(direction),
-        );
-        let is_rejected = rules.pod.denies_outsiders && (direction, reason) == (Inbound, Outsider);
-        let verdict = if is_rejected { "goto refuse" } else { "accept" };
-        let _ = writeln!(text, "chain {name} {{");
-        // NetworkPolicies see the port before a service mesh redirects it to its proxy.
-        let before_redirect = ((direction, reason) == (Inbound, Migrating))
-            .then_some(("tcp", "ct original proto-dst"));
-        for (ip, version) in FAMILIES {
-            for (protocols, port) in before_redirect.into_iter().chain([
-                ("tcp", "th dport"),
-                ("{ udp, sctp }", "th dport"),
-                ("!= { tcp, udp, sctp }", "th dport & 0"),
-            ]) {
-                let _ = writeln!(
-                    text,
-                    "meta l4proto {protocols} \
-                     update @{name}_{version} {{ {ip} {peer} . meta l4proto . {port} }} {verdict}"
-                );
-            }
-        }
-        // Add a final rule that records an overflow. Packets reach it only if the nftables set of
-        // flows is full.
-        let _ = writeln!(text, "update @overflow {{ meta l4proto }}\n{verdict}\n}}");
-    }
+    let mut text = render_counting_chains(rules);
     let (firewall, hosts) = (&rules.firewall, &rules.pod.hosts);
     let (device, own_mark) = (&firewall.device, firewall.mark);
     let control: String = (firewall.ike_ports.iter().copied())
         .chain(firewall.rekey_groups.iter().map(|it| it.port()))
         .flat_map(|port| [", ".to_owned(), port.to_string()])
         .collect();
+    let (first, last) = (OPERATOR_SOURCE_PORTS.start, OPERATOR_SOURCE_PORTS.end - 1);
+    let from_operator = firewall.operator.map(|it| {
+        format!(
+            "\ntcp sport {} tcp dport {first}-{last} ct direction reply accept",
+            it.port()
+        )
+    });
     // Match the most frequent traffic first, because each evaluated rule adds per-packet cost.
     for (direction, hook, frequent, local) in [
         (
             Inbound,
             Hook::RECORD_PLAINTEXT_IN,
-            format!("udp dport {{ 4500{control} }} accept"),
+            format!(
+                "udp dport {{ 4500{control} }} accept{}",
+                from_operator.unwrap_or_default()
+            ),
             "iif",
         ),
         (
@@ -127,8 +117,18 @@ pub(super) fn render_chains(rules: &Rules) -> String {
         ),
     ] {
         let name = format!("{direction:?}").to_lowercase();
+        let [encrypted_reply, reply] =
+            [Encrypted, Unclassified].map(|it| chain_name(opposite(direction), it) + "_reply");
+        // Probes, and packets that conntrack does not know, belong to no conversation.
+        let _ = writeln!(
+            text,
+            "chain device_{name} {{\nudp dport {HELLO_PORT} accept\nct state related,invalid,untracked accept\n\
+             ct direction reply goto {encrypted_reply}\ngoto {}\n}}",
+            chain_name(direction, Encrypted)
+        );
         let observe = format!(
-            "{local}name \"{device}\" accept\n{frequent}\nct direction reply accept\n{}\n{}\
+            "{local}name \"{device}\" goto device_{name}\n{frequent}\n{}\n{}\
+             ct direction reply meta l4proto != esp ct state established goto {reply}\nct direction reply accept\n\
              meta l4proto tcp ct state new,established goto classify_{name}\n\
              meta l4proto {{ esp, igmp }} accept\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} accept\n\
              ct state related accept\ntcp flags & (syn | ack) != syn accept\ngoto classify_{name}\n",
@@ -155,7 +155,7 @@ pub(super) fn render_chains(rules: &Rules) -> String {
     text
 }
 
-/// Renders the nftables rules that determine why a flow is unencrypted (`ExposureReason`). The
+/// Renders the nftables rules that determine why a flow is unencrypted. The
 /// rules see only packets from the side that opened the connection.
 fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> String {
     let (mut exceptions, mut outsiders, mut members) =

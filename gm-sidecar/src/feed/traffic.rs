@@ -1,0 +1,124 @@
+//! Counts the member's traffic for the operator.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use crds::feed::{CountedFlow, FlowDirection, MigrationStep, TrafficCounts, Treatment};
+use crds::member_config::FlowEntry;
+use gm_core::feed::{FlowCounter, TrafficMeter, find_bypass};
+use runtime::clock;
+
+use super::{Feed, State};
+use crate::config::Config;
+use crate::nftables::Rules;
+use crate::nftables::flow_sets::FlowSet;
+
+/// Time after a migration or an outage in which every reading is sent, to fill a new period.
+const HURRY_TIME: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(super) struct Traffic {
+    meter: TrafficMeter,
+    bypass: Vec<FlowEntry>,
+    /// Whether the counters were read since the last poll. A member that cannot read them is silent.
+    is_fresh: bool,
+    last_unsettled: Option<Instant>,
+}
+
+impl Feed {
+    pub(crate) fn set_bypass(&self, config: &Config) {
+        self.lock_state().traffic.bypass = config
+            .groups
+            .iter()
+            .flat_map(|it| it.bypass.clone())
+            .collect();
+    }
+
+    /// Waits for the next counts. Only one group's feed carries them.
+    pub(crate) async fn next_traffic_counts(&self, group_id: u32) -> Vec<TrafficCounts> {
+        self.wait_until(|state| {
+            let group = state
+                .replicas
+                .get(&group_id)
+                .and_then(|it| it.group_state());
+            state.traffic.is_fresh
+                && state.roster_groups.first() == Some(&group_id)
+                && group.is_some_and(|it| it.sums_traffic && !it.is_stale)
+        })
+        .await;
+        let traffic = &mut self.lock_state().traffic;
+        traffic.is_fresh = false;
+        traffic.meter.poll_messages(clock::now())
+    }
+}
+
+impl State {
+    /// Reads all counters of the applied `rules`, and adds them to the meter.
+    pub(super) fn count_traffic(
+        &mut self,
+        rules: &Rules,
+        now: Instant,
+    ) -> io::Result<Vec<FlowCounter>> {
+        let reader = &mut self.running.as_mut().ok_or(io::ErrorKind::NotFound)?.roster;
+        let is_filtered = |direction| {
+            rules
+                .network_policies
+                .as_ref()
+                .is_some_and(|it| match direction {
+                    FlowDirection::Inbound => it.ingress.is_some(),
+                    FlowDirection::Outbound => it.egress.is_some(),
+                })
+        };
+        let mut counters = reader
+            .read_counters(FlowSet::all().filter(|it| {
+                it.treatment != Treatment::NetworkPolicy || is_filtered(it.direction)
+            }))?;
+        // The sets are missing while the group accepts plaintext.
+        counters.extend(
+            self.roster_groups
+                .first()
+                .and_then(|it| reader.read_plaintext_senders(*it).ok())
+                .unwrap_or_default(),
+        );
+        let mut meter = std::mem::take(&mut self.traffic.meter);
+        meter.record(counters.clone(), self.rules.inherited_roster, now, |it| {
+            self.explain(it)
+        });
+        if self.stale_since.is_some() || self.settings.as_ref().is_some_and(|it| it.is_migrating) {
+            self.traffic.last_unsettled = Some(now);
+        }
+        if self
+            .traffic
+            .last_unsettled
+            .is_some_and(|it| now < it + HURRY_TIME)
+        {
+            meter.hurry();
+        }
+        (self.traffic.meter, self.traffic.is_fresh) = (meter, true);
+        Ok(counters)
+    }
+
+    fn explain(&self, flow: &mut CountedFlow) {
+        if matches!(
+            flow.treatment,
+            Treatment::Exception | Treatment::Unclassified
+        ) {
+            flow.bypass = find_bypass(&self.traffic.bypass, flow).map(str::to_owned);
+        }
+        flow.treatment = match (flow.treatment, flow.peer) {
+            (Treatment::Outsider, _)
+                if self.rules.denies_outsiders && flow.direction == FlowDirection::Inbound =>
+            {
+                Treatment::OutsiderRefused
+            }
+            // These are responses to requests that were encrypted, or not recorded.
+            (Treatment::Unclassified, _) if flow.bypass.is_some() => Treatment::Exception,
+            (Treatment::Unclassified, Some(peer)) => match self.step_with(peer) {
+                None => Treatment::Outsider,
+                Some(step) if step < MigrationStep::Bidirectional => Treatment::Migrating,
+                Some(_) => Treatment::NoRule,
+            },
+            (treatment, _) => treatment,
+        };
+    }
+}

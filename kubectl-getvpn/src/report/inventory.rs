@@ -1,0 +1,308 @@
+//! The report's tables on coverage, exceptions, algorithms and versions.
+
+use std::collections::BTreeMap;
+
+use crds::v1alpha1::{Action, FailureMode, GetVpnGroup, GroupMember, SecurityAssociation};
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
+use operator_core::edges::{bypass_label, deny_rule_label, preset_label};
+use operator_core::group_member::pods::{is_finished, runs_member};
+use operator_core::group_sharing::GroupKey;
+use operator_core::list_utils::sorted_unique;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::traffic::current_status;
+use super::{Section, keys};
+use crate::cluster::addresses::namespaced_name;
+use crate::cluster::connection::Connection;
+use crate::cluster::error::ClusterError;
+use crate::cluster::resources::{self, to_json};
+use crate::cluster::table::{array_items, format_cell};
+
+/// Lists the SecurityAssociations that a group in the connection's namespace has accepted.
+pub(crate) async fn list_associations(
+    connection: &Connection,
+    group: &str,
+) -> Result<Vec<SecurityAssociation>, ClusterError> {
+    let mut all: Vec<SecurityAssociation> =
+        connection.list(None, "list SecurityAssociations").await?;
+    all.retain(|it| {
+        it.status
+            .iter()
+            .flat_map(|it| &it.accepted_by)
+            .any(|it| it.group == group)
+    });
+    Ok(all)
+}
+
+pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> Vec<Section> {
+    let mut algorithms = Section::new(
+        "algorithms",
+        "Algorithms",
+        &["group", "purpose", "algorithm"],
+        "As configured. getvpn uses no FIPS-validated module.",
+    );
+    let mut versions = Section::new(
+        "versions",
+        "Versions",
+        &["program", "version", "count"],
+        "As the programs report them, or the image.",
+    );
+    let pods = connection.list::<Pod>(None, "list pods").await;
+    let (mut exceptions, mut key_sections) =
+        (list_member_exceptions(members), keys::Sections::new());
+    let mut programs = vec![(
+        "kubectl-getvpn".to_owned(),
+        runtime::version::number().to_owned(),
+    )];
+    programs.extend(pods.iter().flatten().filter_map(describe_image));
+    for key in sorted_unique(members.iter().map(GroupKey::from_member)) {
+        let connection = connection.with_namespace(key.namespace);
+        let read = tokio::try_join!(
+            resources::get_group(&connection, key.name),
+            list_associations(&connection, key.name)
+        );
+        for section in [
+            &mut exceptions,
+            &mut algorithms,
+            &mut versions,
+            &mut key_sections.keys,
+            &mut key_sections.events,
+        ] {
+            section.accept(read.as_ref());
+        }
+        let Ok((group, associations)) = read else {
+            continue;
+        };
+        algorithms
+            .rows
+            .extend(list_algorithms(&group, &associations));
+        for association in &associations {
+            let place = format!("SecurityAssociation {}", namespaced_name(association));
+            let denied = association
+                .spec
+                .rules
+                .iter()
+                .filter(|it| it.action == Action::Deny);
+            exceptions.rows.extend(denied.map(|it| {
+                json!([
+                    deny_rule_label(&association.name_any(), &it.name),
+                    describe_fields(it),
+                    "spec.rules",
+                    place
+                ])
+            }));
+        }
+        key_sections.add_group(&connection, &group).await;
+        let status = to_json(&group.status);
+        programs.extend(
+            array_items(&status["keyServers"]["peers"])
+                .map(|it| (format!("key servers of {key}"), format_cell(it, "/version"))),
+        );
+        let registered =
+            versions.accept(resources::fetch_member_rows(&connection, Some(key.name)).await);
+        programs.extend(
+            registered
+                .iter()
+                .flatten()
+                .map(|it| (format!("members of {key}"), format_cell(it, "/version"))),
+        );
+    }
+    programs.sort();
+    versions.rows = programs
+        .chunk_by(PartialEq::eq)
+        .map(|it| json!([it[0].0, it[0].1, it.len()]))
+        .collect();
+    vec![
+        list_namespaces(members, pods),
+        exceptions,
+        algorithms,
+        key_sections.keys,
+        key_sections.events,
+        versions,
+    ]
+}
+
+fn describe_image(pod: &Pod) -> Option<(String, String)> {
+    let spec = pod.spec.as_ref()?;
+    let account = spec
+        .service_account_name
+        .clone()
+        .filter(|it| it == "getvpn-operator" || it == crds::node_member::SERVICE_ACCOUNT)?;
+    Some((account, spec.containers.first()?.image.clone()?))
+}
+
+fn list_namespaces(members: &[GroupMember], pods: Result<Vec<Pod>, ClusterError>) -> Section {
+    let columns = &[
+        "namespace",
+        "coverage",
+        "memberPods",
+        "otherPods",
+        "reporting",
+        "groups",
+        "migrationStep",
+    ];
+    let mut section = Section::new(
+        "namespaces",
+        "Namespaces",
+        columns,
+        "A namespace is covered if all its pods are members. Members accept only encrypted traffic from each other at the step Bidirectional.",
+    );
+    let (pods, mut namespaces) = (
+        section.accept(pods),
+        BTreeMap::<_, ([usize; 2], Vec<_>)>::new(),
+    );
+    for pod in pods.iter().flatten().filter(|it| !is_finished(it)) {
+        namespaces.entry(pod.namespace()).or_default().0[usize::from(runs_member(pod))] += 1;
+    }
+    for member in members {
+        namespaces
+            .entry(member.namespace())
+            .or_default()
+            .1
+            .push(member);
+    }
+    for (name, ([others, joined], members)) in namespaces {
+        let coverage = match (joined, others) {
+            _ if pods.is_none() => "unknown",
+            (0, 0) => "no pods",
+            _ if joined == 0 || members.is_empty() => "not covered",
+            (_, 0) => "covered",
+            _ => "partly covered",
+        };
+        let reporting: i64 = members
+            .iter()
+            .filter_map(|it| current_status(it))
+            .map(|it| i64::from(it.reporting))
+            .sum();
+        let groups = sorted_unique(
+            members
+                .iter()
+                .map(|it| GroupKey::from_member(it).to_string()),
+        );
+        let step = members
+            .iter()
+            .filter_map(|it| Some(it.migration()?.step))
+            .min();
+        let [joined, others] = [joined, others].map(|it| pods.is_some().then_some(it));
+        section.rows.push(json!([
+            name, coverage, joined, others, reporting, groups, step
+        ]));
+    }
+    section
+}
+
+fn list_member_exceptions(members: &[GroupMember]) -> Section {
+    let mut places = BTreeMap::<_, Vec<_>>::new();
+    for member in members {
+        let mut add = |field, label, matches| {
+            places
+                .entry((field, label, matches))
+                .or_default()
+                .push(namespaced_name(member))
+        };
+        let (spec, fail_closed) = (
+            &member.spec,
+            member.spec.fail_closed.clone().unwrap_or_default(),
+        );
+        for it in &spec.bypass {
+            add(
+                "spec.bypass",
+                bypass_label("bypass", &it.name),
+                describe_fields(it),
+            );
+        }
+        for it in &spec.bypass_pods {
+            add(
+                "spec.bypassPods",
+                bypass_label("bypassPods", &it.name),
+                describe_fields(it),
+            );
+        }
+        for it in fail_closed.presets {
+            add("spec.failClosed.presets", preset_label(it), String::new());
+        }
+        for it in &fail_closed.allow_clear {
+            add(
+                "spec.failClosed.allowClear",
+                bypass_label("allowClear", &it.name),
+                format!("without keys: {}", describe_fields(it)),
+            );
+        }
+        if spec.failure_mode == FailureMode::FailOpen {
+            add(
+                "spec.failureMode",
+                "FailOpen".to_owned(),
+                "without keys: all traffic".to_owned(),
+            );
+        }
+    }
+    let note = "The settings that let traffic pass unencrypted, whether or not it did. Presets apply by default.";
+    let rows = places.into_iter().map(|((field, label, matches), names)| {
+        json!([
+            label,
+            matches,
+            field,
+            format!("GroupMember {}", names.join(", "))
+        ])
+    });
+    Section {
+        rows: rows.collect(),
+        ..Section::new(
+            "exceptions",
+            "Exceptions",
+            &["exception", "matches", "field", "setIn"],
+            note,
+        )
+    }
+}
+
+fn describe_fields(value: &impl Serialize) -> String {
+    let value = to_json(value);
+    let fields = value
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(key, _)| !["name", "action"].contains(&key.as_str()));
+    Vec::from_iter(fields.map(|(key, it)| format!("{key} {}", format_cell(it, "")))).join(", ")
+}
+
+fn list_algorithms(group: &GetVpnGroup, associations: &[SecurityAssociation]) -> Vec<Value> {
+    let (name, spec, mut rows) = (namespaced_name(group), to_json(&group.spec), Vec::new());
+    if group.spec.external_key_servers.is_some() {
+        return vec![json!([name, "all", "chosen by the external key servers"])];
+    }
+    for it in associations {
+        let algorithm = format!(
+            "{}, anti-replay {}",
+            describe_fields(&it.spec.transform),
+            describe_fields(&it.spec.anti_replay)
+        );
+        rows.push(json!([
+            name,
+            format!("traffic of {}", it.name_any()),
+            algorithm
+        ]));
+    }
+    rows.extend(
+        array_items(&spec["registration"]["proposals"])
+            .map(|it| json!([name, "registration", describe_fields(it)])),
+    );
+    rows.extend(
+        spec["registration"]
+            .get("gdoi")
+            .map(|it| json!([name, "GDOI (IKEv1)", describe_fields(it)])),
+    );
+    rows.push(json!([
+        name,
+        "authentication",
+        spec["authentication"]["mode"]
+    ]));
+    rows.push(json!([
+        name,
+        "signature of rekeys",
+        spec["rekey"]["signature"]
+    ]));
+    rows
+}

@@ -1,0 +1,138 @@
+//! `edges` and `report`, on statuses from a mock API server.
+
+mod rendering;
+
+use k8s_openapi::jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::api_server::{ApiServer, group, list};
+use crate::cluster_command_line::run;
+
+fn edge(workload: &str, direction: &str, peer: &str, treatment: &str, bytes: u64) -> Value {
+    json!({
+        "workload": workload, "direction": direction, "peerKind": "Workload", "peer": peer, "protocolNumber": 6, "port": 80,
+        "treatment": treatment, "exception": (treatment == "Exception").then_some("bypass metrics"), "bytes": bytes,
+    })
+}
+
+fn member(namespace: &str, edges: &[Value]) -> Value {
+    let now = runtime::clock::since_epoch().as_secs().cast_signed();
+    let [since, until] =
+        [now - 3000, now].map(|it| Timestamp::from_second(it).expect("a time").to_string());
+    json!({
+        "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember", "metadata": { "name": "pods", "namespace": namespace },
+        "spec": { "groupRef": { "name": "wan", "namespace": "shop" }, "podSelector": {}, "bypass": [{ "name": "metrics", "protocol": "TCP" }] },
+        "status": { "traffic": { "sinceTime": since, "updateTime": until, "reporting": 2, "silent": 0, "edges": edges } },
+    })
+}
+
+fn serve(members: Vec<Value>) -> ApiServer {
+    ApiServer::start(move |line| {
+        let path = Vec::from_iter(line.split([' ', '?']).nth(1).unwrap_or_default().split('/'));
+        match path[..] {
+            [.., "groupmembers"] => list(&members),
+            [.., "getvpngroups"] => list(&[group("shop", "wan"), group("other", "lan")]),
+            [.., namespace, "getvpngroups", name] => Some((200, group(namespace, name))),
+            [.., "secrets", _] => crate::api_server::not_found(),
+            _ => list(&[]),
+        }
+    })
+}
+
+fn shop() -> Vec<Value> {
+    vec![
+        member(
+            "front",
+            &[edge("web", "Outbound", "shop/api", "Encrypted", 900_000)],
+        ),
+        member(
+            "shop",
+            &[
+                edge("api", "Inbound", "front/web", "Encrypted", 1_000_000),
+                edge("api", "Inbound", "tools/scraper", "Exception", 1),
+            ],
+        ),
+    ]
+}
+
+#[test]
+fn conversation_counts_once_and_plaintext_is_not_rounded_away() {
+    let (code, output, errors) = run(&serve(shop()), &["edges", "-A"]);
+    let expected = "\
+CLIENT         SERVER    PORT    VOLUME  VERDICT    REASON
+front/web      shop/api  80/TCP  1.0 MB  encrypted  -
+tools/scraper  shop/api  80/TCP  1 B     plaintext  bypass metrics
+
+4 members encrypted 99.9 % of 1.0 MB, and exceptions explain all the rest.";
+    assert!(
+        code == 0 && output.starts_with(expected),
+        "{output}{errors}"
+    );
+}
+
+#[test]
+fn check_fails_for_unexplained_plaintext_and_for_missing_data() {
+    for (field, value, expected_code, expected) in [
+        ("/edges/1/treatment", json!("NetworkPolicy"), 0, "100.0 %"),
+        ("/edges/1/treatment", json!("Outsider"), 3, "not a member"),
+        (
+            "/edges/1/treatment",
+            json!("Unclassified"),
+            3,
+            "1 edge carried plaintext",
+        ),
+        ("/silent", json!(1), 3, "shop/pods: 1 member did not report"),
+        (
+            "/updateTime",
+            json!("2020-01-01T00:00:00Z"),
+            3,
+            "last updated it at 2020",
+        ),
+        ("", Value::Null, 3, "shop/pods: no counts"),
+    ] {
+        let mut members = shop();
+        *members[1]["status"]["traffic"]
+            .pointer_mut(field)
+            .expect(field) = value;
+        let server = serve(members);
+        let (code, output, errors) = run(&server, &["report", "--check"]);
+        assert!(
+            code == expected_code && output.contains(expected),
+            "{code} {output}{errors}"
+        );
+        let (code, output, _) = run(&server, &["report", "-o", "json"]);
+        let report: Value = serde_json::from_str(&output).expect("JSON");
+        assert_eq!((code, &report["passed"]), (0, &json!(expected_code == 0)));
+        assert_eq!(
+            report["exceptions"]["items"][0]["setIn"],
+            "GroupMember front/pods, shop/pods"
+        );
+        assert!(report["keys"]["errors"][0].is_string());
+    }
+    assert_eq!(run(&serve(Vec::new()), &["report", "--check"]).0, 3);
+}
+
+#[test]
+fn status_starts_with_encryption_for_each_group() {
+    let (_, output, errors) = run(&serve(shop()), &["status", "-A"]);
+    assert!(
+        output.starts_with("Encryption\n  Traffic  4 members encrypted"),
+        "{output}{errors}"
+    );
+    assert!(
+        output.contains("\nEncryption\n  Traffic  No member") && output.contains("other/lan"),
+        "{output}"
+    );
+}
+
+#[test]
+fn formats_of_other_commands_are_refused() {
+    for arguments in [
+        ["groups", "-odot"],
+        ["edges", "-oa.html"],
+        ["report", "-omermaid"],
+        ["report", "-oa.pdf"],
+    ] {
+        assert_eq!(run(&serve(shop()), &arguments).0, 2, "{arguments:?}");
+    }
+}
