@@ -60,7 +60,7 @@ fn read_volumes(cluster: &Cluster, names: &BTreeMap<IpAddr, String>) -> Result<V
     Ok(volumes)
 }
 
-/// Counts the packets that the pod with `address` sends to other pods.
+/// Counts the packets that the pod with `address` receives from other pods.
 fn capture(
     network: &PodNetns,
     address: IpAddr,
@@ -72,9 +72,8 @@ fn capture(
     let index: usize = link.split(':').next().context("no eth0")?.parse()?;
     Ok(LiveCapture::start(&network.name, (), move |(), frame| {
         let packet = Packet::parse(frame.bytes)
-            .filter(|it| frame.interface == index && it.source == address);
-        if let Some((peer, packet)) = packet.and_then(|it| Some((names.get(&it.destination)?, it)))
-        {
+            .filter(|it| frame.interface == index && it.destination == address);
+        if let Some((peer, packet)) = packet.and_then(|it| Some((names.get(&it.source)?, it))) {
             let (verdict, bytes) = match (packet.protocol, packet.ports()) {
                 (protocol::UDP, Some((_, 4500))) => (
                     "encrypted",
@@ -183,10 +182,11 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
     ensure!(captured.len() == 4, "{captured:?}");
     Cluster::wait_for("`edges` to agree with the capture", TIMEOUT, || {
         let counted = read_volumes(cluster, &names)?;
+        // The kernel counts one header for each batch of segments, which is up to 5 % less.
         let agrees = counted.keys().eq(captured.keys())
             && counted
                 .iter()
-                .all(|(key, it)| it.abs_diff(captured[key]) * 20 < captured[key]);
+                .all(|(key, it)| it.abs_diff(captured[key]) * 16 < captured[key]);
         ensure!(agrees, "counted {counted:?}, captured {captured:?}");
         println!("counted {counted:?}\ncaptured {captured:?}");
         Ok(Some(()))
