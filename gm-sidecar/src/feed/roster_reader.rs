@@ -60,15 +60,9 @@ impl RosterReader {
         for set in sets {
             for element in self.read_sets(set.table(), &set.name(), &["ipv4", "ipv6", "full"])? {
                 let mut counter = to_counter(&element, set.treatment, set.direction, set.timeout());
-                if let Some((peer, &[protocol, _, _, _, high, low, _, _])) =
-                    element.key.split_last_chunk()
-                {
+                if let Some((peer, protocol, port)) = element.flow() {
                     let flow = &mut counter.flow;
-                    (flow.peer, flow.protocol, flow.port) = (
-                        parse_address(peer),
-                        protocol,
-                        u16::from_be_bytes([high, low]),
-                    );
+                    (flow.peer, flow.protocol, flow.port) = (Some(peer), protocol, port);
                 }
                 counters.push(counter);
             }
@@ -90,7 +84,7 @@ impl RosterReader {
                 FlowDirection::Inbound,
                 plaintext_sources::PLAINTEXT_SOURCE_TIMEOUT,
             );
-            counter.flow.peer = parse_address(&element.key);
+            counter.flow.peer = element.address();
             counter
         };
         Ok(senders.iter().map(count).collect())
@@ -104,10 +98,7 @@ impl RosterReader {
 
     fn read_addresses(&mut self, name: &str) -> io::Result<BTreeSet<IpAddr>> {
         let elements = self.read_sets(TableId::Roster, name, &FAMILIES)?;
-        Ok(elements
-            .iter()
-            .filter_map(|it| parse_address(&it.key))
-            .collect())
+        Ok(elements.iter().filter_map(ListedElement::address).collect())
     }
 
     fn read_sets(
@@ -182,11 +173,4 @@ pub(super) fn select_exposed(counters: &[FlowCounter]) -> (Vec<(Flow, u32)>, Opt
         }
     }
     (flows, overflows.into_iter().min())
-}
-
-fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
-    let version_4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    version_4
-        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
-        .ok()
 }

@@ -12,7 +12,7 @@ use crate::netfilter::layout::TableId;
 use crate::netfilter::messages::read_packet_counts;
 use crate::netfilter::nft::{FirewallError, run_nft_list};
 use crate::nftables::firewall::{
-    PlaintextSourceTracker, RecordedAddresses, has_source_address_tracking,
+    PlaintextSourceTracker, RecordedAddresses, blocked_flows, has_source_address_tracking,
 };
 
 const MAX_UNMATCHED_FLOW_SAMPLES: usize = 64;
@@ -39,20 +39,23 @@ impl Statistics {
             read_packet_counts(socket, &table.name(member).name).map_err(FirewallError::Netlink)
         };
         self.policy_drops.extend(read(TableId::NetworkPolicies)?);
-        let mut has_new_addresses = false;
+        let (mut has_new_addresses, mut has_blocked) = (false, false);
         for (counter, packets) in read(TableId::Firewall)? {
             let before = self.last_read.insert(counter.clone(), packets);
             let new = packets.saturating_sub(before.unwrap_or(0));
             has_new_addresses |= new > 0 && has_source_address_tracking(&counter);
+            has_blocked |= new > 0 && counter.starts_with("closed_");
             let total = self.firewall.entry(counter).or_default();
             *total = total.saturating_add(new);
+        }
+        if has_blocked {
+            self.blocked = blocked_flows::read(&TableId::Firewall.name(member).name);
         }
         if has_new_addresses {
             let listing = run_nft_list(&format!("table {}", TableId::Firewall.name(member)))?;
             let recorded = RecordedAddresses::parse(&listing);
             self.plaintext_sources
                 .update(clock::now(), &recorded.plaintext_sources);
-            self.blocked = recorded.blocked.into_iter().collect();
             for (source, destination) in recorded.unmatched {
                 if self.unmatched.len() < MAX_UNMATCHED_FLOW_SAMPLES
                     && self.unmatched.insert((source, destination))

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::c_int;
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use netlink_packet_core::{
@@ -42,6 +43,29 @@ pub(crate) struct ListedElement {
     pub(crate) expires_in: Duration,
     /// Zero for an element without a counter.
     pub(crate) bytes: u64,
+}
+
+impl ListedElement {
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        parse_address(&self.key)
+    }
+
+    /// Decodes a key that has an address, a protocol and a port.
+    pub(crate) fn flow(&self) -> Option<(IpAddr, u8, u16)> {
+        let (address, &[protocol, _, _, _, high, low, _, _]) = self.key.split_last_chunk()?;
+        Some((
+            parse_address(address)?,
+            protocol,
+            u16::from_be_bytes([high, low]),
+        ))
+    }
+}
+
+fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
+    let version_4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    version_4
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
 }
 
 pub(crate) struct Message {

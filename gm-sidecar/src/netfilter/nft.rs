@@ -51,7 +51,7 @@ pub(crate) fn apply_nft_script(script: &str) -> Result<u32, FirewallError> {
 
 /// Runs `nft list` and returns its output.
 pub(crate) fn run_nft_list(what: &str) -> Result<String, FirewallError> {
-    let (_, output) = run(&["--numeric-protocol", "list", what], "")?;
+    let (_, output) = run(&["list", what], "")?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

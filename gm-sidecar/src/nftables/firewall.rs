@@ -6,7 +6,7 @@
 //! crashes, until `gm-sidecar cleanup` removes them. The member's own packets are identified by
 //! their socket mark, never by port.
 
-mod blocked_flows;
+pub(crate) mod blocked_flows;
 mod fragments;
 mod host_rules;
 mod icmp_errors;
@@ -19,8 +19,6 @@ pub(super) mod service_guard;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-
-use crds::member_report::BlockedFlow;
 
 use crate::netfilter::layout::Mark;
 
@@ -120,7 +118,6 @@ pub(crate) struct RecordedAddresses {
     pub(crate) unmatched: Vec<(IpAddr, IpAddr)>,
     /// Hosts that recently sent protected traffic in plaintext.
     pub(crate) plaintext_sources: Vec<PlaintextSource>,
-    pub(crate) blocked: Vec<BlockedFlow>,
 }
 
 impl RecordedAddresses {
@@ -135,8 +132,6 @@ impl RecordedAddresses {
                 recorded.plaintext_sources.extend(sources);
             } else if name.starts_with(UNMATCHED_SOURCE_NAME_PREFIX) {
                 recorded.unmatched.extend(parse_address_pairs(body));
-            } else {
-                recorded.blocked.extend(blocked_flows::parse(name, body));
             }
         }
         recorded
@@ -175,9 +170,7 @@ pub(crate) fn is_unmatched_source_counter(counter: &str) -> bool {
 
 /// Returns whether the firewall also records source addresses for this counter.
 pub(crate) fn has_source_address_tracking(counter: &str) -> bool {
-    is_unmatched_source_counter(counter)
-        || counter == "clear_inbound"
-        || counter.starts_with("closed_")
+    is_unmatched_source_counter(counter) || counter == "clear_inbound"
 }
 
 /// Returns whether `counter` tracks fail-open traffic: plaintext packets that passed before the

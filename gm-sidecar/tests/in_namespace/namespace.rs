@@ -168,7 +168,9 @@ impl Trace {
             let id = packet.split_whitespace().nth(2)?;
             let trace_prefix = format!("trace id {id} ");
             let mut rules = text.lines().filter(|line| line.starts_with(&trace_prefix));
-            let rule = rules.find(|line| line.contains(&chain_marker))?;
+            let rule = rules.find(|line| {
+                line.contains(&chain_marker) && !line.contains("(verdict continue)")
+            })?;
             Some(rule.trim_end().to_owned())
         })
     }

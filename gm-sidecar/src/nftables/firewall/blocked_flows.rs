@@ -1,12 +1,14 @@
 //! Records what the firewall drops before the first registration, so that `status` can name a flow
 //! that the registration depends on.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use crds::feed::FlowDirection;
 use crds::member_report::BlockedFlow;
 
 use super::rule_order::Direction;
+use crate::netfilter::set_elements::SetElementClient;
 use crate::nftables::match_expressions::FAMILIES;
 
 /// Number of flows that are kept for each direction and IP version.
@@ -42,20 +44,26 @@ pub(super) fn build_rules(direction: Direction) -> impl Iterator<Item = String> 
     })
 }
 
-/// Parses a set's elements, such as `192.0.2.1 . 6 . 179 expires 4m`. Other sets have none.
-pub(super) fn parse<'a>(set: &str, body: &'a str) -> impl Iterator<Item = BlockedFlow> + use<'a> {
-    let direction = match set.rsplit_once('_') {
-        Some(("blocked_outbound", _)) => Some(FlowDirection::Outbound),
-        Some(("blocked_inbound", _)) => Some(FlowDirection::Inbound),
-        _ => None,
-    };
-    body.split(['{', ',']).filter_map(move |element| {
-        let mut fields = element.split_whitespace().step_by(2);
-        Some(BlockedFlow {
-            direction: direction?,
-            peer: fields.next()?.parse().ok()?,
-            protocol: fields.next()?.parse().ok()?,
-            port: fields.next()?.parse().ok()?,
-        })
-    })
+/// Returns the recorded flows. Only the closed firewall of a host has the sets.
+pub(crate) fn read(table: &str) -> BTreeSet<BlockedFlow> {
+    let (mut client, mut flows) = (SetElementClient::default(), BTreeSet::new());
+    for (name, direction) in [
+        ("outbound", FlowDirection::Outbound),
+        ("inbound", FlowDirection::Inbound),
+    ] {
+        for (_, version) in FAMILIES {
+            let elements = client
+                .list_elements(table, format!("blocked_{name}_{version}"))
+                .unwrap_or_default();
+            flows.extend(elements.iter().filter_map(|it| it.flow()).map(
+                |(peer, protocol, port)| BlockedFlow {
+                    direction,
+                    peer,
+                    protocol,
+                    port,
+                },
+            ));
+        }
+    }
+    flows
 }

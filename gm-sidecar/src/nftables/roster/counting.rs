@@ -9,7 +9,7 @@ use crds::feed::FlowDirection::{self, Inbound, Outbound};
 use crds::feed::Treatment::{
     self, Encrypted, Exception, Migrating, NoRule, Outsider, Unclassified,
 };
-use crds::pod::HELLO_PORT;
+use crds::pod::{HELLO_PORT, PROBE_PORT};
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{FlowAction, RuleOrigin};
 use gm_core::spd::Selector;
@@ -122,7 +122,7 @@ pub(super) fn render_chains(rules: &Rules) -> String {
         // Probes, and packets that conntrack does not know, belong to no conversation.
         let _ = writeln!(
             text,
-            "chain device_{name} {{\nudp dport {HELLO_PORT} accept\nct state related,invalid,untracked accept\n\
+            "chain device_{name} {{\nudp dport {HELLO_PORT} accept\ntcp dport {PROBE_PORT} tcp sport {PROBE_PORT} accept\nct state related,invalid,untracked accept\n\
              ct direction reply goto {encrypted_reply}\ngoto {}\n}}",
             chain_name(direction, Encrypted)
         );
