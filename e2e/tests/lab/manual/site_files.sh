@@ -7,6 +7,19 @@ ca narrow /CN=narrow -addext 'nameConstraints=critical,permitted;DNS:example.org
 refused 'cannot issue a valid certificate.*narrow' init --key-servers 192.0.2.1 --ca-certificate narrow.pem --ca-key narrow.key
 test ! -e getvpn-site
 
+# Format 0 has no records and no revocation lists.
+init --key-servers 192.0.2.1
+rm getvpn-site/records.yaml
+sed -i '/BEGIN X509 CRL/,/END X509 CRL/d' $hosts/*/trust.pem
+cp -r getvpn-site format-0
+init
+grep -x 'format: 1' getvpn-site/records.yaml
+diff -r -x records.yaml -x admin.pem -x chain.pem -x tls.pem -x trust.pem format-0 getvpn-site
+refused 'cannot be revoked' kubectl-getvpn site revoke rome
+refused 'certificate revoked' openssl verify -crl_check -CAfile $hosts/ks-0/trust.pem format-0/hosts/rome/chain.pem
+openssl verify -crl_check -CAfile $hosts/ks-0/trust.pem format-0/hosts/paris/chain.pem
+rm -r getvpn-site
+
 ca corp /DC=com/DC=example/DC=corp/CN=corp-CA -days 20
 init --key-servers 192.0.2.1,192.0.2.2 --ca-certificate corp.pem --ca-key corp.key 2>&1 | grep "with the members' CA"
 cp -r $hosts first
