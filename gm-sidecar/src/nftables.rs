@@ -7,6 +7,7 @@ mod devices;
 pub(crate) mod firewall;
 pub(crate) mod flow_sets;
 mod hosts;
+pub(crate) mod masqueraded_connections;
 mod match_expressions;
 pub(crate) mod network_policies;
 mod peers;

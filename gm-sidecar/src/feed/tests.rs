@@ -1,6 +1,7 @@
 //! Tests what the feed does to real packets. Each test has its own network namespaces.
 
 mod attempts;
+mod containers;
 mod services;
 
 use std::io::{ErrorKind, Write};
@@ -17,7 +18,7 @@ use super::*;
 use crate::netfilter::layout::TableId;
 use crate::netfilter::{conntrack, has_table};
 use crate::test_support::rules::{GROUP, between_members, protect};
-use crate::test_support::test_netns::{Namespace, in_new_netns, ip, nft, runtime};
+use crate::test_support::test_netns::{in_new_netns, ip, nft, runtime};
 use crate::test_support::test_pod::Fate::{Encrypted, Plaintext};
 use crate::test_support::test_pod::{OWN, TestPod, address, socket};
 
@@ -220,39 +221,6 @@ fn old_connections_are_reset_even_if_listing_them_fails_at_first() {
         set_capabilities(None, all).expect("restored");
         assert!(pod.feed.lock_state().elements.resets.is_empty());
         expect_reset(&pod, &old);
-    });
-}
-
-#[test]
-#[ignore = "needs root"]
-fn containers_inside_a_pod_reach_members_encrypted_from_its_address() {
-    in_new_netns(|| {
-        let mut pod = TestPod::start(&[PEER]);
-        pod.set_service(Udp, Some(SERVICE), [(address(PEER), 53).into()]);
-        let _container = Namespace::new();
-        ip(&format!(
-            "link add eth0 up type veth peer docker0 netns {}",
-            pod.own.path()
-        ));
-        ip("address add 172.17.0.2/16 dev eth0");
-        ip("route add default via 172.17.0.1");
-        let inner = socket();
-        pod.own.enter();
-        nft(
-            "table ip docker { chain c { type nat hook postrouting priority 100; oifname eth0 masquerade; }; }; \
-             insert rule inet observer c ip saddr != 10.1.0.9 accept",
-        );
-        ip("address add 172.17.0.1/16 dev docker0");
-        ip("link set docker0 up");
-        wait_until("the pod to forward", || {
-            let rules = pod.kernel.desired_rules();
-            rules.is_forwarding && rules.host_has_snat
-        });
-        pod.flush();
-        for (to, expected) in [(PEER, [1, 0]), (SERVICE, [2, 0]), ("10.1.0.3", [2, 1])] {
-            inner.send_to(b"secret", (to, 53)).expect("sent");
-            wait_until(to, || pod.counts() == expected);
-        }
     });
 }
 

@@ -21,6 +21,7 @@ use crate::netfilter::messages::list_chains;
 use crate::netfilter::nft::FirewallError;
 use crate::network::{NetworkError, NetworkEvents, RoutingIdsInUse, RoutingManager};
 use crate::nftables::Ruleset;
+use crate::nftables::masqueraded_connections::{self, PausedConnections};
 use crate::{messages, netfilter};
 
 /// Interval for reading the counters and retrying failed writes.
@@ -52,12 +53,20 @@ pub(super) async fn run(
     let mut ticker = tokio::time::interval_at(Instant::now() + TICK_INTERVAL, TICK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut ticks, mut repairs, mut checks_network) = (0_u64, 0, true);
+    let mut paused = PausedConnections::new(&member);
     let has_successor = loop {
         this.reconcile(std::mem::take(&mut checks_network)).await?;
         let may_repair = repairs < MAX_REPAIRS_PER_TICK;
         let fight = "cannot verify the firewall rules: another program keeps changing them";
         this.report("guard verification", (!may_repair).then_some(fight));
+        let roster = this
+            .installed
+            .tables
+            .get(&TableId::Roster)
+            .and_then(TableState::current);
+        let may_pause = roster.is_some_and(|it| masqueraded_connections::is_needed(&it.rules));
         tokio::select! {
+            port = paused.resume_next(), if may_pause => this.writer.watcher.skip_own_events(port, || false),
             _ = desired.changed() => {}
             () = this.writer.watcher.changed(), if may_repair => {
                 repairs += u32::from(this.record_damage());

@@ -31,7 +31,8 @@ const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 
 // The kernel's default timeouts.
 const ESTABLISHED_TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
-const UDP_STREAM_TIMEOUT_SECONDS: u32 = 120;
+/// For UDP streams and closing TCP connections.
+const SHORT_TIMEOUT_SECONDS: u32 = 120;
 
 /// Source and destination socket addresses for one direction of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -205,18 +206,38 @@ impl ConntrackTable {
     /// `original` is the tuple before NAT, and `translated` is the tuple after NAT. An entry with
     /// NAT can be inserted only if the connection is not tracked yet.
     pub(crate) fn insert(&self, original: SocketPair, translated: SocketPair) -> io::Result<()> {
+        let tcp_state = (self.protocol == Protocol::Tcp).then_some(TCP_CONNTRACK_ESTABLISHED);
+        self.create(original, translated, tcp_state, None)
+    }
+
+    /// Replaces an entry by one with the same addresses, mark and TCP state.
+    pub(crate) fn recreate(&self, entry: &TrackedFlow) -> io::Result<()> {
+        self.remove(entry.original)?;
+        self.create(
+            entry.original,
+            entry.translated,
+            entry.tcp_state,
+            Some(entry.mark),
+        )
+    }
+
+    fn create(
+        &self,
+        original: SocketPair,
+        translated: SocketPair,
+        tcp_state: Option<u8>,
+        mark: Option<u32>,
+    ) -> io::Result<()> {
         let mut attributes = vec![
             Attribute::CtaTupleReply(original.reversed().encode(self.protocol)),
             Attribute::CtaStatus(Status::Confirmed | Status::SeenReply | Status::Assured),
+            Attribute::CtaTimeout(match tcp_state {
+                Some(TCP_CONNTRACK_ESTABLISHED) => ESTABLISHED_TIMEOUT_SECONDS,
+                _ => SHORT_TIMEOUT_SECONDS,
+            }),
         ];
-        if self.protocol == Protocol::Tcp {
-            attributes.push(Attribute::CtaTimeout(ESTABLISHED_TIMEOUT_SECONDS));
-            attributes.push(build_tcp_be_liberal_attribute(Some(
-                TCP_CONNTRACK_ESTABLISHED,
-            )));
-        } else {
-            attributes.push(Attribute::CtaTimeout(UDP_STREAM_TIMEOUT_SECONDS));
-        }
+        attributes.extend(mark.map(Attribute::CtaMark));
+        attributes.extend(tcp_state.map(|it| build_tcp_be_liberal_attribute(Some(it))));
         if translated != original {
             attributes.push(build_nat_attribute(CTA_NAT_SRC, translated.source));
             attributes.push(build_nat_attribute(CTA_NAT_DST, translated.destination));

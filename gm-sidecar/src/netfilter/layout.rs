@@ -154,7 +154,9 @@ impl Hook {
     pub(crate) const NETWORK_POLICIES_OUT: Self = Self("filter", "postrouting", 0);
     pub(crate) const FIREWALL_BEFORE_SNAT: Self = Self("filter", "postrouting", 0);
     pub(crate) const COUNT_PROBES_OUT: Self = Self("filter", "postrouting", 10);
+    pub(crate) const FIND_REROUTED: Self = Self("filter", "postrouting", 20);
     pub(crate) const SNAT_EXEMPTION_ON_NODE: Self = Self("nat", "postrouting", 50);
+    pub(crate) const SNAT_TO_ONLY_ADDRESS: Self = Self("nat", "postrouting", 96);
     pub(crate) const SNAT_MASQUERADED: Self = Self("nat", "postrouting", 97);
     pub(crate) const SNAT_TRANSLATED: Self = Self("nat", "postrouting", 98);
     pub(crate) const SNAT_EXEMPTION: Self = Self("nat", "postrouting", 99);
@@ -266,3 +268,5 @@ impl fmt::Display for Mark {
 pub(crate) const ENCRYPTED_FLOW: u32 = 0x1000;
 /// Bit of a pod's conntrack mark: the new owner of a former member's address opened the flow.
 pub(crate) const NEW_OWNER_FLOW: u32 = 0x2000;
+/// Bit of a pod's conntrack mark: the flow keeps its source NAT when it enters the TUN device.
+pub(crate) const TUN_FLOW: u32 = 0x4000;

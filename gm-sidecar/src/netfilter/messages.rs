@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::c_int;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use netlink_packet_core::{
@@ -48,6 +48,16 @@ pub(crate) struct ListedElement {
 impl ListedElement {
     pub(crate) fn address(&self) -> Option<IpAddr> {
         parse_address(&self.key)
+    }
+
+    /// Decodes a key that has an address and a port twice.
+    pub(crate) fn socket_addresses(&self) -> Option<[SocketAddr; 2]> {
+        let parse = |bytes: &[u8]| {
+            let (address, &[high, low, _, _]) = bytes.split_last_chunk()?;
+            Some((parse_address(address)?, u16::from_be_bytes([high, low])).into())
+        };
+        let (first, second) = self.key.split_at(self.key.len() / 2);
+        Some([parse(first)?, parse(second)?])
     }
 
     /// Decodes a key that has an address, a protocol and a port.

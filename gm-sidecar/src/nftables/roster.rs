@@ -7,13 +7,14 @@
 mod counting;
 
 use std::fmt::Write as _;
+use std::net::IpAddr;
 
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use gm_core::feed::{HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer};
 use gm_core::ip::Family;
 
 use super::match_expressions::{FAMILIES, family_keywords, format_selector_match};
-use super::{Elements, Rules, peers};
+use super::{Elements, Rules, masqueraded_connections, peers};
 use crate::netfilter::layout::{ENCRYPTED_FLOW, Hook, Mark, NEW_OWNER_FLOW, TableId};
 use crate::netfilter::set_elements::SetElementBatch;
 
@@ -55,6 +56,7 @@ pub(super) fn render(rules: &Rules) -> String {
         rules.skip_unprotected("iif"),
     );
     text.extend(render_forwarding_chains(rules));
+    text.extend(masqueraded_connections::render(rules));
     text + &counting::render_chains(rules)
 }
 
@@ -115,7 +117,7 @@ fn render_decrypted_chains(rules: &Rules) -> String {
 /// Renders the chains that treat the packets of containers or VMs inside the pod like its own.
 ///
 /// Other members know only the pod's address. The pod's own masquerade rule may name its interface
-/// and so miss the TUN device, so these chains translate the source as a last resort.
+/// and so miss the TUN device, so these chains translate the source too.
 fn render_forwarding_chains(rules: &Rules) -> Option<String> {
     let only_from_inside = rules.only_from_inside()?;
     let [mut to_pod, mut from_pod, mut translate] = [const { String::new() }; 3];
@@ -137,11 +139,20 @@ fn render_forwarding_chains(rules: &Rules) -> Option<String> {
             rules.pod.hosts.skip_outsiders("saddr"),
         ));
     }
+    // A connection that is masqueraded on the TUN device loses its NAT when encryption stops. The
+    // pod's own rules therefore come first only if they have addresses to choose from.
+    let addresses = rules.firewall.uplinks.subnets.iter().map(|it| it.addr());
+    let (ipv4, ipv6): (Vec<_>, Vec<_>) = addresses
+        .filter(|it| !matches!(it, IpAddr::V6(it) if it.is_unicast_link_local()))
+        .partition(IpAddr::is_ipv4);
+    let hook = match ipv4.len() > 1 || ipv6.len() > 1 {
+        true => Hook::SNAT_FORWARDED,
+        false => Hook::SNAT_TO_ONLY_ADDRESS,
+    };
     Some(format!(
         "chain forwarded {{ {}\n{only_from_inside}\n{to_pod}goto mark_outbound\n}}\n\
-         chain forwarded_source {{ {}\noifname != \"{}\" accept\n{from_pod}{translate}}}\n",
+         chain forwarded_source {{ {hook}\noifname != \"{}\" accept\n{from_pod}{translate}}}\n",
         Hook::ROSTER_FORWARDED,
-        Hook::SNAT_FORWARDED,
         rules.firewall.device,
     ))
 }
