@@ -5,6 +5,7 @@ mod by_gdoi;
 mod clone_recovery;
 mod group;
 mod inband;
+mod key_order;
 mod keys_over_time;
 mod new_epoch;
 mod policy;

@@ -11,15 +11,6 @@ use super::world::World;
 
 const TIME_STEP: Duration = Duration::from_millis(100);
 
-/// Returns the SPIs of the keys that the member can currently send with.
-fn outbound_spis(world: &World) -> Vec<u32> {
-    let plane = world.member.build_data_plane();
-    let active = plane.associations.iter().filter(|sa| {
-        sa.activate_at <= world.now && world.now < sa.stop_sending_at && !sa.sender_ids.is_empty()
-    });
-    active.map(|sa| sa.spi.0).collect()
-}
-
 #[test]
 fn old_epoch_keys_stay_in_use_until_new_keys_activate() {
     let mut world = World::registered(1);
@@ -52,13 +43,13 @@ fn old_epoch_keys_stay_in_use_until_new_keys_activate() {
     while world.now < first {
         let staged = world.now >= began + Duration::from_secs(63);
         let expected = if staged { 0x2000 } else { 0x1700 };
-        assert_eq!(outbound_spis(&world), [expected], "{:?}", world.now - epoch);
+        assert_eq!(world.outbound_spis(), [expected], "{:?}", world.now - epoch);
         world.run_for(TIME_STEP);
     }
     // Allow for the network delay of the registration.
     world.run_for(TIME_STEP);
     assert_eq!(world.status().registrations, 2);
-    assert_eq!(outbound_spis(&world), [0x5000]);
+    assert_eq!(world.outbound_spis(), [0x5000]);
     // The old key is still accepted, because other members may switch slightly later.
     assert!(world.spis().contains(&0x2000));
     world.run_for(Duration::from_secs(3));

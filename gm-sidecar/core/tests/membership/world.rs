@@ -240,6 +240,15 @@ impl World {
         plane.associations.iter().map(|sa| sa.spi.0).collect()
     }
 
+    /// Returns the SPIs of the keys that the member can currently send with.
+    pub(crate) fn outbound_spis(&self) -> Vec<u32> {
+        let plane = self.member.build_data_plane();
+        let active = plane.associations.iter().filter(|sa| {
+            sa.activate_at <= self.now && self.now < sa.stop_sending_at && !sa.sender_ids.is_empty()
+        });
+        active.map(|sa| sa.spi.0).collect()
+    }
+
     pub(crate) fn set_servers_up(&mut self, up: bool) {
         self.servers.iter_mut().for_each(|server| server.up = up);
     }
