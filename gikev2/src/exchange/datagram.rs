@@ -26,6 +26,17 @@ pub fn add_non_esp_marker(local: SocketAddr, remote: SocketAddr, message: Vec<u8
     datagram
 }
 
+impl crate::Transmit {
+    /// Wraps an IKE message, and adds the non-ESP marker if the ports require it.
+    pub fn ike(local: SocketAddr, remote: SocketAddr, message: Vec<u8>) -> Self {
+        Self {
+            local,
+            remote,
+            payload: add_non_esp_marker(local, remote, message),
+        }
+    }
+}
+
 /// Extracts the IKE message from a datagram. On port 4500, returns `None` if the datagram is ESP, a
 /// NAT keepalive or too short.
 pub fn strip_non_esp_marker(

@@ -17,7 +17,6 @@ pub mod flow;
 pub mod group_member;
 pub mod host_presets;
 pub mod jitter;
-mod key_servers;
 pub mod membership;
 mod policy;
 mod pseudotime;

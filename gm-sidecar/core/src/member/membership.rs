@@ -13,9 +13,9 @@
 //! RFC 9838 §2.3 (registration), §2.4 (rekey), §2.4.1.4 (rollover), §2.4.3 (deletion).
 
 mod access_list_updates;
-mod clone_recovery;
 mod gdoi_adapter;
 mod keep_alive;
+mod key_servers;
 mod local_address;
 mod protocol;
 mod pseudotime_query;
@@ -23,102 +23,85 @@ mod reconfiguration;
 mod registration;
 mod registration_attempts;
 mod registration_check;
+mod rekey_sa;
 mod rekeying;
 mod reporting;
 mod reregistration_triggers;
+mod retry_schedule;
 mod session;
 
 use crds::member_config::FailureMode;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, add_non_esp_marker};
-use gikev2::wire::{GroupSecurityAssociation, Identification};
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
+use gikev2::wire::Identification;
 use gikev2::{Entropy, Transmit};
 
 use keep_alive::KeepAlive;
-use protocol::{RekeyPosition, RekeyReceiver};
-use pseudotime_query::TimeQuery;
+use protocol::RekeyReceiver;
+use pseudotime_query::GroupClock;
 use registration_check::RegistrationCheck;
+use rekey_sa::RekeySa;
+use reporting::EventLog;
+use reregistration_triggers::TriggerLimiter;
+use retry_schedule::RetrySchedule;
 use session::Session;
 
 use super::active_access_list::ActiveAccessList;
-use super::event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
-use super::jitter::{self, BackOff};
-use super::key_servers::KeyServerList;
+use super::event::{MemberEvent, MemberEventKind, RegistrationReason};
+use super::jitter;
 use super::policy::GroupPolicy;
-use super::pseudotime::PseudotimeEstimate;
 use super::settings::GroupSettings;
-use super::traffic_keys::{TrafficKeys, compute_soft_expiry};
+use super::traffic_keys::TrafficKeys;
 use super::traffic_plan::KernelPolicyEntry;
 use crate::data_plane;
 use crate::esp::Spi;
 
 pub struct Membership {
     pub(super) settings: GroupSettings,
-    servers: KeyServerList,
-    back_off: BackOff,
+    retries: RetrySchedule,
     session: Option<Session>,
-    /// Address of the key server for a pending registration. The registration starts once the I/O
-    /// layer provides a local address.
-    pending_connect: Option<SocketAddr>,
-    /// Time and reason of the next registration attempt.
-    next_attempt: Option<(Instant, RegistrationReason)>,
-    reason: RegistrationReason,
-    unknown_spi: UnknownSpiRateLimiter,
+    registered: Option<RegistrationInfo>,
+    standing: Standing,
+    reset: Option<PendingReset>,
+    /// Whether the group was added by a reconfiguration while traffic was flowing. If so, traffic
+    /// is not blocked while the member waits for this group's policy.
+    pub(super) added_later: bool,
     policy: GroupPolicy,
     /// The access list that is currently enforced. It can briefly lag behind `policy`, because all
     /// members switch to a new list at an agreed time.
     pub(super) list: ActiveAccessList,
     pub(super) keys: TrafficKeys,
-    receiver: Option<RekeyReceiver>,
-    /// Soft expiry of the KEK, at which the member re-registers.
-    kek_soft_expiry: Option<Instant>,
-    rekey_multicast_address: Option<SocketAddr>,
-    keep_alive: Option<KeepAlive>,
-    pseudotime: PseudotimeEstimate,
-    time_query: Option<TimeQuery>,
-    registered: Option<RegistrationInfo>,
+    rekey_sa: RekeySa,
+    clock: GroupClock,
+    keep_alive: KeepAlive,
     registration_check: RegistrationCheck,
-    /// Whether a key server reported this member's registration as invalid. Cleared on
-    /// re-registration.
-    registration_lost: bool,
-    /// Whether the key server has announced a group reset, which requires all members to
-    /// re-register. Cleared on re-registration.
-    reset_received: bool,
-    /// Activation time of the new keys after a group reset.
-    ///
-    /// With GDOI, the key server's reset message carries this time. The registration that then
-    /// delivers the keys does not, so the member stores the time here.
-    reset_activation: Option<Instant>,
-    /// Time at which this member's first keys become active. Until then, other members encrypt with
-    /// older keys that this member lacks.
-    awaited_activation: Option<Instant>,
-    /// Whether a key server has excluded this member or rejected it as unauthorized. Cleared by a
-    /// successful registration.
-    excluded: bool,
-    /// Whether the group was deleted and created again. If so, the local keys and policy belong to
-    /// the deleted group.
-    group_recreated: bool,
-    /// Whether the group was added by a reconfiguration while traffic was flowing. If so, traffic
-    /// is not blocked while the member waits for this group's policy.
-    pub(super) added_later: bool,
-    /// SPIs of the TEKs that are near their volume limit, as reported in the pending registration.
-    /// The report is a request to the key server to replace these TEKs.
-    reported_teks: Vec<Spi>,
-    /// The Rekey SA and next expected rekey Message ID at the start of the current registration
-    /// attempt. Used to detect a rekey that arrives during the attempt.
-    position_at_attempt: Option<RekeyPosition>,
-    /// Time at which the current registration attempt started.
-    attempt_started: Option<Instant>,
-    /// Whether a Message ID was skipped since the last accepted rekey or registration.
-    missed_rekey: bool,
-    could_send: bool,
+    trigger_limiter: TriggerLimiter,
     changed: bool,
-    statistics: MembershipStatistics,
     transmits: VecDeque<Transmit>,
-    events: VecDeque<MemberEventKind>,
+    events: EventLog,
+}
+
+/// The worst that a key server has said about this member since it last registered.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Standing {
+    Good,
+    Forgotten,
+    Excluded,
+}
+
+/// Why the next registration replaces all keys.
+#[derive(Clone, Copy, PartialEq)]
+enum PendingReset {
+    GIkev2,
+    /// A GDOI registration cannot say when its keys activate.
+    Gdoi {
+        activation: Instant,
+    },
+    /// The keys and the policy belong to a deleted group with the same ID.
+    GroupRecreated,
 }
 
 /// Details of the last successful registration.
@@ -135,88 +118,44 @@ struct RegistrationInfo {
 }
 
 impl RegistrationInfo {
-    /// Returns the key server of this registration, followed by the other key servers of the same
-    /// address family.
-    fn reachable_key_servers(&self, all: &[SocketAddr]) -> Vec<SocketAddr> {
+    /// Returns the `(local, remote)` addresses for messages without an IKE SA: to the key server of
+    /// this registration, and then to the others of the same IP version.
+    fn paths(&self, all: &[SocketAddr]) -> Vec<(SocketAddr, SocketAddr)> {
         let others = all
             .iter()
-            .copied()
-            .filter(|it| *it != self.key_server && it.is_ipv4() == self.local.is_ipv4());
-        std::iter::once(self.key_server).chain(others).collect()
+            .filter(|it| **it != self.key_server && it.is_ipv4() == self.local.is_ipv4());
+        let path = |server: &SocketAddr| match self.local.port() {
+            NAT_TRAVERSAL_PORT => (self.local, (server.ip(), NAT_TRAVERSAL_PORT).into()),
+            _ => (self.local, *server),
+        };
+        std::iter::once(&self.key_server)
+            .chain(others)
+            .map(path)
+            .collect()
     }
-
-    /// Returns the `(local, remote)` addresses to use when sending to `key_server` without an IKE
-    /// SA.
-    fn local_and_remote_addresses(&self, mut key_server: SocketAddr) -> (SocketAddr, SocketAddr) {
-        if self.local.port() == NAT_TRAVERSAL_PORT {
-            key_server.set_port(NAT_TRAVERSAL_PORT);
-        }
-        (self.local, key_server)
-    }
-}
-
-#[derive(Default)]
-struct MembershipStatistics {
-    registrations: u64,
-    failed_attempts: u64,
-    rekeys_accepted: u64,
-    duplicate_rekeys: u64,
-    rekeys_rejected: BTreeMap<String, u64>,
-    /// Message ID and arrival time of the last accepted rekey.
-    last_rekey: Option<(u32, Instant)>,
-    last_error: Option<String>,
-    last_failure: Option<FailureKind>,
-}
-
-/// Rate limiter for registrations triggered by unknown SPIs, which an attacker can forge.
-#[derive(Debug)]
-struct UnknownSpiRateLimiter {
-    interval: Duration,
-    not_before: Option<Instant>,
 }
 
 impl Membership {
     /// Creates a membership that registers immediately.
     pub fn new(settings: GroupSettings, now: Instant) -> Self {
-        let timing = settings.timing;
         Self {
-            servers: KeyServerList::new(settings.key_servers.clone()),
-            back_off: BackOff::new(timing.retry_initial, timing.retry_max),
+            retries: RetrySchedule::new(&settings, now),
             session: None,
-            pending_connect: None,
-            next_attempt: Some((now, RegistrationReason::First)),
-            reason: RegistrationReason::First,
-            unknown_spi: UnknownSpiRateLimiter {
-                interval: timing.unknown_spi_interval,
-                not_before: None,
-            },
+            registered: None,
+            standing: Standing::Good,
+            reset: None,
+            added_later: false,
             policy: GroupPolicy::default(),
             list: ActiveAccessList::default(),
             keys: TrafficKeys::default(),
-            receiver: None,
-            kek_soft_expiry: None,
-            rekey_multicast_address: None,
-            keep_alive: None,
-            pseudotime: PseudotimeEstimate::default(),
-            time_query: None,
-            registered: None,
+            rekey_sa: RekeySa::default(),
+            clock: GroupClock::default(),
+            keep_alive: KeepAlive::default(),
             registration_check: RegistrationCheck::default(),
-            registration_lost: false,
-            reset_received: false,
-            reset_activation: None,
-            awaited_activation: None,
-            excluded: false,
-            group_recreated: false,
-            added_later: false,
-            reported_teks: Vec::new(),
-            position_at_attempt: None,
-            attempt_started: None,
-            missed_rekey: false,
-            could_send: false,
+            trigger_limiter: TriggerLimiter::default(),
             changed: true,
-            statistics: MembershipStatistics::default(),
             transmits: VecDeque::new(),
-            events: VecDeque::new(),
+            events: EventLog::default(),
             settings,
         }
     }
@@ -234,7 +173,7 @@ impl Membership {
     /// Returns whether this member was excluded from the group. An excluded member can still
     /// decrypt traffic until the other members switch to new keys.
     pub fn is_excluded(&self) -> bool {
-        self.excluded
+        self.standing == Standing::Excluded
     }
 
     /// Returns whether the member has keys to decrypt the group's traffic.
@@ -246,7 +185,7 @@ impl Membership {
     /// after the group has replaced all keys. Existing members then still send with the old keys,
     /// which this member lacks.
     pub fn is_awaiting_key_activation(&self) -> bool {
-        self.awaited_activation.is_some()
+        self.keys.awaited_activation().is_some()
     }
 
     /// Returns whether `spi` belongs to a current or recently removed SA of the group.
@@ -272,25 +211,27 @@ impl Membership {
             session.initiator.handle_timeout(now, entropy);
         }
         self.process_initiator_output(now, entropy);
-        if let Some(receiver) = &mut self.receiver {
+        if let Some(receiver) = self.rekey_sa.receiver_mut() {
             receiver.handle_timeout(now);
         }
         if self.keys.remove_expired(now) || self.list.due.is_some_and(|at| at <= now) {
             self.refresh_keys_and_rules(now);
         }
         self.check_key_expiry(now, entropy);
-        self.send_keep_alives(now);
+        self.transmits
+            .extend(self.keep_alive.poll(now, &self.settings.key_servers));
         self.send_liveness_check(now, entropy);
-        self.retry_time_query(now, entropy);
+        self.transmits
+            .extend(self.clock.retry_query(now, &self.rekey_sa, entropy));
         self.send_registration_check(now, entropy);
-        self.changed |= self.awaited_activation.take_if(|at| *at <= now).is_some();
+        self.changed |= self.keys.finish_waiting(now);
         if !self.is_registering() {
             // Skip the soft lifetime check if a registration is already scheduled. The check could
             // start that registration early and bypass the retry backoff.
-            if self.next_attempt.is_none() {
+            if self.retries.due().is_none() {
                 self.check_soft_limits(now);
             }
-            if self.next_attempt.is_some_and(|(at, _)| at <= now) {
+            if self.retries.start_if_due(now) {
                 self.start_registration_attempt(now, entropy);
             }
         }
@@ -300,24 +241,28 @@ impl Membership {
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         let named = |at: Option<Instant>, reason| Some((at?, reason));
         let session = self.session.as_ref();
-        let query = self.time_query.as_ref().map(TimeQuery::deadline);
         let always = [
             session.and_then(|session| session.initiator.poll_timeout()),
             named(session.and_then(|session| session.next_probe), "liveness"),
-            self.receiver.as_ref().and_then(RekeyReceiver::poll_timeout),
-            named(self.keep_alive.as_ref().map(|path| path.due), "keep-alive"),
-            named(query, "pseudotime query"),
-            named(self.registration_check.due, "registration check"),
-            named(self.awaited_activation, "activation of the first keys"),
+            self.rekey_sa
+                .receiver()
+                .and_then(RekeyReceiver::poll_timeout),
+            named(self.keep_alive.due(), "keep-alive"),
+            named(self.clock.query_deadline(), "pseudotime query"),
+            named(self.registration_check.due(), "registration check"),
+            named(
+                self.keys.awaited_activation(),
+                "activation of the first keys",
+            ),
             named(self.keys.next_expiry(), "end of a traffic key"),
             named(self.list.due, "change of the access list"),
         ];
-        let registration = match self.next_attempt {
+        let registration = match self.retries.due() {
             _ if self.is_registering() => [None, None],
             Some((at, reason)) => [Some((at, reason.label())), None],
             None => [
                 named(self.keys.soft_expiry(), "traffic key without successor"),
-                named(self.kek_soft_expiry, "rekey key without successor"),
+                named(self.rekey_sa.soft_expiry(), "rekey key without successor"),
             ],
         };
         let all = always.into_iter().chain(registration).flatten();
@@ -332,7 +277,7 @@ impl Membership {
 
     /// Returns the next event for logs and metrics.
     pub fn poll_event(&mut self) -> Option<MemberEvent> {
-        let kind = self.events.pop_front()?;
+        let kind = self.events.pop()?;
         Some(MemberEvent {
             group_id: self.settings.group_id,
             kind,
@@ -353,16 +298,14 @@ impl Membership {
             self.keys.clear();
             self.policy = GroupPolicy::default();
             self.list = ActiveAccessList::default();
-            self.receiver = None;
-            self.kek_soft_expiry = None;
+            self.rekey_sa.discard();
             self.registered = None;
             self.added_later = false;
             self.session = None;
-            self.pending_connect = None;
+            self.retries.stop_connecting();
             self.refresh_keys_and_rules(now);
         }
-        self.servers.reset();
-        self.back_off.reset();
+        self.retries.forget_failures();
         self.request_registration(now, RegistrationReason::Administrator, Duration::ZERO);
     }
 
@@ -381,7 +324,7 @@ impl Membership {
 
     /// Returns the multicast address and port for rekeys, or `None` if rekeys are unicast.
     pub fn rekey_multicast_address(&self) -> Option<SocketAddr> {
-        self.rekey_multicast_address
+        self.rekey_sa.multicast_address()
     }
 
     /// Returns the group's policy in the form that the data plane uses.
@@ -391,7 +334,7 @@ impl Membership {
             direction: self.policy.effective_direction(self.settings.direction),
             rules: self.list.rules(),
             transition_rules: self.list.transition_rules.clone(),
-            pseudotime: self.pseudotime.get(),
+            pseudotime: self.clock.estimate.get(),
         }
     }
 
@@ -404,46 +347,14 @@ impl Membership {
             .kernel_policy_entries(self.group_id(), encrypts, rejects_plaintext)
     }
 
-    fn rekey_sa_expiry(&self) -> Option<Instant> {
-        self.receiver.as_ref().and_then(RekeyReceiver::expires_at)
-    }
-
-    /// Schedules a re-registration before the current Rekey SA expires.
-    fn schedule_kek_refresh(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let expires = self.rekey_sa_expiry();
-        self.kek_soft_expiry =
-            expires.and_then(|at| compute_soft_expiry(now, at, Duration::ZERO, entropy));
-    }
-
-    /// Updates the multicast rekey address from the Rekey SA policy in `gsa`.
-    fn update_rekey_multicast_address(&mut self, gsa: &GroupSecurityAssociation) {
-        let Some(policy) = gsa.rekey_sa_policy() else {
-            return;
-        };
-        let destination = &policy.destination;
-        let address = destination.addresses.start();
-        let single = address == destination.addresses.end();
-        self.rekey_multicast_address = (single && address.is_multicast())
-            .then(|| SocketAddr::new(address, destination.ports.start));
-    }
-
-    /// Queues a message that does not belong to an IKE SA. Adds the non-ESP marker if the NAT-T
-    /// port is in use.
-    fn send(&mut self, local: SocketAddr, remote: SocketAddr, message: Vec<u8>) {
-        self.transmits.push_back(Transmit {
-            local,
-            remote,
-            payload: add_non_esp_marker(local, remote, message),
-        });
-    }
-
     fn mark_excluded(&mut self) {
-        self.changed |= !self.excluded;
-        self.excluded = true;
+        self.changed |= !self.is_excluded();
+        self.standing = Standing::Excluded;
     }
 
     fn is_registering(&self) -> bool {
-        self.pending_connect.is_some() || self.session.as_ref().is_some_and(|it| it.registering)
+        self.retries.connecting_to().is_some()
+            || self.session.as_ref().is_some_and(|it| it.attempt.is_some())
     }
 
     fn request_registration(&mut self, now: Instant, reason: RegistrationReason, delay: Duration) {
@@ -451,31 +362,26 @@ impl Membership {
             return;
         }
         let at = now + delay;
-        if self.next_attempt.is_some_and(|(known, _)| known <= at) {
+        if self.retries.due().is_some_and(|(known, _)| known <= at) {
             return;
         }
-        self.next_attempt = Some((at, reason));
+        self.retries.wait(at, reason);
         self.events
-            .push_back(MemberEventKind::RegistrationDue { reason, delay });
+            .push(MemberEventKind::RegistrationDue { reason, delay });
     }
 
-    /// Recomputes the key schedule and the active access list after a change.
+    /// Removes expired keys and updates the active access list after a change.
     fn refresh_keys_and_rules(&mut self, now: Instant) {
-        self.keys.update_schedule(self.policy.deactivation_delay);
         self.keys.remove_expired(now);
-        let since = |association, family| self.keys.earliest_activation_time(association, family);
+        let since = |association, family| self.keys.first_start((association, family));
         self.list.update(&self.policy.rules, now, since);
-        // `check_key_expiry` reports an expiry only if `could_send` is set. Set the flag now,
-        // because an active key might expire before the next timer fires.
-        self.could_send |= self.keys.has_active_key(now);
         self.changed = true;
     }
 
     fn check_key_expiry(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let can_send = self.keys.has_active_key(now);
-        if self.could_send && !can_send {
-            self.events.push_back(MemberEventKind::KeysExpired);
-            if self.keys.is_empty() && self.next_attempt.is_none() {
+        if self.keys.has_just_run_out(now) {
+            self.events.push(MemberEventKind::KeysExpired);
+            if self.keys.is_empty() && self.retries.due().is_none() {
                 // The member normally re-registers when its keys reach their soft lifetime. These
                 // keys arrived too close to their expiry for that, so schedule the registration
                 // now.
@@ -484,6 +390,5 @@ impl Membership {
                 self.request_registration(now, RegistrationReason::TrafficKeyExpiry, delay);
             }
         }
-        self.could_send = can_send;
     }
 }

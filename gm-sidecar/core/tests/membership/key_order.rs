@@ -46,6 +46,22 @@ fn world_after_rollover() -> World {
     world
 }
 
+fn world_after_early_switch() -> World {
+    let mut world = World::registered(1);
+    stage(&mut world, SECOND, 1_800, 3_600);
+    world.run_for(seconds(20));
+    let used = [(
+        Spi(FIRST),
+        SaUsage {
+            packets: 1 << 32,
+            bytes: 0,
+        },
+    )];
+    world.member.memberships_mut()[0].check_volume_limits(world.now, &used);
+    world.run_for(seconds(10));
+    world
+}
+
 /// The key servers were suspended, so their rollover is still ahead.
 fn expect_return_to_first_key(delay: u64) {
     let mut world = world_after_rollover();
@@ -80,18 +96,7 @@ fn a_member_that_is_ahead_does_not_activate_an_unlisted_key() {
 
 #[test]
 fn a_key_that_overtakes_an_early_one_keeps_the_key_of_the_other_members() {
-    let mut world = World::registered(1);
-    stage(&mut world, SECOND, 1_800, 3_600);
-    world.run_for(seconds(20));
-    let used = [(
-        Spi(FIRST),
-        SaUsage {
-            packets: 1 << 32,
-            bytes: 0,
-        },
-    )];
-    world.member.memberships_mut()[0].check_volume_limits(world.now, &used);
-    world.run_for(seconds(10));
+    let mut world = world_after_early_switch();
     stage(&mut world, THIRD, 5, 7_200);
     world.run_for(seconds(4));
     assert_eq!(world.spis(), [FIRST, SECOND, THIRD]);
@@ -109,5 +114,17 @@ fn a_deleted_key_never_replaces_the_key_that_came_with_its_deletion() {
     world.groups[0].add_tek(THIRD, world.now + seconds(2), seconds(3_600));
     rekey(&mut world, &[THIRD], &[FIRST, SECOND]);
     world.run_for(seconds(15));
+    assert_eq!(world.outbound_spis(), [THIRD]);
+}
+
+#[test]
+fn an_early_key_sends_until_the_new_epoch_starts() {
+    let mut world = world_after_early_switch();
+    world.groups[0].begin_epoch();
+    world.groups[0].add_tek(THIRD, world.now + seconds(20), seconds(3_600));
+    world.member.memberships_mut()[0].force_reregistration(world.now, false);
+    world.run_for(seconds(15));
+    assert_eq!(world.outbound_spis(), [SECOND]);
+    world.run_for(seconds(6));
     assert_eq!(world.outbound_spis(), [THIRD]);
 }

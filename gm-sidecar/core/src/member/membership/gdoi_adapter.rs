@@ -21,9 +21,9 @@ use gikev2::initiator::{NatTraversal, RegistrationRejection};
 use gikev2::rekey::{COLD_START_ACTIVATION_DELAY, RESET_MESSAGE_ID};
 use gikev2::wire::{Direction, GroupSecurityAssociation};
 
-use super::Membership;
 use super::protocol::{Initiator, Registration, RekeyReceiver};
 use super::rekeying::RekeyUpdate;
+use super::{Membership, PendingReset};
 use crate::esp::Spi;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::settings::GdoiIdentities;
@@ -45,7 +45,7 @@ impl Membership {
         config.nat_traversal_port = nat_traversal.then_some(NAT_TRAVERSAL_PORT);
         config.identity.clone_from(&names.member);
         config.key_server_identities.clone_from(&names.key_servers);
-        config.retransmission = self.retransmission_policy();
+        config.retransmission = self.retries.retransmission_policy();
         Some(config)
     }
 
@@ -71,7 +71,7 @@ impl Membership {
                     kek.flat_map(|kek| kek.ignored_attributes.clone()).collect();
                 if !numbers.is_empty() {
                     self.events
-                        .push_back(MemberEventKind::AttributesIgnored { numbers });
+                        .push(MemberEventKind::AttributesIgnored { numbers });
                 }
                 let gsa =
                     convert::to_gsa(&registration.policy, registration.keys.sender_ids.as_ref());
@@ -96,7 +96,7 @@ impl Membership {
                 self.fail_with_unusable_policy(now, key_server, error.to_string());
             }
             Event::Deleted => {
-                if self.session.take().is_some_and(|it| it.registering) {
+                if self.session.take().is_some_and(|it| it.attempt.is_some()) {
                     let cause = "the key server deleted phase 1".to_owned();
                     let kind = FailureKind::KeyServerNotReady;
                     self.fail_registration_attempt(now, key_server, kind, cause, entropy);
@@ -164,7 +164,7 @@ impl Membership {
         message: &[u8],
         entropy: &mut dyn Entropy,
     ) -> Option<Vec<u8>> {
-        let Some(RekeyReceiver::Gdoi(receiver)) = &mut self.receiver else {
+        let Some(RekeyReceiver::Gdoi(receiver)) = self.rekey_sa.receiver_mut() else {
             return None;
         };
         match receiver.handle_message(now, message) {
@@ -174,13 +174,15 @@ impl Membership {
                 acknowledgement
             }
             Ok(PushOutcome::Duplicate { acknowledgement }) => {
-                self.record_duplicate_rekey();
+                self.events.push(MemberEventKind::DuplicateRekey);
                 acknowledgement
             }
             Err(error) => {
                 let rejected = receiver.take_rejected_selectors();
                 self.block_gdoi_traffic(now, rejected);
-                self.record_rejected_rekey(error.label(), error.to_string());
+                let (label, cause) = (error.label(), error.to_string());
+                self.events
+                    .push(MemberEventKind::RekeyRejected { label, cause });
                 if matches!(error, PushError::Unreadable(_) | PushError::Content(_)) {
                     self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);
                 }
@@ -211,8 +213,11 @@ impl Membership {
         // key and cannot mix them up. It therefore ignores the deletion.
         let reset = push.sequence == RESET_MESSAGE_ID && push.deletes.no_kek;
         if reset {
-            self.reset_activation = Some(now + COLD_START_ACTIVATION_DELAY);
+            let activation = now + COLD_START_ACTIVATION_DELAY;
+            self.reset = Some(PendingReset::Gdoi { activation });
         }
+        let listed = data.iter().map(|(spi, _)| Spi(spi.0));
+        let new = Vec::from_iter(listed.filter(|it| !self.keys.contains(*it)));
         let update = RekeyUpdate {
             message_id: push.sequence,
             gsa,
@@ -225,10 +230,7 @@ impl Membership {
             },
         };
         self.apply_rekey(now, update, entropy);
-        self.keys.activate_new_keys_before_old_expire(
-            now,
-            self.policy.deactivation_delay.unwrap_or_default(),
-        );
+        self.keys.start_before_old_keys_expire(&new, now);
         self.refresh_keys_and_rules(now);
         self.block_gdoi_traffic(now, unprotected);
         if let Some(error) = errors.first() {

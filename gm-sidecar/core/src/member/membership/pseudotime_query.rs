@@ -7,101 +7,121 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use gikev2::Entropy;
-use gikev2::exchange::datagram::strip_non_esp_marker;
+use gikev2::{Entropy, Transmit};
 
-use super::Membership;
-use super::protocol::RekeyReceiver;
-use crate::member::pseudotime::{ClockCorrection, TIME_QUERY_TIMEOUT};
+use super::rekey_sa::RekeySa;
+use super::{Membership, PendingReset};
+use crate::member::pseudotime::{ClockCorrection, PseudotimeEstimate, TIME_QUERY_TIMEOUT};
+use gikev2::exchange::datagram::strip_non_esp_marker;
 
 /// Number of retries for an unanswered pseudotime query. Each retry uses a new nonce.
 const MAX_QUERY_RETRIES: u8 = 2;
 
-/// An outstanding pseudotime query.
-pub(super) struct TimeQuery {
+#[derive(Default)]
+pub(super) struct GroupClock {
+    pub(super) estimate: PseudotimeEstimate,
+    query: Option<TimeQuery>,
+}
+
+struct TimeQuery {
     nonce: u64,
     message: Vec<u8>,
     sent_at: Instant,
-    local: SocketAddr,
-    remote: SocketAddr,
-    retries_left: u8,
+    path: (SocketAddr, SocketAddr),
+    retries: u8,
 }
 
-impl TimeQuery {
-    /// Returns the time at which the query times out.
-    pub(super) fn deadline(&self) -> Instant {
-        self.sent_at + TIME_QUERY_TIMEOUT
+impl GroupClock {
+    pub(super) fn milliseconds_at(&self, now: Instant) -> Option<u64> {
+        Some(self.estimate.get()?.milliseconds_at(now))
+    }
+
+    pub(super) fn query_deadline(&self) -> Option<Instant> {
+        Some(self.query.as_ref()?.sent_at + TIME_QUERY_TIMEOUT)
+    }
+
+    pub(super) fn cancel_query(&mut self) {
+        self.query = None;
+    }
+
+    /// Starts a query on the `(local, remote)` path, unless one is outstanding.
+    pub(super) fn query(
+        &mut self,
+        now: Instant,
+        path: (SocketAddr, SocketAddr),
+        sa: &RekeySa,
+        entropy: &mut dyn Entropy,
+    ) -> Option<Transmit> {
+        if self.query.is_some() {
+            return None;
+        }
+        let (nonce, message) = self.build_query(now, sa, entropy)?;
+        self.query = Some(TimeQuery {
+            nonce,
+            message: message.clone(),
+            sent_at: now,
+            path,
+            retries: 0,
+        });
+        Some(Transmit::ike(path.0, path.1, message))
+    }
+
+    pub(super) fn retry_query(
+        &mut self,
+        now: Instant,
+        sa: &RekeySa,
+        entropy: &mut dyn Entropy,
+    ) -> Option<Transmit> {
+        let overdue = self
+            .query
+            .take_if(|it| it.sent_at + TIME_QUERY_TIMEOUT <= now);
+        let old = overdue.filter(|it| it.retries < MAX_QUERY_RETRIES)?;
+        let transmit = self.query(now, old.path, sa, entropy);
+        self.query.as_mut()?.retries = old.retries + 1;
+        transmit
+    }
+
+    /// Returns the nonce and the message.
+    fn build_query(
+        &self,
+        now: Instant,
+        sa: &RekeySa,
+        entropy: &mut dyn Entropy,
+    ) -> Option<(u64, Vec<u8>)> {
+        let mut nonce = [0; 8];
+        entropy.fill(&mut nonce);
+        let (nonce, estimate) = (u64::from_be_bytes(nonce), self.milliseconds_at(now));
+        Some((
+            nonce,
+            sa.gikev2()?
+                .build_pseudotime_query(nonce, estimate.unwrap_or(0))?,
+        ))
+    }
+
+    fn handle_response(
+        &mut self,
+        now: Instant,
+        sa: &RekeySa,
+        message: &[u8],
+    ) -> Option<(TimeQuery, ClockCorrection)> {
+        let theirs = sa
+            .gikev2()?
+            .parse_pseudotime_response(self.query.as_ref()?.nonce, message)?;
+        let query = self.query.take()?;
+        let correction = self
+            .estimate
+            .apply_time_response(query.sent_at, now, theirs)?;
+        Some((query, correction))
     }
 }
 
 impl Membership {
-    /// Queries the key server at `remote` for the pseudotime, unless a query is already
-    /// outstanding.
-    pub(super) fn query_pseudotime(
-        &mut self,
-        now: Instant,
-        local: SocketAddr,
-        remote: SocketAddr,
-        entropy: &mut dyn Entropy,
-    ) {
-        if self.time_query.is_none() {
-            self.send_time_query(now, local, remote, MAX_QUERY_RETRIES, entropy);
-        }
-    }
-
-    /// Requests the group's anti-replay clock (pseudotime) from the current key server. Called when
-    /// packets from peers suggest that the local copy is wrong.
+    /// Requests the pseudotime from the key server of the last registration.
     pub(in crate::member) fn resync_pseudotime(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let Some(registered) = &self.registered else {
-            return;
-        };
-        let (local, remote) = registered.local_and_remote_addresses(registered.key_server);
-        self.query_pseudotime(now, local, remote, entropy);
-    }
-
-    /// Retries a pseudotime query that has timed out, or abandons it after the last retry.
-    pub(super) fn retry_time_query(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let overdue = self.time_query.take_if(|query| query.deadline() <= now);
-        if let Some(query) = overdue
-            && let Some(left) = query.retries_left.checked_sub(1)
-        {
-            self.send_time_query(now, query.local, query.remote, left, entropy);
+        for path in self.registered.iter().flat_map(|it| it.paths(&[])) {
+            self.transmits
+                .extend(self.clock.query(now, path, &self.rekey_sa, entropy));
         }
-    }
-
-    /// Builds a pseudotime query. Returns its nonce and the encoded message.
-    fn build_time_query(&self, now: Instant, entropy: &mut dyn Entropy) -> Option<(u64, Vec<u8>)> {
-        let mut nonce = [0; 8];
-        entropy.fill(&mut nonce);
-        let nonce = u64::from_be_bytes(nonce);
-        let estimate = self.pseudotime.get();
-        let estimate_ms = estimate.map_or(0, |estimate| estimate.milliseconds_at(now));
-        let Some(RekeyReceiver::GIkev2(receiver)) = &self.receiver else {
-            return None;
-        };
-        Some((nonce, receiver.build_pseudotime_query(nonce, estimate_ms)?))
-    }
-
-    fn send_time_query(
-        &mut self,
-        now: Instant,
-        local: SocketAddr,
-        remote: SocketAddr,
-        retries_left: u8,
-        entropy: &mut dyn Entropy,
-    ) {
-        let Some((nonce, message)) = self.build_time_query(now, entropy) else {
-            return;
-        };
-        self.send(local, remote, message.clone());
-        self.time_query = Some(TimeQuery {
-            message,
-            nonce,
-            sent_at: now,
-            local,
-            remote,
-            retries_left,
-        });
     }
 
     /// Handles a datagram that may be the response to the outstanding pseudotime query.
@@ -112,50 +132,34 @@ impl Membership {
         remote: SocketAddr,
         datagram: &[u8],
     ) {
-        let (Some(query), Some(RekeyReceiver::GIkev2(receiver))) =
-            (&self.time_query, &self.receiver)
-        else {
-            return;
-        };
-        let Some(milliseconds) = strip_non_esp_marker(local, remote, datagram)
-            .and_then(|message| receiver.parse_pseudotime_response(query.nonce, message))
-        else {
-            return;
-        };
-        let corrected = self
-            .pseudotime
-            .apply_time_response(query.sent_at, now, milliseconds);
-        if let Some(query) = self.time_query.take()
-            && matches!(corrected, Some(ClockCorrection::Later(lead)) if lead > TIME_QUERY_TIMEOUT)
+        let message = strip_non_esp_marker(local, remote, datagram);
+        if let Some((query, correction)) =
+            message.and_then(|it| self.clock.handle_response(now, &self.rekey_sa, it))
         {
-            self.send_to_key_servers(&query.message, Some(query.remote));
+            if matches!(correction, ClockCorrection::Later(lead) if lead > TIME_QUERY_TIMEOUT) {
+                self.send_to_key_servers(&query.message, Some(query.path.1));
+            }
+            self.adjust_key_deadlines(now, Some(correction));
         }
-        self.adjust_key_deadlines(now, corrected);
     }
 
-    /// Notifies the key servers that this member's clock is ahead of theirs.
-    ///
-    /// The notification is a time query, which carries this member's pseudotime. The member ignores
+    /// Notifies the key servers that this member's clock is ahead of theirs. The member ignores
     /// the responses, because a rekey will correct the clocks of all members at once.
     pub(super) fn report_clock_ahead(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if let Some((_, query)) = self.build_time_query(now, entropy) {
+        if let Some((_, query)) = self.clock.build_query(now, &self.rekey_sa, entropy) {
             self.send_to_key_servers(&query, None);
         }
     }
 
-    /// Sends a pseudotime query to all key servers, skipping `except`. Only the primary key server
-    /// can resynchronise the group, and the member does not know which server is the primary.
+    /// Only the primary can resynchronise the group, and the member does not know which it is.
     fn send_to_key_servers(&mut self, query: &[u8], except: Option<SocketAddr>) {
-        let Some(registered) = &self.registered else {
-            return;
-        };
-        let paths = registered
-            .reachable_key_servers(&self.settings.key_servers)
-            .into_iter()
-            .map(|it| registered.local_and_remote_addresses(it))
-            .filter(|(_, remote)| Some(*remote) != except);
-        for (local, remote) in Vec::from_iter(paths) {
-            self.send(local, remote, query.to_vec());
+        let paths = self
+            .registered
+            .iter()
+            .flat_map(|it| it.paths(&self.settings.key_servers));
+        for (local, remote) in paths.filter(|(_, remote)| Some(*remote) != except) {
+            self.transmits
+                .push_back(Transmit::ike(local, remote, query.to_vec()));
         }
     }
 
@@ -169,7 +173,7 @@ impl Membership {
         now: Instant,
         corrected: Option<ClockCorrection>,
     ) {
-        if let Some(correction) = corrected.filter(|_| !self.reset_received) {
+        if let Some(correction) = corrected.filter(|_| self.reset != Some(PendingReset::GIkev2)) {
             self.keys.apply_correction(correction, now);
             self.list.apply_clock_correction(correction, now);
             self.refresh_keys_and_rules(now);

@@ -1,14 +1,12 @@
-//! Applies new settings to a running group membership. Some changes, such as a new identity or
-//! certificate, make the member re-register.
+//! Changes from outside the protocol: new settings, a recreated group, and a cloned or suspended host.
 
 use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
 use gikev2::exchange::authentication::Credentials;
 
-use super::Membership;
+use super::{Membership, PendingReset};
 use crate::member::event::RegistrationReason;
-use crate::member::key_servers::KeyServerList;
 use crate::member::settings::GroupSettings;
 
 /// Grace period for the old keys after a group is deleted and recreated. It ends early when new
@@ -55,7 +53,7 @@ impl Membership {
         }
         self.changed |= policy_changed;
         if servers_changed {
-            self.servers = KeyServerList::new(self.settings.key_servers.clone());
+            self.retries.set_servers(&self.settings.key_servers);
         }
         if identity_changed
             || self.is_key_server_untrusted()
@@ -68,7 +66,7 @@ impl Membership {
             // Drop any established or pending IKE SA, because it authenticates with the old
             // certificate.
             self.session = None;
-            self.pending_connect = None;
+            self.retries.stop_connecting();
             // Re-register with the new certificate. Otherwise the key server would exclude this
             // member when the old certificate expires. Add jitter, because many members may renew
             // their certificates at once.
@@ -83,13 +81,35 @@ impl Membership {
     /// The deletion might have been meant to revoke the old keys. They are therefore removed when
     /// the registration succeeds, or after a short grace period at the latest.
     pub fn handle_group_recreated(&mut self, now: Instant) {
-        self.group_recreated = true;
-        self.receiver = None;
-        self.kek_soft_expiry = None;
+        self.reset = Some(PendingReset::GroupRecreated);
+        self.rekey_sa.discard();
         self.keys
             .schedule_deletion(now + DELETED_GROUP_GRACE_PERIOD, |_| true);
         self.refresh_keys_and_rules(now);
         self.restart_registration(now, RegistrationReason::Reconfigured);
+    }
+
+    /// Recovers after this host was restored from a VM snapshot.
+    ///
+    /// The restored counter values might already have been used with the current keys. This method
+    /// therefore discards the traffic keys, the IKE SA and the Rekey SA, and re-registers
+    /// immediately. It keeps the policy, so the group's traffic still requires encryption and is
+    /// dropped until new keys arrive.
+    pub(in crate::member) fn handle_vm_clone(&mut self, now: Instant) {
+        self.keys.clear();
+        self.rekey_sa.discard();
+        self.clock.cancel_query();
+        self.transmits.clear();
+        self.refresh_keys_and_rules(now);
+        self.restart_registration(now, RegistrationReason::Cloned);
+    }
+
+    /// Re-registers after the host resumes from suspend. The host might have been cloned, and a
+    /// clone needs its own Sender-IDs. Cloning is rare, so the current keys stay in use meanwhile.
+    pub(in crate::member) fn handle_suspension(&mut self, now: Instant) {
+        if self.registered.is_some() {
+            self.restart_registration(now, RegistrationReason::Suspended);
+        }
     }
 
     /// Returns whether this member is registered with a key server that is no longer trusted.
@@ -104,16 +124,13 @@ impl Membership {
 
     /// Returns whether the member has never registered or its last attempt failed.
     fn is_unregistered_or_failing(&self) -> bool {
-        self.statistics.last_failure.is_some() || self.registered.is_none()
+        self.events.has_last_attempt_failed() || self.registered.is_none()
     }
 
     /// Re-registers immediately over a new IKE SA, starting with the preferred key server.
     pub(super) fn restart_registration(&mut self, now: Instant, reason: RegistrationReason) {
         self.session = None;
-        self.pending_connect = None;
-        self.next_attempt = None;
-        self.servers.reset();
-        self.back_off.reset();
+        self.retries.clear();
         self.request_registration(now, reason, Duration::ZERO);
     }
 }

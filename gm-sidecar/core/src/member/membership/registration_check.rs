@@ -10,13 +10,12 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use gikev2::Entropy;
 use gikev2::exchange::datagram::strip_non_esp_marker;
 use gikev2::rekey::REGISTRATION_CHECK_INTERVAL;
 use gikev2::rekey::time::RegistrationCheckResponse;
+use gikev2::{Entropy, Transmit};
 
-use super::Membership;
-use super::protocol::RekeyReceiver;
+use super::{Membership, Standing};
 use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::jitter;
 
@@ -36,7 +35,7 @@ const MAX_BACKOFF_EXPONENT: u32 = 3;
 #[derive(Debug, Default)]
 pub(super) struct RegistrationCheck {
     /// Time at which to poll a key server next.
-    pub(super) due: Option<Instant>,
+    due: Option<Instant>,
     /// Nonce and send time of the outstanding request to a key server, if any.
     request: Option<(u64, Instant)>,
     /// Index into the key server list of the first server to query.
@@ -48,6 +47,10 @@ pub(super) struct RegistrationCheck {
 }
 
 impl RegistrationCheck {
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
     /// Schedules the next poll of the key servers. Random jitter shortens the interval, so that
     /// members do not all poll at once.
     pub(super) fn schedule_next_check(&mut self, now: Instant, entropy: &mut dyn Entropy) {
@@ -78,16 +81,14 @@ impl Membership {
         if check.due.take_if(|due| *due <= now).is_none() {
             return;
         }
-        let (Some(registered), Some(RekeyReceiver::GIkev2(receiver))) =
-            (&self.registered, &self.receiver)
-        else {
+        let (Some(registered), Some(receiver)) = (&self.registered, self.rekey_sa.gikev2()) else {
             return;
         };
-        let key_servers = registered.reachable_key_servers(&self.settings.key_servers);
+        let key_servers = registered.paths(&self.settings.key_servers);
         check.unresponsive += usize::from(check.request.is_some());
         // Wait for the next interval if all key servers have timed out, or if a registration is
         // already scheduled.
-        if check.unresponsive >= key_servers.len() || self.next_attempt.is_some() {
+        if check.unresponsive >= key_servers.len() || self.retries.due().is_some() {
             return check.schedule_next_check(now, entropy);
         }
         let mut nonce = [0; 8];
@@ -98,9 +99,9 @@ impl Membership {
         };
         check.request = Some((nonce, now));
         check.due = Some(now + KEY_SERVER_RESPONSE_TIMEOUT);
-        let key_server = key_servers[(check.first + check.unresponsive) % key_servers.len()];
-        let (local, remote) = registered.local_and_remote_addresses(key_server);
-        self.send(local, remote, request);
+        let (local, remote) = key_servers[(check.first + check.unresponsive) % key_servers.len()];
+        self.transmits
+            .push_back(Transmit::ike(local, remote, request));
     }
 
     /// Handles a key server's response that says whether this member is still registered. Ignores
@@ -114,8 +115,7 @@ impl Membership {
         entropy: &mut dyn Entropy,
     ) {
         let check = &mut self.registration_check;
-        let (Some((nonce, sent_at)), Some(RekeyReceiver::GIkev2(receiver))) =
-            (check.request, &self.receiver)
+        let (Some((nonce, sent_at)), Some(receiver)) = (check.request, self.rekey_sa.gikev2())
         else {
             return;
         };
@@ -131,16 +131,17 @@ impl Membership {
         check.schedule_next_check(now, entropy);
         if let RegistrationCheckResponse::Registered { pseudotime_ms } = response {
             let corrected = self
-                .pseudotime
+                .clock
+                .estimate
                 .correct_clock_drift(sent_at, now, pseudotime_ms);
             self.adjust_key_deadlines(now, corrected);
-            if self.pseudotime.is_clock_too_far_ahead() {
+            if self.clock.estimate.is_clock_too_far_ahead() {
                 self.report_clock_ahead(now, entropy);
             }
         } else {
-            self.registration_lost = true;
+            self.standing = self.standing.max(Standing::Forgotten);
             self.events
-                .push_back(MemberEventKind::RegistrationLost { key_server: remote });
+                .push(MemberEventKind::RegistrationLost { key_server: remote });
             self.request_registration(now, RegistrationReason::RegistrationLost, Duration::ZERO);
         }
     }

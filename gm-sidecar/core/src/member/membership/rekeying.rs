@@ -10,15 +10,15 @@ use gikev2::initiator::InbandRekey;
 use gikev2::rekey::receiver::RekeyOutcome;
 use gikev2::rekey::{RESET_MESSAGE_ID, RekeyError};
 use gikev2::wire::GroupSecurityAssociation;
-use gikev2::{Entropy, Secret};
+use gikev2::{Entropy, Secret, Transmit};
 
-use super::Membership;
 use super::protocol::RekeyReceiver;
+use super::{Membership, PendingReset};
 use crate::data_plane::Direction;
 use crate::esp::Spi;
 use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::pseudotime;
-use crate::member::traffic_keys::{CandidateKey, KeyDelays, UnusablePolicy};
+use crate::member::traffic_keys::{KeyDelays, TrafficKey, UnusablePolicy};
 
 /// Maximum time that the member postpones deleting an SA while it waits for the replacement SA to
 /// activate.
@@ -42,13 +42,10 @@ pub(super) struct RekeyUpdate {
 impl Membership {
     /// Returns whether the rekey in `datagram` belongs to one of this membership's Rekey SAs.
     pub fn has_sa_for_rekey(&self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> bool {
-        match (
-            &self.receiver,
-            strip_non_esp_marker(local, remote, datagram),
-        ) {
-            (Some(receiver), Some(message)) => receiver.has_sa_for_message(message),
-            _ => false,
-        }
+        let message = strip_non_esp_marker(local, remote, datagram);
+        message
+            .zip(self.rekey_sa.receiver())
+            .is_some_and(|(message, it)| it.has_sa_for_message(message))
     }
 
     /// Handles a GSA_REKEY or GROUPKEY-PUSH datagram received at `local` from `remote`.
@@ -67,8 +64,8 @@ impl Membership {
             return;
         };
         let acknowledgement = match self
-            .receiver
-            .as_ref()
+            .rekey_sa
+            .receiver()
             .filter(|it| it.matches_protocol(message))
         {
             Some(RekeyReceiver::GIkev2(_)) => {
@@ -78,7 +75,8 @@ impl Membership {
             None => None,
         };
         if let Some(message) = acknowledgement {
-            self.send(local, remote, message);
+            self.transmits
+                .push_back(Transmit::ike(local, remote, message));
         }
     }
 
@@ -91,14 +89,11 @@ impl Membership {
         message: &[u8],
         entropy: &mut dyn Entropy,
     ) -> Option<Vec<u8>> {
-        let Some(RekeyReceiver::GIkev2(receiver)) = &mut self.receiver else {
+        let Some(RekeyReceiver::GIkev2(receiver)) = self.rekey_sa.receiver_mut() else {
             return None;
         };
-        let estimate = self.pseudotime.get();
-        let pseudotime_ms = estimate.map(|estimate| estimate.milliseconds_at(now));
-        let expected_id = receiver.rekey_position().and_then(|it| it.next_message_id);
-        let mut needs_time_query = false;
-        let acknowledgement =
+        let pseudotime_ms = self.clock.milliseconds_at(now);
+        let (acknowledgement, needs_time_query) =
             match receiver.handle_rekey_with_age_check(now, pseudotime_ms, message) {
                 Ok(RekeyOutcome::Accepted(accepted)) => {
                     let update = RekeyUpdate {
@@ -108,65 +103,64 @@ impl Membership {
                         new_rekey_sa: accepted.new_rekey.is_some(),
                         deletes: accepted.deletes,
                     };
-                    // A group reset can mean that the key servers were suspended and their clocks
-                    // stopped. The reset message has no timestamp, so the member must query a key
-                    // server for the time.
-                    let reset = update.message_id == RESET_MESSAGE_ID;
-                    self.reset_received |= reset;
-                    self.missed_rekey |= expected_id.is_some_and(|id| id < update.message_id);
-                    let skipped = std::mem::take(&mut self.missed_rekey) && !reset;
-                    let listed = Vec::from_iter(update.data.iter().map(|(spi, _)| Spi(spi.0)));
-                    needs_time_query = pseudotime::exceeds_normal_network_delay(
-                        self.apply_rekey(now, update, entropy),
-                    ) || reset;
-                    // This member may still be sending with a key that the group no longer uses. If
-                    // so, re-register.
-                    //
-                    // There are three causes. The member may have missed the one rekey that deleted
-                    // the key. The key server's clock may have jumped past the key's expiry, in
-                    // which case the key server sends no deletion. Or the member may have discarded
-                    // the group's current key too early.
-                    let lacks_key = listed.iter().any(|spi| !self.keys.contains(*spi));
-                    let clock_jumped =
-                        self.pseudotime
-                            .get()
-                            .zip(pseudotime_ms)
-                            .is_some_and(|(new, old)| {
-                                new.milliseconds_at(now).saturating_sub(old) > MIN_CLOCK_JUMP_MS
-                            });
-                    if (skipped || clock_jumped || lacks_key)
-                        && self.policy.revision.is_some()
-                        && self.keys.has_outbound_key_not_in(&listed, now)
-                    {
-                        self.keys.retire_staged_keys_not_in(&listed, now);
-                        self.refresh_keys_and_rules(now);
-                        self.register_with_jitter(
-                            now,
-                            RegistrationReason::RegistrationLost,
-                            entropy,
-                        );
-                    }
-                    accepted.acknowledgement
+                    (
+                        accepted.acknowledgement,
+                        self.apply_gsa_rekey(now, update, entropy),
+                    )
                 }
                 Ok(RekeyOutcome::Duplicate { acknowledgement }) => {
-                    self.record_duplicate_rekey();
-                    acknowledgement
+                    self.events.push(MemberEventKind::DuplicateRekey);
+                    (acknowledgement, false)
                 }
-                Ok(RekeyOutcome::Incomplete) => None,
+                Ok(RekeyOutcome::Incomplete) => (None, false),
                 Err(error) => {
                     let rejected = receiver.take_rejected_policy();
-                    self.missed_rekey |=
-                        receiver.rekey_position().and_then(|it| it.next_message_id) != expected_id;
                     self.block_rejected_flows(now, rejected.as_ref());
-                    needs_time_query = matches!(error, RekeyError::TooOld { .. });
                     self.handle_rejected_rekey(now, &error, entropy);
-                    None
+                    (None, matches!(error, RekeyError::TooOld { .. }))
                 }
             };
         if needs_time_query {
-            self.query_pseudotime(now, local, remote, entropy);
+            self.transmits.extend(
+                self.clock
+                    .query(now, (local, remote), &self.rekey_sa, entropy),
+            );
         }
         acknowledgement
+    }
+
+    /// Returns whether the member must query the pseudotime.
+    fn apply_gsa_rekey(
+        &mut self,
+        now: Instant,
+        update: RekeyUpdate,
+        entropy: &mut dyn Entropy,
+    ) -> bool {
+        let is_reset = update.message_id == RESET_MESSAGE_ID;
+        if is_reset {
+            self.reset = Some(PendingReset::GIkev2);
+        }
+        let skipped = self.rekey_sa.has_gap_before(update.message_id) && !is_reset;
+        let listed = Vec::from_iter(update.data.iter().map(|(spi, _)| Spi(spi.0)));
+        let time_before = self.clock.milliseconds_at(now);
+        let age = self.apply_rekey(now, update, entropy);
+        // This member may be sending with a key that the group no longer uses. It may have missed
+        // the one rekey that deleted the key. The key server's clock may have jumped past the key's
+        // expiry, so that it sends no deletion. Or the member discarded the current key too early.
+        let lacks_key = listed.iter().any(|spi| !self.keys.contains(*spi));
+        let times = self.clock.milliseconds_at(now).zip(time_before);
+        let clock_jumped =
+            times.is_some_and(|(new, old)| new.saturating_sub(old) > MIN_CLOCK_JUMP_MS);
+        if (skipped || clock_jumped || lacks_key)
+            && self.policy.revision.is_some()
+            && self.keys.has_outbound_key_not_in(&listed, now)
+        {
+            self.keys.retire_staged_keys_not_in(&listed, now);
+            self.refresh_keys_and_rules(now);
+            self.register_with_jitter(now, RegistrationReason::RegistrationLost, entropy);
+        }
+        // A reset can mean that the key servers' clocks have stopped, and it has no timestamp.
+        is_reset || pseudotime::exceeds_normal_network_delay(age)
     }
 
     /// Handles an in-band rekey received over the IKE SA (RFC 9838 §2.4.2). Its keys and deletions
@@ -177,7 +171,7 @@ impl Membership {
         rekey: InbandRekey,
         entropy: &mut dyn Entropy,
     ) {
-        let new_rekey_sa = match (&mut self.receiver, &rekey.rekey) {
+        let new_rekey_sa = match (self.rekey_sa.receiver_mut(), &rekey.rekey) {
             (Some(RekeyReceiver::GIkev2(receiver)), _) => receiver.handle_inband_rekey(now, &rekey),
             (_, None) => Ok(None),
             (_, Some(_)) => Err(RekeyError::Content(
@@ -210,14 +204,13 @@ impl Membership {
         entropy: &mut dyn Entropy,
     ) -> Duration {
         let mut age = Duration::ZERO;
-        let mut installed = Vec::new();
+        let mut listed = Vec::new();
         let mut replaced_after = self.policy.deactivation_delay.unwrap_or_default();
-        let mut first_activation: Option<Duration> = None;
         let mut lacks_sender_id = false;
         if let Some(gsa) = &accepted.gsa {
             let group_wide = gsa.group_wide.as_ref();
             if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
-                age = self.pseudotime.advance_to_timestamp(now, milliseconds);
+                age = self.clock.estimate.advance_to_timestamp(now, milliseconds);
                 // The group's clock stays at 0 until the first member registers. A timestamp of 0
                 // therefore does not show how old the rekey is. Without that age, the key lifetimes
                 // may be wrong. Re-register to get the current lifetimes.
@@ -227,6 +220,8 @@ impl Membership {
             }
             let rules = self.policy.rules.clone();
             self.policy.merge_gsa(gsa);
+            self.keys
+                .set_deactivation_delay(self.policy.deactivation_delay);
             let receipt = now.checked_sub(age).unwrap_or(now);
             replaced_after = self.policy.deactivation_delay.unwrap_or_default();
             if self.start_access_list_transition(receipt + self.policy.activation_delay, &rules) {
@@ -234,7 +229,7 @@ impl Membership {
                 // until then.
                 replaced_after = replaced_after.max(self.policy.activation_delay);
             }
-            self.update_rekey_multicast_address(gsa);
+            self.rekey_sa.update_multicast_address(gsa);
             let must_send =
                 self.policy.effective_direction(self.settings.direction) == Direction::Both;
             let delays = KeyDelays {
@@ -250,18 +245,12 @@ impl Membership {
                 }
                 let secret = accepted.data.iter().find(|(spi, _)| *spi == data.spi);
                 let secret = secret.map(|(_, secret)| secret);
-                match CandidateKey::new(association, data, secret, receipt, delays, entropy) {
+                match TrafficKey::new(association, data, secret, receipt, delays, entropy) {
                     // Skip a key that this member has already retired. A key server with a slow
                     // clock can send such a key again.
                     Ok(candidate) if self.keys.is_already_replaced(&candidate, now) => {}
                     Ok(candidate) if !self.keys.has_spi_conflict(&candidate) => {
-                        let active = candidate
-                            .activation_time()
-                            .saturating_duration_since(receipt);
-                        first_activation =
-                            Some(first_activation.map_or(active, |first| first.min(active)));
-                        installed.push(candidate.spi());
-                        self.keys.install(candidate, now);
+                        listed.push(candidate)
                     }
                     Ok(candidate) => {
                         let spi = candidate.spi();
@@ -274,20 +263,20 @@ impl Membership {
         // Senders switch to the first new SA when it activates. Until then, keep the SAs that this
         // rekey deletes. Do not keep them longer: one of them might not be active yet, and could
         // activate in the extra time.
-        if let Some(active) =
-            first_activation.filter(|active| *active <= MAX_WAIT_FOR_REPLACEMENT_SA)
-        {
-            replaced_after = replaced_after.max(active);
-        }
-        let delete_at = now.checked_sub(age).unwrap_or(now) + replaced_after;
-        if accepted.deletes.all_data {
-            self.keys
-                .schedule_deletion(delete_at, |spi| !installed.contains(&spi));
-        }
+        let receipt = now.checked_sub(age).unwrap_or(now);
+        let switch = listed.iter().map(TrafficKey::activation).min();
+        let switch = switch.filter(|at| *at <= receipt + MAX_WAIT_FOR_REPLACEMENT_SA);
+        let delete_at = switch.unwrap_or(receipt).max(receipt + replaced_after);
+        let installed = Vec::from_iter(listed.iter().map(TrafficKey::spi));
         let named = |spi: Spi| accepted.deletes.data.iter().any(|named| named.0 == spi.0);
+        // New keys go after deleted ones. A key that the rekey lists survives, unless it is named.
+        self.keys
+            .schedule_deletion(delete_at, |spi| accepted.deletes.all_data || named(spi));
+        self.keys.install(listed, now);
         self.keys.schedule_deletion(delete_at, named);
+        self.rekey_sa.mark_applied();
         if accepted.new_rekey_sa {
-            self.schedule_kek_refresh(now, entropy);
+            self.rekey_sa.schedule_refresh(now, entropy);
         }
         if lacks_sender_id {
             self.request_registration(now, RegistrationReason::UnusableRekey, Duration::ZERO);
@@ -301,10 +290,9 @@ impl Membership {
         }
         self.refresh_keys_and_rules(now);
         self.registration_check.handle_rekey(now, entropy);
-        self.unknown_spi.interval = self.settings.timing.unknown_spi_interval;
-        self.statistics.rekeys_accepted = self.statistics.rekeys_accepted.saturating_add(1);
-        self.statistics.last_rekey = Some((accepted.message_id, now));
-        self.events.push_back(MemberEventKind::RekeyAccepted {
+        self.trigger_limiter.reset_interval();
+        self.events.set_last_rekey(accepted.message_id, now);
+        self.events.push(MemberEventKind::RekeyAccepted {
             message_id: accepted.message_id,
             traffic_keys: installed,
             new_rekey_sa: accepted.new_rekey_sa,
@@ -313,26 +301,15 @@ impl Membership {
         age
     }
 
-    pub(super) fn record_duplicate_rekey(&mut self) {
-        self.statistics.duplicate_rekeys = self.statistics.duplicate_rekeys.saturating_add(1);
-        self.events.push_back(MemberEventKind::DuplicateRekey);
-    }
-
-    pub(super) fn record_rejected_rekey(&mut self, label: &'static str, cause: String) {
-        let rejected = &mut self.statistics.rekeys_rejected;
-        let count = rejected.entry(label.to_owned()).or_default();
-        *count = count.saturating_add(1);
-        self.events
-            .push_back(MemberEventKind::RekeyRejected { label, cause });
-    }
-
     pub(super) fn handle_rejected_rekey(
         &mut self,
         now: Instant,
         error: &RekeyError,
         entropy: &mut dyn Entropy,
     ) {
-        self.record_rejected_rekey(error.label(), error.to_string());
+        let (label, cause) = (error.label(), error.to_string());
+        self.events
+            .push(MemberEventKind::RekeyRejected { label, cause });
         match error {
             RekeyError::Excluded(_) => self.handle_exclusion(now, entropy),
             RekeyError::UnknownSpi { announced: true } => self.handle_unknown_spi(now, entropy),
@@ -354,7 +331,7 @@ impl Membership {
     /// Marks the member as excluded and re-registers after a random delay to rejoin the group
     /// (RFC 9838 §2.4.3).
     fn handle_exclusion(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.events.push_back(MemberEventKind::Excluded);
+        self.events.push(MemberEventKind::Excluded);
         self.mark_excluded();
         self.register_with_jitter(now, RegistrationReason::Excluded, entropy);
     }
@@ -365,7 +342,7 @@ impl Membership {
         error: &dyn Display,
         entropy: &mut dyn Entropy,
     ) {
-        self.events.push_back(MemberEventKind::PolicyUnusable {
+        self.events.push(MemberEventKind::PolicyUnusable {
             cause: error.to_string(),
         });
         self.register_with_jitter(now, RegistrationReason::UnusableRekey, entropy);

@@ -10,44 +10,57 @@ use crate::esp::Spi;
 use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::traffic_keys::SaUsage;
 
+const MAX_TRIGGER_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Limits the registrations that packets trigger, because an attacker can forge those.
+#[derive(Default)]
+pub(super) struct TriggerLimiter {
+    /// The doubled interval, or `None` for the configured one.
+    interval: Option<Duration>,
+    not_before: Option<Instant>,
+}
+
+impl TriggerLimiter {
+    pub(super) fn reset_interval(&mut self) {
+        self.interval = None;
+    }
+
+    fn acquire(&mut self, now: Instant, registered_at: Instant, configured: Duration) -> bool {
+        let interval = self.interval.unwrap_or(configured);
+        let is_allowed = now >= registered_at + interval && Some(now) >= self.not_before;
+        if is_allowed {
+            self.not_before = Some(now + interval);
+            self.interval = Some(interval.saturating_mul(2).min(MAX_TRIGGER_INTERVAL));
+        }
+        is_allowed
+    }
+}
+
 impl Membership {
     /// Re-registers after an ESP packet with an unknown SPI matched this group's addresses.
-    ///
-    /// An attacker can forge such packets, so re-registration is rate-limited with exponential
-    /// backoff.
     pub fn handle_unknown_spi(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.schedule_rate_limited_registration(now, RegistrationReason::UnknownSpi, entropy);
     }
 
     /// Re-registers because most of the group's packets fall outside the pseudotime window.
     pub(in crate::member) fn handle_time_skew(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if self.pseudotime.get().is_some() && self.keys.uses_time_based_anti_replay() {
+        if self.clock.estimate.get().is_some() && self.keys.uses_time_based_anti_replay() {
             self.schedule_rate_limited_registration(now, RegistrationReason::TimeSkew, entropy);
         }
     }
 
-    /// Schedules a rate-limited registration. Use this for events that a remote host can cause. The
-    /// minimum interval doubles with each registration.
     fn schedule_rate_limited_registration(
         &mut self,
         now: Instant,
         reason: RegistrationReason,
         entropy: &mut dyn Entropy,
     ) {
-        let limiter = &mut self.unknown_spi;
-        let recent = self
-            .registered
-            .as_ref()
-            .is_none_or(|last| now.saturating_duration_since(last.at) < limiter.interval);
-        if recent || limiter.not_before.is_some_and(|at| now < at) {
-            return;
+        let interval = self.settings.timing.unknown_spi_interval;
+        if let Some(last) = &self.registered
+            && self.trigger_limiter.acquire(now, last.at, interval)
+        {
+            self.register_with_jitter(now, reason, entropy);
         }
-        limiter.not_before = Some(now + limiter.interval);
-        limiter.interval = limiter
-            .interval
-            .saturating_mul(2)
-            .min(Duration::from_secs(600));
-        self.register_with_jitter(now, reason, entropy);
     }
 
     /// Switches to a spare Sender-ID, or re-registers if there is none. `exhausted` lists the SAs
@@ -80,7 +93,7 @@ impl Membership {
             if switches_early {
                 self.refresh_keys_and_rules(now);
             }
-            self.events.push_back(MemberEventKind::VolumeNearlyUsed {
+            self.events.push(MemberEventKind::VolumeNearlyUsed {
                 spi: *spi,
                 bytes: sealed.bytes,
                 limit: volume.limit,
@@ -88,7 +101,7 @@ impl Membership {
             });
         }
         if self.registered.is_some()
-            && self.next_attempt.is_none()
+            && self.retries.due().is_none()
             && self.keys.must_report_volume_limit(now, delay)
         {
             self.request_registration(now, RegistrationReason::TrafficKeyVolume, Duration::ZERO);
@@ -99,7 +112,7 @@ impl Membership {
         let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         if due(self.keys.soft_expiry()) {
             self.request_registration(now, RegistrationReason::TrafficKeyExpiry, Duration::ZERO);
-        } else if due(self.kek_soft_expiry) {
+        } else if due(self.rekey_sa.soft_expiry()) {
             self.request_registration(now, RegistrationReason::RekeyKeyExpiry, Duration::ZERO);
         }
     }

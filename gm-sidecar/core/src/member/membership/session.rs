@@ -1,7 +1,7 @@
 //! Handles the messages, events and teardown of the IKE SA with a key server.
 
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crds::member_config::MemberDirection;
 use gdoi::wire::TekSelector;
@@ -10,26 +10,39 @@ use gikev2::initiator::{Event, Initiator, InitiatorError, RegistrationRejection}
 use gikev2::rekey::RekeyError;
 
 use super::Membership;
-use super::keep_alive::LIVENESS_INTERVAL;
-use super::protocol::{self, Registration};
+use super::protocol::{self, Registration, RekeyPosition};
+use crate::esp::Spi;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::jitter;
+
+/// Interval between IKE SA liveness checks (dead peer detection).
+///
+/// The key server deletes an IKE SA that it no longer needs. This interval gives it time to do so
+/// before the member sends the first check.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(20);
 
 /// An IKE SA or GDOI phase 1 SA with a key server.
 pub(super) struct Session {
     pub(super) initiator: protocol::Initiator,
     pub(super) key_server: SocketAddr,
     pub(super) local: SocketAddr,
-    /// Whether a registration response is pending.
-    pub(super) registering: bool,
-    /// Whether the registration reuses the IKE SA of an earlier registration.
-    pub(super) reused: bool,
+    pub(super) attempt: Option<Attempt>,
     /// Time of the next IKE SA liveness check. `None` if the member has a Rekey SA and therefore
     /// does not need the IKE SA.
     pub(super) next_probe: Option<Instant>,
     /// Traffic selectors of an accepted GDOI policy whose keys are still pending. GDOI sends policy
     /// and keys in separate messages.
     pub(super) offered: Vec<TekSelector>,
+}
+
+/// A registration whose response is pending.
+pub(super) struct Attempt {
+    pub(super) started: Instant,
+    pub(super) reuses_ike_sa: bool,
+    /// The nearly exhausted TEKs that the request asks the key server to replace.
+    pub(super) reported_teks: Vec<Spi>,
+    /// Reveals a rekey that arrives during the attempt.
+    pub(super) rekey_position: Option<RekeyPosition>,
 }
 
 impl Session {
@@ -68,6 +81,22 @@ impl Membership {
         self.process_initiator_output(now, entropy);
     }
 
+    /// Sends an IKE SA liveness check if one is due. Only a member without a Rekey SA needs these
+    /// checks, because its membership ends when the IKE SA closes.
+    pub(super) fn send_liveness_check(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        if let Some(session) = &mut self.session
+            && session.next_probe.is_some_and(|due| due <= now)
+        {
+            session.next_probe = Some(now + LIVENESS_INTERVAL);
+            // Send the liveness check unless another request is in flight. The response to that
+            // request also proves liveness.
+            if let Some(ike_sa) = session.gikev2_initiator_mut() {
+                ike_sa.send_liveness_check(now, entropy);
+            }
+            self.process_initiator_output(now, entropy);
+        }
+    }
+
     /// Drains the initiator's outgoing datagrams and handles its events.
     pub(super) fn process_initiator_output(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         while let Some(session) = &mut self.session {
@@ -75,7 +104,7 @@ impl Membership {
                 self.transmits.push_back(transmit);
             }
             let Some(event) = session.initiator.poll_event() else {
-                if session.initiator.is_closed() && !session.registering {
+                if session.initiator.is_closed() && session.attempt.is_none() {
                     self.session = None;
                 }
                 return;
@@ -105,7 +134,8 @@ impl Membership {
         match event {
             Event::Registered(registration) => {
                 self.apply_registration(now, Registration::GIkev2(registration), entropy);
-                let has_no_rekey_sa = self.registered.is_some() && self.receiver.is_none();
+                let has_no_rekey_sa =
+                    self.registered.is_some() && self.rekey_sa.receiver().is_none();
                 if let Some(session) = &mut self.session {
                     session.next_probe = has_no_rekey_sa.then(|| now + LIVENESS_INTERVAL);
                 }
@@ -117,7 +147,7 @@ impl Membership {
             Event::RegistrationUnusable(rule) => {
                 // Do not fail over, because every key server would send the same policy. The
                 // initiator has already notified this key server.
-                session.registering = false;
+                session.attempt = None;
                 let rejected = session
                     .gikev2_initiator_mut()
                     .and_then(Initiator::take_rejected_policy);
@@ -128,37 +158,25 @@ impl Membership {
                     format_error_chain(&InitiatorError::InvalidPolicyOrKeys(rule)),
                 );
             }
-            Event::Failed(error) => {
-                let was_registering = session.registering;
-                let reused = session.reused;
-                self.session = None;
-                if was_registering && reused {
-                    // Retry with a new IKE SA. This attempt reused an old IKE SA, which the key
-                    // server might no longer have.
-                    self.pending_connect = self.servers.current();
-                } else if was_registering {
-                    self.fail_registration_attempt(
-                        now,
-                        key_server,
-                        classify_failure(&error),
-                        format_error_chain(&error),
-                        entropy,
-                    );
-                } else {
-                    self.handle_lost_ike_sa(now, entropy);
-                }
-            }
-            Event::Deleted => {
-                let was_registering = session.registering;
-                self.session = None;
-                if was_registering {
-                    let cause = "the key server deleted the IKE SA".to_owned();
-                    let kind = FailureKind::KeyServerNotReady;
+            Event::Failed(error) => match self.session.take().and_then(|it| it.attempt) {
+                // The key server might no longer have that IKE SA.
+                Some(attempt) if attempt.reuses_ike_sa => self.retries.connect(),
+                Some(_) => {
+                    let (kind, cause) = (classify_failure(&error), format_error_chain(&error));
                     self.fail_registration_attempt(now, key_server, kind, cause, entropy);
-                } else {
-                    self.handle_lost_ike_sa(now, entropy);
                 }
-            }
+                None => self.handle_lost_ike_sa(now, entropy),
+            },
+            Event::Deleted => match self.session.take().and_then(|it| it.attempt) {
+                Some(_) => {
+                    let (kind, cause) = (
+                        FailureKind::KeyServerNotReady,
+                        "the key server deleted the IKE SA",
+                    );
+                    self.fail_registration_attempt(now, key_server, kind, cause, entropy);
+                }
+                None => self.handle_lost_ike_sa(now, entropy),
+            },
             Event::Rekeyed(rekey) => self.handle_inband_rekey(now, *rekey, entropy),
             Event::RekeyUnusable(rule) => {
                 let rejected = session
@@ -167,7 +185,7 @@ impl Membership {
                 self.block_rejected_flows(now, rejected.as_ref());
                 self.handle_rejected_rekey(now, &RekeyError::Content(rule), entropy);
             }
-            Event::Left => self.events.push_back(MemberEventKind::Left),
+            Event::Left => self.events.push(MemberEventKind::Left),
             Event::Authenticated { .. } => {}
         }
     }
@@ -205,21 +223,15 @@ impl Membership {
         // Treat "unknown group" as a temporary error, because the key servers might not have
         // received a new group's policy yet.
         if kind == FailureKind::UnknownGroup || kind == FailureKind::KeyServerNotReady {
-            return self.fail_registration_attempt(
-                now,
-                key_server,
-                kind,
-                cause.to_owned(),
-                entropy,
-            );
+            return self.fail_registration_attempt(now, key_server, kind, cause, entropy);
         }
         // Record the failure without trying another key server. All key servers share one policy
         // and would reject this member too.
-        self.record_failure(key_server, kind, cause.to_owned());
+        self.events.push_failure(key_server, kind, cause.to_owned());
         if kind == FailureKind::NotAuthorized {
             self.mark_excluded();
         }
-        self.servers.reset();
+        self.retries.set_servers(&self.settings.key_servers);
         self.schedule_retry(now, self.settings.timing.retry_unauthorized);
     }
 
@@ -229,7 +241,7 @@ impl Membership {
     /// A key server closes many IKE SAs at once when it regains quorum. Each member waits a random
     /// delay, so that the members do not all re-register at the same time.
     fn handle_lost_ike_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if self.registered.is_some() && self.receiver.is_none() {
+        if self.registered.is_some() && self.rekey_sa.receiver().is_none() {
             let timing = &self.settings.timing;
             let delay = timing.retry_initial + jitter::random_delay(timing.jitter, entropy);
             self.request_registration(now, RegistrationReason::NoRekeySa, delay);

@@ -8,6 +8,7 @@ use gikev2::wire::{
 };
 use gikev2::{Entropy, Secret};
 
+use super::schedule::{Announced, KeyTimes};
 use super::{AssignedSenderIds, TrafficKey, VolumeLifetime};
 use crate::data_plane::AntiReplaySettings;
 use crate::esp::{Algorithm, Encapsulation, SequenceNumbering, Spi};
@@ -23,14 +24,6 @@ const MAX_SOFT_EXPIRY_MARGIN: Duration = Duration::from_secs(90);
 /// Minimum time between a key's soft expiry, when the member re-registers, and its hard expiry. A
 /// key that is too short-lived for this margin has no soft expiry.
 const MIN_SOFT_EXPIRY_MARGIN: Duration = Duration::from_millis(200);
-
-/// Lower bound for a key's soft volume limit, in thousandths of its hard limit. The actual soft
-/// limit is this value plus a random jitter of up to `SOFT_VOLUME_JITTER_PERMILLE`.
-const MIN_SOFT_VOLUME_LIMIT_PERMILLE: u64 = 800;
-const SOFT_VOLUME_JITTER_PERMILLE: u64 = 100;
-
-/// Size of a kilobyte in the IKE lifetime attribute.
-const BYTES_PER_KILOBYTE: u64 = 1_024;
 
 /// The reason that this member cannot use a data SA policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -53,9 +46,6 @@ pub(in crate::member) enum UnusablePolicy {
     },
 }
 
-/// A received SA that has been validated but not yet installed.
-pub(in crate::member) struct CandidateKey(pub(super) TrafficKey);
-
 /// The activation and deactivation delays of a group's keys.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::member) struct KeyDelays {
@@ -66,7 +56,7 @@ pub(in crate::member) struct KeyDelays {
     pub(in crate::member) deactivation: Duration,
 }
 
-impl CandidateKey {
+impl TrafficKey {
     /// Validates an SA policy and its key. `receipt` is the time at which the activation delay and
     /// the lifetime start.
     pub(in crate::member) fn new(
@@ -97,10 +87,12 @@ impl CandidateKey {
             Some(SequenceNumbersId::SEQUENTIAL_32) => SequenceNumbering::Sequential,
             _ => SequenceNumbering::PerSender,
         };
-        Ok(Self(TrafficKey {
+        Ok(Self {
             spi,
-            association,
-            family: Family::from_address(policy.source.addresses.start()),
+            chain: (
+                association,
+                Family::from_address(policy.source.addresses.start()),
+            ),
             algorithm,
             secret: secret.clone_secret(),
             anti_replay: match window {
@@ -124,43 +116,18 @@ impl CandidateKey {
                 Some(WireEncapsulation::Udp) => Encapsulation::Udp,
                 Some(WireEncapsulation::Raw) | None => Encapsulation::Raw,
             },
-            replaceable: policy.association.is_some(),
             senders: AssignedSenderIds::default(),
-            volume: VolumeLifetime {
-                limit: policy
-                    .lifetime_kilobytes
-                    .map(|kilobytes| kilobytes.saturating_mul(BYTES_PER_KILOBYTE)),
-                soft_permille: random_soft_limit_permille(entropy),
-                ..VolumeLifetime::default()
-            },
+            volume: VolumeLifetime::new(policy.lifetime_kilobytes, entropy),
+            times: KeyTimes::new(Announced {
+                activates: receipt + delay,
+                expires,
+                replaceable: policy.association.is_some(),
+            }),
             received: receipt,
-            activate_at: receipt + delay,
-            early_activation: None,
-            starts_epoch: false,
-            expires,
             soft_expiry: compute_soft_expiry(receipt, expires, delays.deactivation, entropy),
-            deleted: None,
-            retired: None,
-            stop_sending_at: expires,
-            delete_at: expires,
-        }))
+            starts_epoch: false,
+        })
     }
-
-    pub(in crate::member) fn spi(&self) -> Spi {
-        self.0.spi
-    }
-
-    pub(in crate::member) fn activation_time(&self) -> Instant {
-        self.0.activate_at
-    }
-}
-
-/// Returns a random soft volume limit in per mille, between 80% and 90% of the hard limit. The
-/// randomness keeps members with similar traffic from requesting a rekey at the same time.
-fn random_soft_limit_permille(entropy: &mut dyn Entropy) -> u64 {
-    let mut random = [0; 1];
-    entropy.fill(&mut random);
-    MIN_SOFT_VOLUME_LIMIT_PERMILLE + u64::from(random[0]) * SOFT_VOLUME_JITTER_PERMILLE / 256
 }
 
 /// Computes a key's soft expiry. The member re-registers at that time unless a replacement key has
