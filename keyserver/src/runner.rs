@@ -15,6 +15,7 @@ mod volume;
 
 use std::time::{Duration, Instant};
 
+use keyserver_core::election::Verdict;
 use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::{self, KeyServer};
 use keyserver_core::state::State;
@@ -221,15 +222,12 @@ impl Runner {
 
     fn update_role(&mut self, handle: &mut RaftHandle) {
         let role = handle.role.borrow_and_update().clone();
-        let (term, _) = status::read_term_and_unapplied_count(&handle.raft);
+        let mut verdict = Verdict::default();
         let role = match role {
             Role::Primary {
-                term, witnessed, ..
+                term, verdict: it, ..
             } => {
-                self.primary_term = term;
-                if !witnessed {
-                    self.core.start_key_reset();
-                }
+                (self.primary_term, verdict) = (term, it);
                 server::Role::Primary
             }
             Role::Replica {
@@ -246,7 +244,7 @@ impl Runner {
         self.metrics.primary.set(primary.into());
         self.metrics.quorum.set(quorum.into());
         self.core
-            .handle_role_update(runtime::clock::now(), role, term, &mut entropy::fill);
+            .handle_role_update(runtime::clock::now(), role, verdict, &mut entropy::fill);
     }
 
     /// Detects whether this host was suspended, by comparing the system clocks. Reports the result
@@ -287,7 +285,7 @@ impl Runner {
         self.detect_suspension();
         let now = runtime::clock::now();
         let application_status = StateMachineStatus {
-            up_to_date: self.core.is_state_up_to_date(),
+            is_witness: self.core.is_witness(),
             accepting_term: self
                 .core
                 .accepts_forwarded_commands()

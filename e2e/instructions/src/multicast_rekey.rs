@@ -15,6 +15,7 @@ use crds::policy::{
 use gikev2::Entropy;
 use gikev2::wire::Identification;
 use keyserver_core::audit::AuditEvent;
+use keyserver_core::election::Verdict;
 use keyserver_core::identity::MemberIdentity;
 use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::{AdminRequest, Config, KeyServer, Role};
@@ -58,7 +59,7 @@ impl Primary {
             responder: responder_config(),
         };
         let mut server = KeyServer::new(config, State::new(), now, 0, &mut entropy);
-        server.handle_role_update(now, Role::Primary, 1, &mut entropy);
+        server.handle_role_update(now, Role::Primary, Verdict::KeepKeys, &mut entropy);
         let mut primary = Self {
             server,
             now,

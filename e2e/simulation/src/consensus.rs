@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use keyserver_core::leadership::overlaps_every_quorum;
+use keyserver_core::election::{Candidate, Election, LogComparison, PreVote, Verdict, Vote};
 use keyserver_core::server::Role;
 use keyserver_core::state::command::CommandKey;
 
@@ -22,9 +22,7 @@ pub(super) type Connectivity = Vec<Vec<bool>>;
 /// The state of a key server that elections and proposals depend on.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct VoterState {
-    /// Whether the key server's state is known to be current, which makes it a witness in
-    /// elections.
-    pub(super) current: bool,
+    pub(super) is_witness: bool,
     /// The term in which the key server considers itself primary, if any.
     pub(super) primary_term: Option<u64>,
     /// Whether the key server accepts commands proposed by secondaries.
@@ -83,8 +81,8 @@ pub(super) struct Consensus {
     /// The leader last announced to each key server, or `None` if that key server has no quorum.
     known_leaders: Vec<Option<usize>>,
     pub(super) term: u64,
-    /// Whether enough witnesses (key servers with current state) voted in the last election.
-    pub(super) witnessed: bool,
+    /// The result of the last election.
+    pub(super) verdict: Verdict,
     pub(super) elections: u64,
     pub(super) unacknowledged_commits: u64,
     links: Connectivity,
@@ -201,17 +199,31 @@ impl Consensus {
             .push((at, ConsensusEvent::RoleChanged(server, role, self.term)));
     }
 
+    fn may_stand(&self, server: usize) -> bool {
+        let (mut logs, own) = (LogComparison::default(), self.replicas[server]);
+        for (peer, replica) in self
+            .replicas
+            .iter()
+            .enumerate()
+            .filter(|(peer, _)| *peer != server)
+        {
+            let response = match self.links[server][peer] {
+                false => PreVote::Silent,
+                true if replica.stored > own.stored => PreVote::HasNewerLog,
+                true => PreVote::Granted,
+            };
+            logs.record(response, replica.is_voter);
+        }
+        // The delay before an election stands for the wait for silent voters.
+        own.is_voter
+            && self.links[server][server]
+            && logs.may_stand(self.size(), |it| it == PreVote::Silent)
+    }
+
     fn elect(&mut self, now: Instant, rng: &mut Rng) -> Option<ConsensusEvent> {
         // The longest log in a majority contains every committed entry, unless disks were restored.
         let candidates: Vec<usize> = (0..self.replicas.len())
-            .filter(|server| {
-                let reachable = self.reachable_majority(*server);
-                let stored = reachable
-                    .iter()
-                    .flatten()
-                    .map(|it| self.replicas[*it].stored);
-                stored.max() == Some(self.replicas[*server].stored)
-            })
+            .filter(|server| self.may_stand(*server))
             .collect();
         if candidates.is_empty() {
             return None;
@@ -222,9 +234,27 @@ impl Consensus {
         self.elections += 1;
         let notify_at = now + rng.millis_between(0, 400);
         self.schedule_role_change(notify_at, leader, Some(leader), Role::Primary);
-        let voters = self.reachable_majority(leader)?.into_iter();
-        let witnesses = voters.filter(|server| self.voter_states[*server].current);
-        self.witnessed = overlaps_every_quorum(witnesses.count(), self.size());
+        let mut election = Election::default();
+        for voter in self.reachable_majority(leader)? {
+            let vote = Vote {
+                granted: true,
+                is_witness: self.voter_states[voter].is_witness,
+            };
+            election.record_vote(self.term, voter as u64, vote);
+        }
+        let candidate = Candidate {
+            id: leader as u64,
+            term: self.term,
+            is_witness: self.voter_states[leader].is_witness,
+            voters: vec![
+                (0..)
+                    .zip(&self.replicas)
+                    .filter(|(_, it)| !it.removed)
+                    .map(|(id, _)| id)
+                    .collect(),
+            ],
+        };
+        self.verdict = election.verdict(&candidate).unwrap_or_default();
         let length = self.replicas[leader].stored;
         (length < self.log.len()).then(|| self.truncate(length))
     }

@@ -115,6 +115,8 @@ pub enum Disruption {
     Restore,
     /// All key servers are down for one key lifetime.
     TotalOutage,
+    /// A member is evicted. After `delay`, it and another member register again.
+    RegistrationAfterEviction { delay: Duration },
 }
 
 /// Simulates a single disruption in a group with one-hour keys, and returns the time until the

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crds::admin::status::GroupStatus;
 use gikev2::Entropy;
 use gikev2::wire::Identification;
+use keyserver_core::election::Verdict;
 use keyserver_core::log_time::LogTime;
 use keyserver_core::outcome::Outcome;
 use keyserver_core::server::{Config, Eviction, KeyServer, Role};
@@ -143,17 +144,17 @@ impl Server {
         &mut self,
         now: Instant,
         role: Role,
-        term: u64,
+        (term, verdict): (u64, Verdict),
         entropy: &mut dyn Entropy,
     ) {
         self.term = term;
         self.core
-            .handle_role_update(self.local_time(now), role, term, entropy);
+            .handle_role_update(self.local_time(now), role, verdict, entropy);
     }
 
     pub(super) fn voter_state(&self) -> VoterState {
         VoterState {
-            current: self.core.is_state_up_to_date(),
+            is_witness: self.core.is_witness(),
             primary_term: (*self.core.role() == Role::Primary).then_some(self.term),
             accepts_commands: self.core.accepts_forwarded_commands(),
             applied: self.applied,

@@ -166,6 +166,16 @@ fn no_packet_is_lost_when_all_members_reregister() {
 }
 
 #[test]
+fn no_packet_is_lost_when_a_member_registers_just_after_an_eviction() {
+    // The short delays fall between the two rekeys of an eviction.
+    let delays = (0..30).map(|it| it * 10).chain((1..30).map(|it| it * 250));
+    for (seed, delay) in (0..).zip(delays.map(Duration::from_millis)) {
+        run_event(seed, Disruption::RegistrationAfterEviction { delay })
+            .unwrap_or_else(|violation| panic!("{delay:?}: {violation}"));
+    }
+}
+
+#[test]
 fn no_packet_is_lost_when_all_key_servers_start_from_an_old_backup() {
     for seed in 0..20 {
         run_event(seed, Disruption::Restore).unwrap_or_else(|violation| panic!("{violation}"));

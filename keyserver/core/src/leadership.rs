@@ -73,11 +73,6 @@ pub fn choose_successor(candidates: &[LeaderCandidate], own_node: u64) -> Option
         .map(|candidate| candidate.node)
 }
 
-/// Returns whether a set of nodes is large enough to overlap every Raft majority.
-pub const fn overlaps_every_quorum(set_size: usize, voters: usize) -> bool {
-    set_size * 2 >= voters
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

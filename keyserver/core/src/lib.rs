@@ -12,6 +12,7 @@
 //! * [`log_time`] is the only source of time for the replicated state.
 //! * [`rekey`] schedules, plans and delivers rekeys.
 //! * [`registration`] authorises members and builds the policy and keys that they receive.
+//! * [`election`] decides whether a new primary may keep the keys.
 //! * [`leadership`] selects the preferred primary.
 
 // No I/O and no clocks: see `clippy.toml`.
@@ -25,6 +26,7 @@
 )]
 
 pub mod audit;
+pub mod election;
 pub mod error;
 pub mod gdoi_policy;
 pub mod group_policy;

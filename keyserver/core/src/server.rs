@@ -11,6 +11,7 @@ mod acknowledgements;
 mod admin;
 mod admission;
 mod certificates;
+mod clock;
 mod committed_commands;
 mod deliveries;
 mod gdoi;
@@ -21,6 +22,7 @@ mod lost_evictions;
 mod offline_eviction;
 mod raft_proposals;
 mod rate_limit;
+mod receipts;
 mod replication_wait;
 mod role;
 mod status;
@@ -41,17 +43,16 @@ pub use self::raft_proposals::Proposal;
 
 use self::admin::AdminRequests;
 use self::certificates::CertificateExpiries;
+use self::clock::ServerClock;
 use self::gdoi::GdoiServer;
 use self::ike::LocalRegistrationState;
 use self::key_changes::GroupRekeyProgress;
-use self::key_reset::KeyReset;
+use self::key_reset::Freshness;
 use self::lost_evictions::LostEvictions;
 use self::raft_proposals::ProposalQueue;
-use self::time::{PendingPseudotimeResyncs, UnixClock};
 use self::timers::GroupTimers;
 use self::without_quorum::DegradedMode;
 use crate::audit::AuditEvent;
-use crate::log_time::{LogClock, TICK_COMMAND_INTERVAL};
 use crate::state::State;
 
 /// Configuration of one key server.
@@ -79,35 +80,19 @@ pub struct KeyServer {
     /// The GDOI responder and its pending registrations, if this key server serves GDOI.
     gdoi: Option<GdoiServer>,
     state: State,
-    clock: LogClock,
-    unix_clock: UnixClock,
-    clock_resyncs: PendingPseudotimeResyncs,
+    clock: ServerClock,
     role: Role,
-    term: u64,
-    /// Whether the local state is confirmed to be up to date, rather than restored from an old disk
-    /// or VM snapshot. See [`Self::is_state_up_to_date`].
-    state_is_current: bool,
-    reset: Option<KeyReset>,
+    freshness: Freshness,
     lost_evictions: LostEvictions,
     applied_index: u64,
     /// Highest Raft log index that is known to be replicated to all reachable key servers.
     replicated_index: u64,
-    applied_at: Instant,
-    /// Creation time of the last applied Raft command that this key server proposed.
-    ///
-    /// Followers set their clocks from the leader's commands. If the leader has proposed nothing
-    /// for `TICK_COMMAND_INTERVAL`, it proposes a heartbeat command.
-    last_own_command_at: Instant,
-    /// Name of the key server that proposed the last applied Raft command. Not updated during log
-    /// replay at startup.
-    last_proposer: Option<String>,
     proposals: ProposalQueue,
     registrations: LocalRegistrationState,
     degraded: DegradedMode,
     admin_requests: AdminRequests,
     work: BTreeMap<u32, GroupRekeyProgress>,
     timers: GroupTimers,
-    acknowledged_at: BTreeMap<u64, u64>,
     certificate_expiries: CertificateExpiries,
     transmits: VecDeque<Transmit>,
     audit: VecDeque<AuditEvent>,
@@ -140,27 +125,19 @@ impl KeyServer {
             },
             responder: Responder::new(config.responder, now, entropy),
             gdoi: None,
-            clock: LogClock::new(now, unix_ms, state.time(), state.last_command_unix_ms()),
-            unix_clock: UnixClock::new(now, unix_ms),
-            clock_resyncs: PendingPseudotimeResyncs::default(),
+            clock: ServerClock::new(now, unix_ms, &state),
             state,
             role: Role::NoQuorum,
-            term: 0,
-            state_is_current: false,
-            reset: None,
+            freshness: Freshness::Unconfirmed,
             lost_evictions: LostEvictions::default(),
             applied_index: 0,
             replicated_index: 0,
-            applied_at: now,
-            last_own_command_at: now,
-            last_proposer: None,
             proposals: ProposalQueue::default(),
             registrations: LocalRegistrationState::default(),
             degraded: DegradedMode::new(now),
             admin_requests: AdminRequests::default(),
             work: BTreeMap::new(),
             timers: GroupTimers::default(),
-            acknowledged_at: BTreeMap::new(),
             certificate_expiries: CertificateExpiries::new(config.enforce_certificate_expiry),
             transmits: VecDeque::new(),
             audit: VecDeque::new(),
@@ -194,7 +171,7 @@ impl KeyServer {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        self.unix_clock = UnixClock::new(now, unix_ms);
+        self.clock.set_wall_clock(now, unix_ms);
         if self.handle_acknowledgement(now, local, remote, datagram) {
             self.run_pending_work(now, entropy);
             return;
@@ -218,7 +195,7 @@ impl KeyServer {
         self.handle_gdoi_timeout(now, entropy);
         self.expire_registrations(now, entropy);
         self.proposals.handle_timeout(now);
-        self.report_lost_quorum(now);
+        self.audit.extend(self.degraded.handle_timeout(now));
         self.run_pending_work(now, entropy);
     }
 
@@ -241,8 +218,8 @@ impl KeyServer {
     pub fn poll_timeout(&self, now: Instant) -> Option<(Instant, &'static str)> {
         let is_primary = self.role == Role::Primary;
         let needs_tick = is_primary && !self.proposals.has_pending_heartbeat_command();
-        let tick = needs_tick.then(|| (self.last_own_command_at + TICK_COMMAND_INTERVAL, "tick"));
-        let certificates = self.next_certificate_check_time(now);
+        let tick = needs_tick.then(|| (self.clock.tick_due(), "tick"));
+        let certificates = self.certificate_expiries.next_check(now, &self.clock);
         [
             self.responder.poll_timeout(),
             (self.gdoi.as_ref()).and_then(|gdoi| gdoi.responder.poll_timeout()),
@@ -250,11 +227,16 @@ impl KeyServer {
             self.registrations
                 .poll_timeout()
                 .map(|due| (due, "registration")),
-            self.earliest_key_change_time(now).map(|due| (due, "rekey")),
+            self.timers
+                .next_deadline(now)
+                .filter(|_| is_primary)
+                .map(|due| (due, "rekey")),
             self.next_delivery_time().map(|due| (due, "delivery")),
             self.degraded.poll_timeout().map(|due| (due, "quorum")),
             certificates.map(|due| (due, "certificates")),
-            (self.reset.as_ref()).and_then(|reset| Some((reset.retry_at?, "reset"))),
+            self.freshness
+                .reset()
+                .and_then(|it| Some((it.retry_at()?, "reset"))),
             tick,
         ]
         .into_iter()
@@ -265,14 +247,14 @@ impl KeyServer {
     /// Runs all pending work that the last event may have unblocked.
     fn run_pending_work(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.request_state_confirmation(now, entropy);
-        if !self.is_clock_synced() {
+        if !self.clock.is_synced(&self.role) {
             return;
         }
         if self.role == Role::Primary {
             self.continue_key_reset(now, entropy);
         }
         let mut groups = self.timers.take_due_groups(now, &self.state);
-        if self.reset.is_some() {
+        if self.freshness.reset().is_some() {
             groups.clear();
         }
         self.prepare_for_lost_quorum(now, &groups, entropy);

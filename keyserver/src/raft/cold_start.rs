@@ -4,8 +4,7 @@
 //! Suppose that two of three key servers are restored from disk snapshots. Without the delay, these
 //! two could elect a leader. The third key server's newer entries would then be lost.
 
-use std::time::Duration;
-
+use keyserver_core::election::{LogComparison, PreVote};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
 use runtime::log_event;
@@ -19,19 +18,6 @@ use crate::raft_types::{LogId, Vote};
 /// Time to wait for an unresponsive voter, as a multiple of the maximum election timeout.
 const UNRESPONSIVE_VOTER_TIMEOUT_FACTOR: u32 = 3;
 
-/// Summary of the other key servers' responses to a pre-vote.
-#[derive(Debug, Default)]
-struct PreVoteSummary {
-    /// Whether a majority would vote for this node.
-    electable: bool,
-    /// Whether any voter has a newer Raft log than this node.
-    voter_ahead: bool,
-    voter_silent: bool,
-    /// Whether another node might have a newer Raft log. True if any voter or learner reported a
-    /// newer log or did not respond.
-    may_diverge: bool,
-}
-
 /// Disables elections after startup while another voter might have a newer Raft log. A timeout
 /// limits this delay. The function returns once a leader is known.
 pub(super) async fn delay_elections_after_startup<A: Application>(handle: RaftHandle<A>) {
@@ -42,23 +28,21 @@ pub(super) async fn delay_elections_after_startup<A: Application>(handle: RaftHa
         let last_log_id = handle.store.last_log_id();
         let survey = collect_pre_votes(&handle, last_log_id).await;
         let waited = runtime::clock::now().duration_since(started);
-        let timeout = match survey {
-            // Wait, because another voter has a newer log. That voter will win the election if it
-            // can reach a majority.
-            PreVoteSummary {
-                voter_ahead: true, ..
-            } => timing.voter_replacement,
-            PreVoteSummary {
-                voter_silent: true, ..
-            } => timing.election_maximum * UNRESPONSIVE_VOTER_TIMEOUT_FACTOR,
-            _ => Duration::ZERO,
-        };
-        let allowed = survey.electable && waited >= timeout;
-        if allowed && survey.may_diverge && !term_raised {
+        let voters = handle
+            .membership()
+            .get_joint_config()
+            .iter()
+            .map(|it| it.len())
+            .min();
+        let allowed = survey.may_stand(voters.unwrap_or(0), |voter| match voter {
+            PreVote::HasNewerLog => waited >= timing.voter_replacement,
+            _ => waited >= timing.election_maximum * UNRESPONSIVE_VOTER_TIMEOUT_FACTOR,
+        });
+        if allowed && survey.needs_unused_term() && !term_raised {
             term_raised = raise_term(&handle, last_log_id).await;
         }
         raft.runtime_config()
-            .elect(allowed && (term_raised || !survey.may_diverge));
+            .elect(allowed && (term_raised || !survey.needs_unused_term()));
         tokio::time::sleep(timing.heartbeat).await;
     }
     raft.runtime_config().elect(true);
@@ -67,35 +51,23 @@ pub(super) async fn delay_elections_after_startup<A: Application>(handle: RaftHa
 async fn collect_pre_votes<A: Application>(
     handle: &RaftHandle<A>,
     last_log_id: Option<LogId>,
-) -> PreVoteSummary {
+) -> LogComparison {
     let own_id = handle.store.node_id();
     let membership = handle.membership();
     // Use the maximum term, so that no peer rejects the pre-vote because of its term. A rejection
     // then means that the peer has a newer log or already follows a leader.
     let request =
         || PeerRequest::PreVote(VoteRequest::new(Vote::new(u64::MAX, own_id), last_log_id));
-    let (mut survey, mut votes) = (PreVoteSummary::default(), 1);
+    let mut survey = LogComparison::default();
     for (id, response) in handle.broadcast(&membership, request).await {
         let response = match response {
-            Some(PeerResponse::PreVote(response)) => Some(response),
-            _ => None,
+            Some(PeerResponse::PreVote(it)) if it.last_log_id > last_log_id => PreVote::HasNewerLog,
+            Some(PeerResponse::PreVote(it)) if it.vote_granted => PreVote::Granted,
+            Some(PeerResponse::PreVote(_)) => PreVote::Refused,
+            _ => PreVote::Silent,
         };
-        let ahead = response
-            .as_ref()
-            .is_some_and(|it| it.last_log_id > last_log_id);
-        survey.may_diverge |= ahead || response.is_none();
-        if membership.voter_ids().any(|voter| voter == id) {
-            survey.voter_ahead |= ahead;
-            survey.voter_silent |= response.is_none();
-            votes += usize::from(response.is_some_and(|it| it.vote_granted));
-        }
+        survey.record(response, membership.voter_ids().any(|voter| voter == id));
     }
-    let smallest = membership
-        .get_joint_config()
-        .iter()
-        .map(|it| it.len())
-        .min();
-    survey.electable = votes * 2 > smallest.unwrap_or(0);
     survey
 }
 

@@ -6,6 +6,8 @@
 
 use std::fmt;
 
+use keyserver_core::election::Verdict;
+
 use crate::raft_types::KeyServerNode;
 
 /// The current role of this key server.
@@ -19,10 +21,7 @@ pub enum Role {
         term: u64,
         /// The applied Raft log index at the time this node became primary.
         index: u64,
-        /// Whether this leader is known to have every committed log entry. If `false`, the key
-        /// servers that voted for it may have been restored from disk snapshots. The leader's log
-        /// may then lack committed entries.
-        witnessed: bool,
+        verdict: Verdict,
     },
     /// A key server that is not the primary (Raft leader). It serves group members from the
     /// committed state.

@@ -19,7 +19,7 @@ pub(super) async fn watch_role<A: Application>(
 ) {
     let (raft, lease) = (&handle.raft, handle.timing.election_maximum);
     let mut metrics = raft.metrics();
-    let mut confirmed: Option<(u64, u64, bool)> = None;
+    let mut confirmed: Option<(u64, u64, _)> = None;
     let mut last_confirmed_term = None;
     let mut recovered = false;
     loop {
@@ -45,13 +45,11 @@ pub(super) async fn watch_role<A: Application>(
             if confirmed.is_none_or(|(confirmed_term, ..)| confirmed_term != term) {
                 confirmed = None;
                 if let Some(index) = confirm_leadership(raft, lease).await {
-                    let witnessed = match last_confirmed_term.replace(term) {
-                        Some(last) if last == term => {
-                            handle.is_confirmed_by_up_to_date_voters(term).await
-                        }
-                        _ => handle.is_elected_by_up_to_date_voters(term).await,
+                    let verdict = match last_confirmed_term.replace(term) {
+                        Some(last) if last == term => handle.confirm_election(term).await,
+                        _ => handle.evaluate_election(term).await,
                     };
-                    confirmed = Some((term, index, witnessed));
+                    confirmed = Some((term, index, verdict));
                 }
             }
             // Stay primary until the last acknowledgement from a quorum is two Raft leader leases
@@ -61,10 +59,10 @@ pub(super) async fn watch_role<A: Application>(
             let has_lease =
                 is_sole_voter || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
             match confirmed {
-                Some((term, index, witnessed)) if has_lease => Role::Primary {
+                Some((term, index, verdict)) if has_lease => Role::Primary {
                     term,
                     index,
-                    witnessed,
+                    verdict,
                 },
                 _ => {
                     confirmed = None;

@@ -201,9 +201,9 @@ impl<A: Application> RaftService<A> {
                 PeerResponse::Append(reply)
             }
             PeerRequest::Vote(vote) => {
-                let is_up_to_date = self.handle.application.is_current();
+                let is_witness = self.handle.application.is_witness();
                 let mut response = raft.vote(vote).await.map_err(build_raft_stopped_error)?;
-                response.last_log_id = response.last_log_id.filter(|_| is_up_to_date);
+                super::election::mark_witness(&mut response, is_witness);
                 PeerResponse::Vote(response)
             }
             PeerRequest::PreVote(vote) => PeerResponse::PreVote(
@@ -215,7 +215,7 @@ impl<A: Application> RaftService<A> {
                 let term = request.from_leader().leader_id.term;
                 self.handle
                     .vote_tracker
-                    .record_leadership_transfer(sender, term);
+                    .send_modify(|it| it.record_transfer(sender, term));
                 let reply = raft.handle_transfer_leader(request).await;
                 PeerResponse::TransferLeader(reply.map_err(build_raft_stopped_error)?)
             }

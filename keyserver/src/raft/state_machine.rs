@@ -48,7 +48,7 @@ pub trait Application: Clone + Send + Sync + 'static {
 
     /// Returns whether this node has synchronised with a working Raft leader since startup. Until
     /// then, its state may be outdated.
-    fn is_current(&self) -> bool;
+    fn is_witness(&self) -> bool;
 
     /// Returns whether this key server is the Raft leader in `term` and accepts commands from
     /// followers.

@@ -18,8 +18,8 @@ pub type StateMachineCall = Box<dyn FnOnce(&mut KeyServer) + Send>;
 /// without blocking.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct StateMachineStatus {
-    /// Whether the local state is known to be up to date. See [`KeyServer::is_state_up_to_date`].
-    pub(super) up_to_date: bool,
+    /// Whether the local state is known to be up to date. See [`KeyServer::is_witness`].
+    pub(super) is_witness: bool,
     /// The Raft term in which this key server, as leader, accepts forwarded commands. `None` if it
     /// does not accept them. See [`KeyServer::accepts_forwarded_commands`].
     pub(super) accepting_term: Option<u64>,
@@ -71,8 +71,8 @@ impl Application for RunnerApplication {
         Ok(OutcomeBytes::new(outcome))
     }
 
-    fn is_current(&self) -> bool {
-        self.status.borrow().up_to_date
+    fn is_witness(&self) -> bool {
+        self.status.borrow().is_witness
     }
 
     fn accepts_commands(&self, term: u64) -> bool {

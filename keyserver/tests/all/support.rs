@@ -43,7 +43,7 @@ impl Journal {
 }
 
 impl Application for Journal {
-    fn is_current(&self) -> bool {
+    fn is_witness(&self) -> bool {
         true
     }
 

@@ -1,6 +1,7 @@
 //! Activates an [`InjectedBug`] at its scheduled time.
 
 use crds::member_config::FailureMode;
+use keyserver_core::election::Verdict;
 use keyserver_core::server::Role;
 
 use super::{BUG_ACTIVATION_DELAY, World};
@@ -69,7 +70,12 @@ impl World {
                 if let (Some(_), Some(other)) = (leader, other) {
                     self.bug_activated = true;
                     self.split_brain_server = Some(other);
-                    self.servers[other].set_role(self.now, Role::Primary, 0, &mut self.entropy);
+                    self.servers[other].set_role(
+                        self.now,
+                        Role::Primary,
+                        (0, Verdict::KeepKeys),
+                        &mut self.entropy,
+                    );
                 }
             }
             InjectedBug::RolledBackDisk => {

@@ -76,6 +76,20 @@ impl World {
                 self.run_until(self.now + COLD_START_ACTIVATION_DELAY)?;
                 restarted
             }
+            Disruption::RegistrationAfterEviction { delay } => {
+                let evicted_at = self.now;
+                self.expect_no_loss = true;
+                self.inject_fault(Fault::Evict(4));
+                self.run_until(self.now + delay)?;
+                for site in [0, 4] {
+                    let site = &mut self.sites[site];
+                    site.member.memberships_mut()[0]
+                        .force_reregistration(site.clock.local_time(self.now), false);
+                }
+                self.run_until(evicted_at + RECOVERY_TIMEOUT)?;
+                assert!(self.checker.is_evicted(4));
+                evicted_at
+            }
             Disruption::NewEpoch => {
                 self.policies[0].sender_id_bits = 16;
                 self.expect_no_loss = true;

@@ -178,6 +178,11 @@ impl World {
             },
             None => Role::NoQuorum,
         };
-        self.servers[number].set_role(self.now, role, self.consensus.term, &mut self.entropy);
+        self.servers[number].set_role(
+            self.now,
+            role,
+            (self.consensus.term, self.consensus.verdict),
+            &mut self.entropy,
+        );
     }
 }

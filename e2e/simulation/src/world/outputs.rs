@@ -6,8 +6,8 @@ use std::time::Instant;
 use gm_core::DataPlane;
 use gm_core::member::MemberEventKind;
 use keyserver_core::audit::AuditEvent;
+use keyserver_core::election::Verdict;
 use keyserver_core::outcome::Outcome;
-use keyserver_core::server::Role;
 use keyserver_core::state::command::{Action, Command};
 
 use super::World;
@@ -50,12 +50,16 @@ impl World {
                 {
                     self.trace_event(|| format!("ks-{number} becomes {role:?} of term {term}"));
                     self.hash_event("role", format!("{number} {role:?}").as_bytes());
-                    let trusted =
-                        self.consensus.witnessed || self.bug == Some(InjectedBug::RolledBackDisk);
-                    if role == Role::Primary && !trusted {
-                        self.servers[number].core.start_key_reset();
-                    }
-                    self.servers[number].set_role(self.now, role, term, &mut self.entropy);
+                    let verdict = match self.bug {
+                        Some(InjectedBug::RolledBackDisk) => Verdict::KeepKeys,
+                        _ => self.consensus.verdict,
+                    };
+                    self.servers[number].set_role(
+                        self.now,
+                        role,
+                        (term, verdict),
+                        &mut self.entropy,
+                    );
                 }
             }
             ConsensusEvent::Truncated(length) => self.truncate(length),

@@ -93,8 +93,9 @@ impl KeyServer {
         if !delivery.is_some_and(|it| it.handle_acknowledgement(now, number, registration_id)) {
             return;
         }
-        self.acknowledged_at
-            .insert(registration_id, self.unix_clock.unix_ms_at(now));
+        self.registrations
+            .acknowledged_at
+            .insert(registration_id, self.clock.unix_ms_at(now));
         let sent = self.find_sent_rekey(group_id, number);
         self.audit.push_back(AuditEvent::Acknowledged {
             group: self.group_name(group_id),

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
 
+use super::clock::ServerClock;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::rekey::plan::KeyChange;
@@ -50,6 +51,16 @@ impl CertificateExpiries {
             ignored: !enforced,
             ..Self::default()
         }
+    }
+
+    /// Returns the time of the next check for expired member certificates.
+    pub(super) fn next_check(&self, now: Instant, clock: &ServerClock) -> Option<Instant> {
+        let (expiry_ms, ..) = self.upcoming.first()?;
+        let remaining_ms = expiry_ms.saturating_add(CERTIFICATE_EXPIRY_GRACE_MS);
+        let remaining_ms = remaining_ms.saturating_sub(clock.unix_ms_at(now));
+        let due = now + Duration::from_millis(remaining_ms);
+        let not_before = self.not_before;
+        Some(not_before.map_or(due, |at| at.max(due)))
     }
 
     /// Rebuilds the list of certificate expiry times if this key server became the primary.
@@ -108,26 +119,17 @@ impl CertificateExpiries {
 }
 
 impl KeyServer {
-    /// Returns the time of the next check for expired member certificates.
-    pub(super) fn next_certificate_check_time(&self, now: Instant) -> Option<Instant> {
-        let (expiry_ms, ..) = self.certificate_expiries.upcoming.first()?;
-        let remaining_ms = expiry_ms.saturating_add(CERTIFICATE_EXPIRY_GRACE_MS);
-        let remaining_ms = remaining_ms.saturating_sub(self.unix_clock.unix_ms_at(now));
-        let due = now + Duration::from_millis(remaining_ms);
-        let not_before = self.certificate_expiries.not_before;
-        Some(not_before.map_or(due, |at| at.max(due)))
-    }
-
     /// Proposes the removal of members whose certificate has expired. Runs on the primary.
     pub(super) fn remove_expired_members(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         if self
-            .next_certificate_check_time(now)
+            .certificate_expiries
+            .next_check(now, &self.clock)
             .is_none_or(|due| due > now)
         {
             return;
         }
         let cutoff_ms = self
-            .unix_clock
+            .clock
             .unix_ms_at(now)
             .saturating_sub(CERTIFICATE_EXPIRY_GRACE_MS);
         let expiries = &mut self.certificate_expiries;

@@ -1,72 +1,25 @@
 //! Delivery of rekeys by the primary: from commit to the last acknowledgement.
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
 use crds::policy::RekeyTransport;
-use gikev2::exchange::datagram::add_non_esp_marker;
 use gikev2::{Entropy, Transmit};
 
 use super::key_changes::GroupRekeyProgress;
-use super::{KeyServer, Role};
+use super::receipts::Receipts;
+use super::{KeyServer, LocalEndpoint, Role};
 use crate::audit::AuditEvent;
 use crate::outcome::Outcome;
 use crate::rekey::delivery::Recipient;
-use crate::state::command::{Action, Command, Rekey, RekeyReason};
-use crate::state::group::Group;
+use crate::state::command::{Action, Command, Rekey};
 use crate::state::sent_rekeys::SentRekey;
-
-/// Returns whether a rekey carries traffic keys. If so, a member's acknowledgement confirms that
-/// the member has those keys.
-const fn carries_traffic_keys(sent: &SentRekey) -> bool {
-    !matches!(
-        sent.reason,
-        RekeyReason::KeyEncryptionKey | RekeyReason::Eviction
-    )
-}
 
 /// A rekey whose delivery has finished, as reported by a `Delivered` command.
 pub(super) struct FinishedDelivery {
     group_id: u32,
     sent: SentRekey,
     unacknowledged: Vec<u64>,
-}
-
-impl GroupRekeyProgress {
-    /// Updates the set of members that may lack the group's access list, after a rekey was
-    /// delivered.
-    ///
-    /// A rekey omits the list only if all members already have it. Any member that acknowledged the
-    /// rekey therefore has the list.
-    fn update_members_missing_access_list(
-        &mut self,
-        group: &Group,
-        sent: &SentRekey,
-        unacknowledged: &[u64],
-    ) {
-        if sent.transport != RekeyTransport::Unicast
-            || sent.number < self.access_list_first_rekey
-            || self
-                .missing_access_list
-                .as_ref()
-                .is_some_and(BTreeSet::is_empty)
-        {
-            return;
-        }
-        let members = group.members.iter().filter(|it| sent.has_recipient(it));
-        let without_ack_support = members.filter(|member| !member.acknowledges);
-        let without_ack_support = without_ack_support.map(|member| member.registration_id);
-        let mut missing: BTreeSet<u64> = unacknowledged
-            .iter()
-            .copied()
-            .chain(without_ack_support)
-            .collect();
-        if let Some(previous) = &self.missing_access_list {
-            missing.retain(|id| previous.contains(id));
-        }
-        self.missing_access_list = Some(missing);
-    }
 }
 
 impl KeyServer {
@@ -116,7 +69,7 @@ impl KeyServer {
             datagrams: sent.message.datagrams.len(),
             evicted,
         });
-        if self.role != Role::Primary || self.is_key_reset_pending(rekey.group_id) {
+        if self.role != Role::Primary || self.freshness.awaits_new_keys(rekey.group_id) {
             return;
         }
         let mut exclusion_notices = Vec::new();
@@ -129,17 +82,14 @@ impl KeyServer {
             // ignores the format that it does not use.
             let datagrams = &sent.message.datagrams;
             for it in rekey.excluded_members().chain(&expired) {
-                exclusion_notices
-                    .extend(self.build_outgoing_datagrams(it.remote, it.local, datagrams));
+                exclusion_notices.extend(
+                    self.endpoint
+                        .build_outgoing_datagrams(it.remote, it.local, datagrams),
+                );
             }
         }
         let work = self.work.entry(rekey.group_id).or_default();
-        if !sent.delivered && carries_traffic_keys(sent) {
-            work.all_acknowledged = false;
-        }
-        if rekey.policy.is_some() {
-            (work.missing_access_list, work.access_list_first_rekey) = (None, *number);
-        }
+        work.receipts.handle_commit(sent, rekey.policy.is_some());
         work.awaiting_replication.push(
             now,
             *number,
@@ -153,13 +103,7 @@ impl KeyServer {
     pub(super) fn resume_deliveries(&mut self, now: Instant) {
         for (group_id, group) in self.state.groups() {
             let work = self.work.entry(*group_id).or_default();
-            // Some rekeys carry no traffic keys, and some members send no acknowledgements. A new
-            // Raft leader therefore cannot know which keys the members have. If the group has ever
-            // been rekeyed, include all keys and the access list in the next rekey.
-            let last = group.sent.last();
-            work.all_acknowledged = last.is_none();
-            work.missing_access_list = last.is_none().then(BTreeSet::new);
-            work.access_list_first_rekey = last.map_or(0, |sent| sent.number);
+            work.receipts = Receipts::after_election(group);
             for sent in group.sent.undelivered_rekeys() {
                 let index = self.applied_index;
                 work.awaiting_replication
@@ -192,15 +136,12 @@ impl KeyServer {
                     work.delivery.start_delivery(now, sent, group);
                 }
             }
-            let mut delivery = std::mem::take(&mut work.delivery);
-            let mut outgoing = Vec::new();
-            let finished = delivery.handle_timeout(now, group, &mut |recipient, sent| {
-                outgoing.extend(self.build_rekey_datagrams(&recipient, sent));
-            });
-            self.transmits.extend(outgoing);
-            if let Some(work) = self.work.get_mut(&group_id) {
-                work.delivery = delivery;
-            }
+            let finished = work
+                .delivery
+                .handle_timeout(now, group, &mut |recipient, sent| {
+                    self.transmits
+                        .extend(self.endpoint.build_rekey_datagrams(&recipient, sent));
+                });
             if !finished.is_empty() {
                 self.timers.set_deadline(group_id, Some(now));
             }
@@ -215,56 +156,6 @@ impl KeyServer {
                 }
             }
         }
-    }
-
-    fn build_rekey_datagrams(&self, recipient: &Recipient<'_>, sent: &SentRekey) -> Vec<Transmit> {
-        let datagrams = &sent.message.datagrams;
-        match (recipient, &sent.transport) {
-            (Recipient::Member(member), _) => {
-                let datagrams = sent.message.datagrams_for_protocol(member.uses_gdoi());
-                self.build_outgoing_datagrams(member.remote, member.local, datagrams)
-            }
-            (Recipient::Group, RekeyTransport::Multicast { address, port, .. }) => {
-                let local = SocketAddr::new(*address, self.endpoint.port);
-                self.build_outgoing_datagrams(SocketAddr::new(*address, *port), local, datagrams)
-            }
-            (Recipient::Group, RekeyTransport::Unicast) => Vec::new(),
-        }
-    }
-
-    /// Builds the outgoing datagrams for the member at `remote`. `registered_at` is the key server
-    /// address that the member used to register.
-    ///
-    /// Returns an empty list if the remote port is 0. Such a member is a placeholder, which the key
-    /// server creates to evict an identity that is not registered.
-    fn build_outgoing_datagrams<'a>(
-        &self,
-        remote: SocketAddr,
-        registered_at: SocketAddr,
-        datagrams: impl IntoIterator<Item = &'a Vec<u8>>,
-    ) -> Vec<Transmit> {
-        if remote.port() == 0 {
-            return Vec::new();
-        }
-        let local_addresses = || self.endpoint.addresses.iter().copied();
-        let exact_match =
-            local_addresses().find(|local_addresses| *local_addresses == registered_at.ip());
-        let source = exact_match.or_else(|| {
-            local_addresses().find(|local_addresses| local_addresses.is_ipv4() == remote.is_ipv4())
-        });
-        // Fall back to the unspecified address if there is no local address of this family. The
-        // send then fails, and the failure is reported.
-        let source = source.unwrap_or(match remote {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        });
-        let local = SocketAddr::new(source, registered_at.port());
-        let transmit = |datagram: &Vec<u8>| Transmit {
-            local,
-            remote,
-            payload: add_non_esp_marker(local, remote, datagram.clone()),
-        };
-        datagrams.into_iter().map(transmit).collect()
     }
 
     /// Looks up a group's rekey by sequence number. Returns `None` if the replicated state no
@@ -317,25 +208,10 @@ impl KeyServer {
             unacknowledged: u32::try_from(unacknowledged.len()).unwrap_or(u32::MAX),
             sent_by_self,
         });
-        if carries_traffic_keys(sent)
-            && let Some(work) = self.work.get_mut(&group_id)
-        {
-            work.update_members_missing_access_list(group, sent, unacknowledged);
-            if group.sent.last().map(|last| last.number) == Some(sent.number) {
-                // Ignore missing acknowledgements from members that are no longer registered. These
-                // members receive all keys if they register again.
-                let all_have_keys = unacknowledged
-                    .iter()
-                    .all(|id| group.members.get(*id).is_none());
-                // Members do not acknowledge multicast rekeys. Only a unicast rekey can therefore
-                // confirm that all members have the keys.
-                let unicast = sent.transport == RekeyTransport::Unicast;
-                let mut addressed = group.members.iter().filter(|it| sent.has_recipient(it));
-                work.all_acknowledged = all_have_keys
-                    && unicast
-                    && work.is_delivery_idle()
-                    && addressed.all(|it| it.acknowledges);
-            }
+        if let Some(work) = self.work.get_mut(&group_id) {
+            let is_idle = work.is_delivery_idle();
+            work.receipts
+                .handle_delivery(group, sent, unacknowledged, is_idle);
         }
         if self.role != Role::Primary {
             return;
@@ -358,5 +234,53 @@ impl KeyServer {
             held.chain(work.delivery.poll_timeout()).min()
         };
         self.work.values().filter_map(due).min()
+    }
+}
+
+impl LocalEndpoint {
+    fn build_rekey_datagrams(&self, recipient: &Recipient<'_>, sent: &SentRekey) -> Vec<Transmit> {
+        let datagrams = &sent.message.datagrams;
+        match (recipient, &sent.transport) {
+            (Recipient::Member(member), _) => {
+                let datagrams = sent.message.datagrams_for_protocol(member.uses_gdoi());
+                self.build_outgoing_datagrams(member.remote, member.local, datagrams)
+            }
+            (Recipient::Group, RekeyTransport::Multicast { address, port, .. }) => {
+                let local = SocketAddr::new(*address, self.port);
+                self.build_outgoing_datagrams(SocketAddr::new(*address, *port), local, datagrams)
+            }
+            (Recipient::Group, RekeyTransport::Unicast) => Vec::new(),
+        }
+    }
+
+    /// Builds the outgoing datagrams for the member at `remote`. `registered_at` is the key server
+    /// address that the member used to register.
+    ///
+    /// Returns an empty list if the remote port is 0. Such a member is a placeholder, which the key
+    /// server creates to evict an identity that is not registered.
+    fn build_outgoing_datagrams<'a>(
+        &self,
+        remote: SocketAddr,
+        registered_at: SocketAddr,
+        datagrams: impl IntoIterator<Item = &'a Vec<u8>>,
+    ) -> Vec<Transmit> {
+        if remote.port() == 0 {
+            return Vec::new();
+        }
+        let local_addresses = || self.addresses.iter().copied();
+        let exact_match =
+            local_addresses().find(|local_addresses| *local_addresses == registered_at.ip());
+        let source = exact_match.or_else(|| {
+            local_addresses().find(|local_addresses| local_addresses.is_ipv4() == remote.is_ipv4())
+        });
+        // Fall back to the unspecified address if there is no local address of this family. The
+        // send then fails, and the failure is reported.
+        let source = source.unwrap_or(match remote {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        });
+        let local = SocketAddr::new(source, registered_at.port());
+        let transmit = |datagram: &Vec<u8>| Transmit::ike(local, remote, datagram.clone());
+        datagrams.into_iter().map(transmit).collect()
     }
 }

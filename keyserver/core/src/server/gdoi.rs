@@ -94,7 +94,7 @@ impl KeyServer {
             return true;
         }
         gdoi.responder
-            .set_unix_time(self.unix_clock.unix_ms_at(now) / 1_000);
+            .set_unix_time(self.clock.unix_ms_at(now) / 1_000);
         gdoi.responder
             .handle_datagram(now, local, remote, datagram, entropy);
         self.handle_gdoi_events(now, entropy);
@@ -162,7 +162,7 @@ impl KeyServer {
             }
             let payloads = gdoi_policy::build_registration_payloads(
                 group,
-                self.outgoing_message_timestamp(now),
+                self.clock.timestamp(now, &self.role),
             );
             let payloads = payloads.ok_or(RejectionCause::NoKeys)?;
             Ok((group_id, group.generation, payloads))

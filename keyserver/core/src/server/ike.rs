@@ -36,6 +36,8 @@ pub(super) struct LocalRegistrationState {
     deferred: Vec<IncomingRegistration>,
     uncommitted: BTreeMap<CommandKey, PendingRegistration>,
     sessions: BTreeMap<IkeSaHandle, Vec<(u32, u64)>>,
+    /// The Unix time in milliseconds of the last acknowledgement, by registration ID.
+    pub(super) acknowledged_at: BTreeMap<u64, u64>,
     pub(super) rate_limiter: RegistrationRateLimiter,
 }
 
@@ -250,7 +252,7 @@ impl KeyServer {
         let (peer, group_id) = (pending.peer, pending.group_id);
         let (group, time) = (
             self.group_name(group_id),
-            self.outgoing_message_timestamp(now),
+            self.clock.timestamp(now, &self.role),
         );
         let granted =
             registration::registration_id_from_outcome(outcome).and_then(|registration_id| {

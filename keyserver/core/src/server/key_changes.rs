@@ -1,16 +1,17 @@
 //! Runs requested and scheduled key changes on the primary, from planning to Raft commit. Each
 //! group has at most one change in flight.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use crds::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
+use super::KeyServer;
 use super::admin::{AdminError, AdminRequestId, AdminResponse};
 use super::raft_proposals::ProposalQueue;
+use super::receipts::Receipts;
 use super::replication_wait::ReplicationQueue;
-use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::outcome::{CommandError, Outcome};
 use crate::rekey::delivery::RekeyDelivery;
@@ -39,12 +40,10 @@ pub(super) struct GroupRekeyProgress {
     pub(super) awaiting_replication: ReplicationQueue,
     pub(super) delivery: RekeyDelivery,
     retry_at: Option<Instant>,
+    /// The largest lead of a member's pseudotime since the last rekey, if any needs a correction.
+    clock_skew: Option<Duration>,
     pub(super) signing_key_requested_at: Option<Instant>,
-    pub(super) all_acknowledged: bool,
-    /// Registration IDs of the members that may lack the active access list, or `None` if unknown.
-    pub(super) missing_access_list: Option<BTreeSet<u64>>,
-    /// Sequence number of the first rekey that used the current access list.
-    pub(super) access_list_first_rekey: u64,
+    pub(super) receipts: Receipts,
     /// Members that were removed because their certificate expired. They also receive the next KEK
     /// rekey, which tells them that they were removed.
     pub(super) expired: Vec<ExcludedMember>,
@@ -64,6 +63,12 @@ struct InFlightKeyChange {
 }
 
 impl GroupRekeyProgress {
+    /// Returns `true` if no resync was pending.
+    pub(super) fn request_resync(&mut self, skew: Duration) -> bool {
+        let largest = self.clock_skew.unwrap_or_default().max(skew);
+        self.clock_skew.replace(largest).is_none()
+    }
+
     /// Returns whether every rekey has been delivered or abandoned.
     pub(super) fn is_delivery_idle(&self) -> bool {
         self.awaiting_replication.is_empty() && self.delivery.is_idle()
@@ -79,12 +84,6 @@ impl GroupRekeyProgress {
     fn has_change_in_flight(&self, proposals: &ProposalQueue) -> bool {
         let in_flight = self.in_flight.as_ref();
         in_flight.is_some_and(|it| proposals.contains(&it.key))
-    }
-
-    /// Returns whether every member of `group` is known to have the active access list.
-    fn all_have_access_list(&self, group: &Group) -> bool {
-        let missing = self.missing_access_list.as_ref();
-        missing.is_some_and(|ids| ids.iter().all(|id| group.members.get(*id).is_none()))
     }
 }
 
@@ -128,6 +127,7 @@ impl KeyServer {
         let Some(group) = self.state.group(group_id) else {
             return;
         };
+        let ahead = work.clock_skew.unwrap_or_default();
         let request = work.queued.pop_front_if(|_| group.can_start_key_change());
         if request.is_none()
             && self
@@ -137,10 +137,9 @@ impl KeyServer {
             return;
         }
         let scheduled = self.next_key_change_time(now, group_id);
-        let ahead = self.clock_resyncs.max_skew(group_id).unwrap_or_default();
         let change = match (
             &request,
-            schedule::next_task(group, self.clock.time_at(now)),
+            schedule::next_task(group, self.clock.log().time_at(now)),
         ) {
             (Some(request), _) => request.change.clone(),
             (None, _) if scheduled.is_none_or(|due| due > now) => KeyChange::ResyncTime { ahead },
@@ -177,12 +176,12 @@ impl KeyServer {
         RekeyPlanner {
             state: &self.state,
             group_id,
-            time: self.outgoing_message_timestamp(now),
+            time: self.clock.timestamp(now, &self.role),
             fragment_size: self.endpoint.fragment_size,
-            all_acknowledged: work.is_some_and(|work| work.all_acknowledged),
+            all_acknowledged: work.is_some_and(|work| work.receipts.all_have_keys()),
             all_have_access_list: work
                 .zip(group)
-                .is_some_and(|(work, group)| work.all_have_access_list(group)),
+                .is_some_and(|(work, group)| work.receipts.all_have_access_list(group)),
         }
     }
 
@@ -233,11 +232,16 @@ impl KeyServer {
             .state
             .group(group_id)
             .is_some_and(Group::can_start_key_change);
-        if !ready || self.clock_resyncs.max_skew(group_id).is_none() {
-            return Some(scheduled);
-        }
-        let retry = self.work.get(&group_id).and_then(|work| work.retry_at);
-        Some(scheduled.min(retry.map_or(now, |retry| retry.max(now))))
+        Some(
+            match self
+                .work
+                .get(&group_id)
+                .filter(|it| ready && it.clock_skew.is_some())
+            {
+                Some(work) => scheduled.min(work.retry_at.unwrap_or(now).max(now)),
+                None => scheduled,
+            },
+        )
     }
 
     /// Returns the time of a group's next scheduled or queued key change. Ignores rekeys that only
@@ -248,15 +252,15 @@ impl KeyServer {
         if work.is_some_and(|work| work.has_change_in_flight(&self.proposals)) {
             return None;
         }
-        let (due, task) = schedule::next_task(group, self.clock.time_at(now))?;
-        let mut due = self.clock.local_instant_for(now, due);
+        let (due, task) = schedule::next_task(group, self.clock.log().time_at(now))?;
+        let mut due = self.clock.log().local_instant_for(now, due);
         if let Some(work) = work {
             if task == RekeyTask::EvictionTrafficKeys
                 && !work.is_delivery_idle()
                 && let Some(sent) = group.sent.last()
             {
                 let deadline = sent.committed.plus_millis(EVICTION_KEK_DELIVERY_TIMEOUT_MS);
-                due = due.max(self.clock.local_instant_for(now, deadline));
+                due = due.max(self.clock.log().local_instant_for(now, deadline));
             }
             if task == RekeyTask::GenerateSigningKey
                 && let Some(requested_at) = work.signing_key_requested_at
@@ -269,14 +273,6 @@ impl KeyServer {
             due = due.max(work.retry_at.unwrap_or(due));
         }
         Some(due)
-    }
-
-    /// Returns the time of the next key change across all groups.
-    pub(super) fn earliest_key_change_time(&self, now: Instant) -> Option<Instant> {
-        if self.role != Role::Primary {
-            return None;
-        }
-        self.timers.next_deadline(now)
     }
 
     /// Drops the pending changes of a deleted group and fails their admin requests.
@@ -303,6 +299,8 @@ impl KeyServer {
         let Some(work) = self.work.get_mut(&group_id) else {
             return;
         };
+        work.clock_skew
+            .take_if(|_| matches!(outcome, Outcome::Rekeyed { .. }));
         let in_flight = work.in_flight.take_if(|in_flight| in_flight.key == *key);
         let Some(request) = in_flight.and_then(|in_flight| in_flight.request) else {
             return;

@@ -22,58 +22,76 @@ use crate::rekey::plan::KeyChange;
 use crate::state::command::{Action, Command, CommandKey};
 use crate::state::group::Group;
 
-/// Progress of a key reset on the primary. Not replicated: if the primary fails, the next primary
-/// restarts the reset.
-#[derive(Debug, Default)]
+pub(super) enum Freshness {
+    /// The state may come from an old disk or VM snapshot.
+    Unconfirmed,
+    /// This primary commits nothing else until it has replaced all keys. If it fails, the next
+    /// primary starts again.
+    Resetting(KeyReset),
+    Witness,
+}
+
+#[derive(Default)]
 pub(super) struct KeyReset {
-    /// The key reset's pending Raft command. No other command may be proposed during the reset.
-    pub(super) in_flight: Option<CommandKey>,
-    /// Whether all Raft log entries from before the key reset have been applied. Set when the
-    /// reset's first command is committed.
-    caught_up: bool,
-    /// IDs of the groups whose keys have been replaced.
+    phase: ResetPhase,
+    in_flight: Option<CommandKey>,
     completed_groups: BTreeSet<u32>,
-    /// Whether the key reset has advanced the SPI counter past the SPIs that members might still
-    /// use. All groups share the counter, so this is done once per reset.
-    spis_skipped: bool,
-    pub(super) retry_at: Option<Instant>,
+    retry_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum ResetPhase {
+    /// The reset's first command proves that all earlier log entries are applied.
+    #[default]
+    CatchUp,
+    /// All groups share the SPI counter, so only the first skips the SPIs that may be in use.
+    SkipSpis,
+    RemainingGroups,
+}
+
+impl Freshness {
+    pub(super) fn reset(&self) -> Option<&KeyReset> {
+        match self {
+            Self::Resetting(reset) => Some(reset),
+            _ => None,
+        }
+    }
+
+    pub(super) fn awaits_new_keys(&self, group_id: u32) -> bool {
+        self.reset()
+            .is_some_and(|it| !it.completed_groups.contains(&group_id))
+    }
+}
+
+impl KeyReset {
+    pub(super) fn in_flight(&self) -> Option<CommandKey> {
+        self.in_flight
+    }
+
+    pub(super) fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
 }
 
 impl KeyServer {
-    /// Schedules the replacement of all keys, in case the state was restored from an old disk or VM
-    /// snapshot. This key server commits no other Raft commands until the keys are replaced.
-    ///
-    /// Call this after winning a Raft election and before [`Self::handle_role_update`]. Skip the
-    /// call if enough voters had [up-to-date state](Self::is_state_up_to_date).
-    pub fn start_key_reset(&mut self) {
-        self.state_is_current = false;
-        self.reset = Some(KeyReset::default());
+    pub(super) fn distrust_state(&mut self, role: &Role) {
+        self.freshness = match role {
+            Role::Primary => Freshness::Resetting(KeyReset::default()),
+            _ => Freshness::Unconfirmed,
+        };
         for work in self.work.values_mut() {
             work.stop_deliveries();
         }
-        for reservation in self.degraded.discard_reservations() {
-            self.proposals.withdraw(&reservation);
-        }
+        self.degraded.discard_reservations(&mut self.proposals);
     }
 
-    /// Returns whether the local state is known to be up to date.
-    ///
-    /// At startup, the state might come from an old disk or VM snapshot. It counts as up to date
-    /// once this key server has synchronised with a working primary (Raft leader).
-    pub fn is_state_up_to_date(&self) -> bool {
-        self.state_is_current
+    /// Returns whether the state is known to be up to date. See [`crate::election`].
+    pub fn is_witness(&self) -> bool {
+        matches!(self.freshness, Freshness::Witness)
     }
 
-    /// Returns whether this key server is the primary and accepts commands forwarded by
-    /// secondaries.
     pub fn accepts_forwarded_commands(&self) -> bool {
-        self.role == Role::Primary && self.reset.is_none()
-    }
-
-    /// Returns whether a key reset is in progress and has not yet replaced this group's keys.
-    pub(super) fn is_key_reset_pending(&self, group_id: u32) -> bool {
-        let reset = self.reset.as_ref();
-        reset.is_some_and(|reset| !reset.completed_groups.contains(&group_id))
+        self.role == Role::Primary && self.is_witness()
     }
 
     /// Proposes a heartbeat (`Tick`) to confirm that this Raft follower's state is up to date.
@@ -82,7 +100,7 @@ impl KeyServer {
     /// out rejects all commands until it has replaced the keys. If the leader commits the
     /// heartbeat, the state is therefore safe to use.
     pub(super) fn request_state_confirmation(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if !self.state_is_current
+        if !self.is_witness()
             && matches!(self.role, Role::Secondary { .. })
             && !self.proposals.has_pending_heartbeat_command()
         {
@@ -95,7 +113,9 @@ impl KeyServer {
     /// Proposes the next Raft command of the key reset. Ends the reset once all groups have new
     /// keys.
     pub(super) fn continue_key_reset(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let Some(reset) = &self.reset else { return };
+        let Some(reset) = self.freshness.reset() else {
+            return;
+        };
         let in_flight = reset.in_flight.as_ref();
         if in_flight.is_some_and(|key| self.proposals.contains(key))
             || reset.retry_at.is_some_and(|retry| retry > now)
@@ -106,19 +126,23 @@ impl KeyServer {
         let next = groups
             .find(|(id, group)| group.rekey_sa.is_some() && !reset.completed_groups.contains(id));
         let action = match next {
-            _ if !reset.caught_up => Some(Action::Tick),
+            _ if reset.phase == ResetPhase::CatchUp => Some(Action::Tick),
             Some((&group_id, group)) => match build_cancel_delivery_action(group_id, group) {
                 Some(action) => Some(action),
-                None => self.build_key_reset_action(now, group_id, !reset.spis_skipped, entropy),
+                None => self.build_key_reset_action(
+                    now,
+                    group_id,
+                    reset.phase == ResetPhase::SkipSpis,
+                    entropy,
+                ),
             },
             None => {
-                self.reset = None;
-                self.state_is_current = true;
+                self.freshness = Freshness::Witness;
                 return self.timers.request_full_scan();
             }
         };
         let in_flight = action.map(|action| self.propose_action(now, action, entropy));
-        if let Some(reset) = &mut self.reset {
+        if let Freshness::Resetting(reset) = &mut self.freshness {
             reset.in_flight = in_flight;
             reset.retry_at = in_flight.is_none().then(|| now + REKEY_BUILD_RETRY_DELAY);
         }
@@ -152,16 +176,18 @@ impl KeyServer {
     /// primary's key reset command was applied, records the progress of the reset.
     pub(super) fn handle_locally_proposed_command(&mut self, command: &Command, outcome: &Outcome) {
         if matches!(self.role, Role::Secondary { .. }) && matches!(command.action, Action::Tick) {
-            self.state_is_current = true;
+            self.freshness = Freshness::Witness;
         }
-        let reset = self.reset.as_mut();
-        let Some(reset) = reset.filter(|reset| reset.in_flight == Some(command.key)) else {
-            return;
+        let reset = match &mut self.freshness {
+            Freshness::Resetting(it) if it.in_flight == Some(command.key) => it,
+            _ => return,
         };
-        reset.caught_up = true;
+        reset.phase = reset.phase.max(ResetPhase::SkipSpis);
         if let (Action::Rekey(rekey), Outcome::Rekeyed { .. }) = (&command.action, outcome) {
             reset.completed_groups.insert(rekey.group_id);
-            reset.spis_skipped |= !rekey.traffic_keys.is_empty();
+            if !rekey.traffic_keys.is_empty() {
+                reset.phase = ResetPhase::RemainingGroups;
+            }
             let group = self.group_name(rekey.group_id);
             self.audit.push_back(AuditEvent::KeysReset { group });
         }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use gikev2::Entropy;
 
 use super::{KeyServer, Role};
-use crate::log_time::{LogTime, TICK_COMMAND_INTERVAL};
+use crate::log_time::LogTime;
 use crate::state::command::{Action, Command, CommandKey};
 
 /// Time to wait for an outcome before a command is proposed again.
@@ -151,32 +151,25 @@ impl KeyServer {
     ///
     /// During a key reset, only the reset's own commands are returned.
     pub fn poll_proposal(&mut self) -> Option<Proposal> {
-        match (&self.role, &self.reset) {
+        match (&self.role, self.freshness.reset()) {
             (_, Some(reset)) => {
-                let in_flight = |command: &Command| Some(command.key) == reset.in_flight;
+                let in_flight = |command: &Command| reset.in_flight() == Some(command.key);
                 self.proposals.poll(None, in_flight)
             }
-            (Role::Secondary { .. }, _) if !self.clock.is_synced_to_primary() => {
+            (Role::Secondary { .. }, _) if !self.clock.log().is_synced_to_primary() => {
                 let is_tick = |command: &Command| matches!(command.action, Action::Tick);
                 self.proposals.poll(None, is_tick)
             }
             (Role::Secondary { .. }, _) => {
-                let time = self.clock.follower_time_at(self.applied_at);
+                let time = self.clock.time_of_last_command();
                 self.proposals.poll(Some(time), |_| true)
             }
             (Role::Primary | Role::NoQuorum, _) => self.proposals.poll(None, |_| true),
         }
     }
 
-    /// Proposes a heartbeat (`Tick`) command if this primary (Raft leader) has been idle.
-    ///
-    /// Secondaries synchronise their clocks from the primary's commands, but not from each other's
-    /// commands. The primary therefore counts as idle if none of its own commands was applied
-    /// within `TICK_COMMAND_INTERVAL`.
     pub(super) fn propose_tick_if_idle(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        if now >= self.last_own_command_at + TICK_COMMAND_INTERVAL
-            && !self.proposals.has_pending_heartbeat_command()
-        {
+        if now >= self.clock.tick_due() && !self.proposals.has_pending_heartbeat_command() {
             self.propose_action(now, Action::Tick, entropy);
         }
     }
@@ -188,7 +181,7 @@ impl KeyServer {
         action: Action,
         entropy: &mut dyn Entropy,
     ) -> CommandKey {
-        self.propose_with_timestamp(now, self.outgoing_message_timestamp(now), action, entropy)
+        self.propose_with_timestamp(now, self.clock.timestamp(now, &self.role), action, entropy)
     }
 
     /// Proposes an action to Raft with an explicit timestamp. `time` is this key server's estimate
@@ -206,7 +199,7 @@ impl KeyServer {
         let command = Command {
             key,
             time,
-            unix_ms: self.unix_clock.unix_ms_at(now),
+            unix_ms: self.clock.unix_ms_at(now),
             proposer: self.endpoint.name.clone(),
             action,
         };

@@ -70,7 +70,7 @@ impl KeyServer {
         identity: &MemberIdentity,
     ) -> Result<(), RejectionCause> {
         let limiter = &self.registrations.rate_limiter;
-        if limiter.allows_registration(self.outgoing_message_timestamp(now), group_id, identity) {
+        if limiter.allows_registration(self.clock.timestamp(now, &self.role), group_id, identity) {
             Ok(())
         } else {
             Err(RejectionCause::RateLimited)

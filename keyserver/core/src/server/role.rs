@@ -4,27 +4,30 @@ use std::time::Instant;
 
 use gikev2::Entropy;
 
+use super::key_reset::Freshness;
 use super::{AdminError, KeyServer, Role};
-use crate::log_time::TICK_COMMAND_INTERVAL;
+use crate::election::Verdict;
 use crate::state::command::Action;
 
 impl KeyServer {
-    /// Updates this key server's role and term as reported by Raft.
+    /// Updates this key server's role as reported by Raft. `verdict` applies only to a primary.
     pub fn handle_role_update(
         &mut self,
         now: Instant,
         role: Role,
-        term: u64,
+        verdict: Verdict,
         entropy: &mut dyn Entropy,
     ) {
-        self.term = term;
+        if role == Role::Primary && verdict == Verdict::ReplaceKeys {
+            self.distrust_state(&role);
+        }
         if role == self.role {
             return self.run_pending_work(now, entropy);
         }
         let was_primary = self.role == Role::Primary;
         self.role = role;
-        if self.role != Role::Primary {
-            self.reset = None;
+        if self.role != Role::Primary && self.freshness.reset().is_some() {
+            self.freshness = Freshness::Unconfirmed;
         }
         // Drop pending heartbeat (`Tick`) commands, because their meaning depends on the Raft role.
         // The leader sends them to publish its time. A follower sends them to confirm that its
@@ -34,18 +37,9 @@ impl KeyServer {
         self.timers.request_full_scan();
         self.certificate_expiries
             .handle_role_change(&self.role, &self.state);
-        self.update_quorum_state(now);
-        self.clock.handle_primary_change();
-        // Synchronise the clock now if the new primary (Raft leader) has already sent a command.
-        // Its first command can arrive before the role update.
-        if let Role::Secondary {
-            primary: Some(primary),
-        } = &self.role
-            && self.last_proposer.as_ref() == Some(primary)
-            && now.saturating_duration_since(self.applied_at) < TICK_COMMAND_INTERVAL
-        {
-            self.clock.sync_to_primary(now);
-        }
+        self.audit
+            .extend(self.degraded.handle_role_change(now, &self.role));
+        self.clock.handle_role_change(now, &self.role);
         if was_primary {
             self.work.clear();
             self.admin_requests
@@ -57,9 +51,9 @@ impl KeyServer {
             self.proposals.withdraw_matching(is_primary_only_action);
         }
         match self.role {
-            Role::Primary if self.reset.is_some() => {}
+            Role::Primary if self.freshness.reset().is_some() => {}
             Role::Primary => {
-                self.state_is_current = true;
+                self.freshness = Freshness::Witness;
                 self.resume_deliveries(now);
                 self.resume_rekeys_for_expired_certificates();
                 // Propose a heartbeat command immediately, so that the other key servers can
@@ -71,16 +65,6 @@ impl KeyServer {
         }
         self.proposals.retry_all(now);
         self.run_pending_work(now, entropy);
-    }
-
-    /// Returns whether this key server is the primary or has synchronised its clock to the primary.
-    /// Only then is its time estimate reliable.
-    pub(super) fn is_clock_synced(&self) -> bool {
-        match self.role {
-            Role::Primary => true,
-            Role::Secondary { .. } => self.clock.is_synced_to_primary(),
-            Role::NoQuorum => false,
-        }
     }
 }
 

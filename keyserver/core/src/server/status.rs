@@ -35,7 +35,7 @@ impl KeyServer {
     /// Returns the status of the group called `name`.
     pub fn group_status(&self, now: Instant, name: &str) -> Option<GroupStatus> {
         let (group_id, group) = self.state.group_by_name(name)?;
-        let time = self.clock.time_at(now);
+        let time = self.clock.log().time_at(now);
         let next = schedule::next_task(group, time);
         let proposals = group.policy.registration.proposals.iter();
         Some(GroupStatus {
@@ -97,6 +97,7 @@ impl KeyServer {
             sender_ids: member.sender_ids.clone(),
             registered_unix_ms: member.registered_unix_ms,
             last_acknowledgement_unix_ms: self
+                .registrations
                 .acknowledged_at
                 .get(&member.registration_id)
                 .copied(),

@@ -9,11 +9,10 @@
 //! This rekey creates no keys, but makes all members query the pseudotime. If some members already
 //! use the next traffic key, the rekey also activates that key for all members.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use gikev2::exchange::datagram::{add_non_esp_marker, strip_non_esp_marker};
+use gikev2::exchange::datagram::strip_non_esp_marker;
 use gikev2::rekey::time;
 use gikev2::wire::RekeySpi;
 use gikev2::{Entropy, Transmit};
@@ -34,63 +33,11 @@ const CLOCK_SKEW_THRESHOLD: Duration = Duration::from_secs(1);
 /// member may still be correcting its clock.
 const PSEUDOTIME_RESYNC_COOLDOWN_MS: u64 = 30_000;
 
-/// The wall clock, extrapolated with the monotonic clock between readings.
-#[derive(Clone, Copy)]
-pub(super) struct UnixClock {
-    read_at: Instant,
-    unix_ms: u64,
-}
-
-impl UnixClock {
-    pub(super) fn new(read_at: Instant, unix_ms: u64) -> Self {
-        Self { read_at, unix_ms }
-    }
-
-    pub(super) fn unix_ms_at(&self, now: Instant) -> u64 {
-        let elapsed = now.saturating_duration_since(self.read_at).as_millis();
-        self.unix_ms
-            .saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
-    }
-}
-
-/// Groups whose anti-replay clock (pseudotime) must be resynchronised. Maps each group ID to the
-/// largest clock skew of any member.
-#[derive(Debug, Default)]
-pub(super) struct PendingPseudotimeResyncs(BTreeMap<u32, Duration>);
-
-impl PendingPseudotimeResyncs {
-    pub(super) fn max_skew(&self, group_id: u32) -> Option<Duration> {
-        self.0.get(&group_id).copied()
-    }
-
-    /// Schedules a pseudotime resync for a group. `skew` is how far a member's clock is ahead of
-    /// this key server's clock. Returns `true` if no resync was pending for the group.
-    fn schedule_resync(&mut self, group_id: u32, skew: Duration) -> bool {
-        let known = self.0.get(&group_id).copied();
-        self.0.insert(group_id, known.unwrap_or_default().max(skew));
-        known.is_none()
-    }
-
-    /// Cancels a group's pending pseudotime resynchronisation, for example after a rekey has been
-    /// committed.
-    pub(super) fn cancel_resync(&mut self, group_id: u32) {
-        self.0.remove(&group_id);
-    }
-}
-
 impl KeyServer {
     /// Returns this key server's estimate of the cluster-wide clock, which is replicated through
     /// the Raft log.
     pub fn cluster_time(&self, now: Instant) -> LogTime {
-        self.clock.time_at(now)
-    }
-
-    /// Returns the cluster-wide time to use in Raft commands and in messages to members.
-    pub(super) fn outgoing_message_timestamp(&self, now: Instant) -> LogTime {
-        match self.role {
-            Role::Primary => self.clock.time_at(now),
-            Role::Secondary { .. } | Role::NoQuorum => self.clock.follower_time_at(now),
-        }
+        self.clock.log().time_at(now)
     }
 
     /// Handles a possible jump of this host's clock by `gap`. A gap below `CLOCK_SKEW_THRESHOLD` is
@@ -108,10 +55,7 @@ impl KeyServer {
         }
         self.audit
             .push_back(AuditEvent::Suspended { duration: gap });
-        self.start_key_reset();
-        if self.role != Role::Primary {
-            self.reset = None;
-        }
+        self.distrust_state(&self.role.clone());
         self.run_pending_work(now, entropy);
     }
 
@@ -131,15 +75,10 @@ impl KeyServer {
         };
         // Answer the time query only if this key server's state and clock are up to date. Both may
         // be stale on a secondary that has just started.
-        let can_respond = match self.role {
-            Role::Primary => true,
-            Role::Secondary { .. } => self.state_is_current && self.clock.is_synced_to_primary(),
-            Role::NoQuorum => false,
-        };
-        if !can_respond {
+        if self.role != Role::Primary && !(self.is_witness() && self.clock.is_synced(&self.role)) {
             return true;
         }
-        let time = self.outgoing_message_timestamp(now);
+        let time = self.clock.timestamp(now, &self.role);
         let requester = self.state.groups().iter().find_map(|(group_id, group)| {
             let member = group.members.get(query.registration_id)?;
             let key = member.acknowledgement_key.to_secret();
@@ -152,21 +91,15 @@ impl KeyServer {
             if query.rekey_position().is_some()
                 && let Ok(response) = query.build_reregister_response()
             {
-                self.transmits.push_back(Transmit {
-                    local,
-                    remote,
-                    payload: add_non_esp_marker(local, remote, response),
-                });
+                self.transmits
+                    .push_back(Transmit::ike(local, remote, response));
             }
             return true;
         };
         let pseudotime_ms = group.pseudotime_ms(time);
         if let Ok(time_response) = query.build_response(pseudotime_ms, &key) {
-            self.transmits.push_back(Transmit {
-                local,
-                remote,
-                payload: add_non_esp_marker(local, remote, time_response),
-            });
+            self.transmits
+                .push_back(Transmit::ike(local, remote, time_response));
         }
         let ahead = Duration::from_millis(query.estimate_ms.saturating_sub(pseudotime_ms));
         let last = group.sent.last();
@@ -175,7 +108,7 @@ impl KeyServer {
         if self.role == Role::Primary
             && ahead >= CLOCK_SKEW_THRESHOLD
             && !recently_rekeyed
-            && self.clock_resyncs.schedule_resync(group_id, ahead)
+            && self.work.entry(group_id).or_default().request_resync(ahead)
         {
             self.timers.set_deadline(group_id, Some(now));
             self.audit.push_back(AuditEvent::MemberAhead {

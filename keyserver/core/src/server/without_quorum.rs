@@ -22,12 +22,14 @@ use gikev2::responder::{
 };
 use gikev2::wire::SaPolicy;
 
+use super::raft_proposals::ProposalQueue;
 use super::{KeyServer, Role};
 use crate::audit::{AuditEvent, RejectionCause};
 use crate::identity::MemberIdentity;
 use crate::log_time::LogTime;
 use crate::outcome::Outcome;
 use crate::registration;
+use crate::state::State;
 use crate::state::command::{Action, CommandKey};
 use crate::state::group::Group;
 use crate::state::sender_id::{MAX_SENDER_IDS_PER_REGISTRATION, SenderIdAllocator};
@@ -63,10 +65,7 @@ const MIN_RESERVED_SENDER_IDS: u32 = 16;
 /// State for operating without a Raft quorum. Holds the reserved Sender-IDs and the members that
 /// registered during the outage.
 pub(super) struct DegradedMode {
-    /// The time at which the quorum was lost, or `None` while there is a quorum.
-    quorum_lost_at: Option<Instant>,
-    /// Whether the `QuorumLost` audit event has been emitted.
-    loss_reported: bool,
+    quorum: Quorum,
     blocks: BTreeMap<u32, SenderIdBlock>,
     /// Sender-ID reservations that are proposed but not applied yet, keyed by group ID.
     pending_reservations: BTreeMap<u32, CommandKey>,
@@ -77,7 +76,14 @@ pub(super) struct DegradedMode {
     members: BTreeMap<IkeSaHandle, DegradedRegistration>,
 }
 
-/// A member that registered without a quorum.
+#[derive(Clone, Copy, PartialEq)]
+enum Quorum {
+    Present,
+    /// A normal failover would end by this time.
+    Missing(Instant),
+    Lost,
+}
+
 struct DegradedRegistration {
     identity: MemberIdentity,
     groups: BTreeSet<u32>,
@@ -96,8 +102,7 @@ struct SenderIdBlock {
 impl DegradedMode {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            quorum_lost_at: Some(now),
-            loss_reported: false,
+            quorum: Quorum::Missing(now + QUORUM_LOSS_TIMEOUT),
             blocks: BTreeMap::new(),
             pending_reservations: BTreeMap::new(),
             rejected_at: BTreeMap::new(),
@@ -105,11 +110,12 @@ impl DegradedMode {
         }
     }
 
-    /// Discards all reserved Sender-IDs, because a state restore may have invalidated them. Returns
-    /// the IDs of the reservation commands that are still pending in Raft.
-    pub(super) fn discard_reservations(&mut self) -> impl Iterator<Item = CommandKey> + use<> {
+    /// Discards all reserved Sender-IDs, because a state restore may have invalidated them.
+    pub(super) fn discard_reservations(&mut self, proposals: &mut ProposalQueue) {
         self.blocks.clear();
-        std::mem::take(&mut self.pending_reservations).into_values()
+        for key in std::mem::take(&mut self.pending_reservations).values() {
+            proposals.withdraw(key);
+        }
     }
 
     /// Discards the reserved Sender-IDs of a deleted group.
@@ -125,12 +131,64 @@ impl DegradedMode {
         self.members.remove(&ike_sa);
     }
 
-    /// Returns the time at which a lost Raft quorum must be reported. The report is delayed so that
-    /// a normal failover does not trigger it.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.quorum_lost_at
-            .filter(|_| !self.loss_reported)
-            .map(|lost_at| lost_at + QUORUM_LOSS_TIMEOUT)
+        match self.quorum {
+            Quorum::Missing(deadline) => Some(deadline),
+            _ => None,
+        }
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant) -> Option<AuditEvent> {
+        self.poll_timeout().filter(|due| *due <= now)?;
+        self.quorum = Quorum::Lost;
+        Some(AuditEvent::QuorumLost)
+    }
+
+    pub(super) fn handle_role_change(&mut self, now: Instant, role: &Role) -> Option<AuditEvent> {
+        if *role == Role::NoQuorum {
+            self.quorum = Quorum::Missing(now + QUORUM_LOSS_TIMEOUT);
+            return None;
+        }
+        self.rejected_at.clear();
+        let (before, members) = (
+            std::mem::replace(&mut self.quorum, Quorum::Present),
+            self.members.len(),
+        );
+        (before == Quorum::Lost).then_some(AuditEvent::QuorumRestored { members })
+    }
+
+    /// Stores the result of a Sender-ID reservation. Ignores reservations made by other key
+    /// servers.
+    pub(super) fn handle_reservation_outcome(
+        &mut self,
+        state: &State,
+        group_id: u32,
+        key: &CommandKey,
+        outcome: &Outcome,
+    ) {
+        if self.pending_reservations.get(&group_id) != Some(key) {
+            return;
+        }
+        self.pending_reservations.remove(&group_id);
+        let Some(epoch) = state.group(group_id).map(|group| group.epoch) else {
+            return;
+        };
+        let previous = self.blocks.remove(&group_id);
+        let previous = previous.filter(|block| block.epoch == epoch);
+        let (remaining, is_last) = match outcome {
+            Outcome::SenderIdsSetAside { first, count } => {
+                (*first..first.saturating_add(*count), false)
+            }
+            // The reservation failed, so do not attempt another in this epoch. Keep the unused
+            // Sender-IDs of the previous reservation, if it is still valid.
+            _ => (previous.map_or(0..0, |block| block.remaining), true),
+        };
+        let block = SenderIdBlock {
+            epoch,
+            remaining,
+            is_last,
+        };
+        self.blocks.insert(group_id, block);
     }
 
     /// Returns the number of unused reserved Sender-IDs for a group. Returns zero if the group's
@@ -210,31 +268,6 @@ impl DegradedMode {
 }
 
 impl KeyServer {
-    /// Records the loss or return of the quorum after a role update.
-    pub(super) fn update_quorum_state(&mut self, now: Instant) {
-        if self.role == Role::NoQuorum {
-            self.degraded.quorum_lost_at.get_or_insert(now);
-            return;
-        }
-        self.degraded.rejected_at.clear();
-        if self.degraded.quorum_lost_at.take().is_some()
-            && std::mem::take(&mut self.degraded.loss_reported)
-        {
-            self.audit.push_back(AuditEvent::QuorumRestored {
-                members: self.degraded.members.len(),
-            });
-        }
-    }
-
-    /// Emits `QuorumLost` once the quorum has been unavailable for longer than a normal failover
-    /// takes.
-    pub(super) fn report_lost_quorum(&mut self, now: Instant) {
-        if self.degraded.poll_timeout().is_some_and(|due| due <= now) {
-            self.degraded.loss_reported = true;
-            self.audit.push_back(AuditEvent::QuorumLost);
-        }
-    }
-
     /// Reserves Sender-IDs for the given groups, for use if the Raft quorum is lost later. Also
     /// makes members re-register if they joined during an earlier loss of quorum.
     ///
@@ -265,39 +298,6 @@ impl KeyServer {
         }
     }
 
-    /// Stores the result of a Sender-ID reservation. Ignores reservations made by other key
-    /// servers.
-    pub(super) fn handle_sender_id_reservation_outcome(
-        &mut self,
-        group_id: u32,
-        key: &CommandKey,
-        outcome: &Outcome,
-    ) {
-        if self.degraded.pending_reservations.get(&group_id) != Some(key) {
-            return;
-        }
-        self.degraded.pending_reservations.remove(&group_id);
-        let Some(epoch) = self.state.group(group_id).map(|group| group.epoch) else {
-            return;
-        };
-        let previous = self.degraded.blocks.remove(&group_id);
-        let previous = previous.filter(|block| block.epoch == epoch);
-        let (remaining, is_last) = match outcome {
-            Outcome::SenderIdsSetAside { first, count } => {
-                (*first..first.saturating_add(*count), false)
-            }
-            // The reservation failed, so do not attempt another in this epoch. Keep the unused
-            // Sender-IDs of the previous reservation, if it is still valid.
-            _ => (previous.map_or(0..0, |block| block.remaining), true),
-        };
-        let block = SenderIdBlock {
-            epoch,
-            remaining,
-            is_last,
-        };
-        self.degraded.blocks.insert(group_id, block);
-    }
-
     /// Registers a member using only committed state, if the group's policy allows registration
     /// without a quorum.
     pub(super) fn register_without_quorum(
@@ -309,7 +309,7 @@ impl KeyServer {
         request: &RegistrationRequest,
         entropy: &mut dyn Entropy,
     ) -> Result<(), RejectionCause> {
-        let time = self.outgoing_message_timestamp(now);
+        let time = self.clock.timestamp(now, &self.role);
         let ike_sa = handle.ike_sa();
         let is_retry = self
             .degraded
@@ -319,12 +319,9 @@ impl KeyServer {
             .state
             .group(group_id)
             .ok_or(RejectionCause::GroupNotFound)?;
-        let lost_at = self.degraded.quorum_lost_at;
-        let quorum_lost = lost_at
-            .is_some_and(|lost_at| now.saturating_duration_since(lost_at) >= QUORUM_LOSS_TIMEOUT);
         // While there is no quorum, a member may register for each group only once on the same IKE
         // SA. To register again, it must look for a key server that has a quorum.
-        if !quorum_lost
+        if self.degraded.quorum != Quorum::Lost
             || !is_retry
             || group.policy.registration.without_quorum == WithoutQuorum::Refuse
             || known.is_some_and(|entry| entry.groups.contains(&group_id))

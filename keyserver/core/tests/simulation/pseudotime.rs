@@ -144,9 +144,9 @@ fn suspended_secondary_confirms_its_state_without_rekey() {
     let (mut world, before) = idle_group(3);
     let server = &mut world.nodes[1].server;
     server.handle_clock_jump(world.now, Duration::from_secs(15), &mut world.entropy);
-    assert!(!server.is_state_up_to_date());
+    assert!(!server.is_witness());
     world.advance(Duration::from_secs(5));
-    assert!(world.nodes[1].server.is_state_up_to_date());
+    assert!(world.nodes[1].server.is_witness());
     assert_eq!(world.rekeys().len(), before);
 }
 

@@ -18,6 +18,7 @@ use gikev2::responder::Limits;
 use gikev2::wire::Identification;
 use gikev2::{Secret, Transmit};
 use keyserver_core::audit::{AuditEvent, RejectionCause};
+use keyserver_core::election::Verdict;
 use keyserver_core::outcome::Outcome;
 use keyserver_core::server::{AdminError, AdminRequest, AdminResponse, Config, KeyServer, Role};
 use keyserver_core::state::State;
@@ -196,8 +197,12 @@ impl World {
             };
             let node = &mut self.nodes[index];
             if node.up {
-                node.server
-                    .handle_role_update(self.now, role, 1, &mut self.entropy);
+                node.server.handle_role_update(
+                    self.now,
+                    role,
+                    Verdict::KeepKeys,
+                    &mut self.entropy,
+                );
             }
         }
     }
@@ -208,7 +213,12 @@ impl World {
             let node = &mut self.nodes[*index];
             node.receives_log = false;
             let server = &mut node.server;
-            server.handle_role_update(self.now, Role::NoQuorum, 1, &mut self.entropy);
+            server.handle_role_update(
+                self.now,
+                Role::NoQuorum,
+                Verdict::KeepKeys,
+                &mut self.entropy,
+            );
         }
     }
 
@@ -350,9 +360,12 @@ impl World {
 
     /// Makes one key server act as primary without changing the roles of the other key servers.
     pub(crate) fn force_primary(&mut self, node: usize) {
-        self.nodes[node]
-            .server
-            .handle_role_update(self.now, Role::Primary, 2, &mut self.entropy);
+        self.nodes[node].server.handle_role_update(
+            self.now,
+            Role::Primary,
+            Verdict::KeepKeys,
+            &mut self.entropy,
+        );
     }
 
     /// Returns the successfully applied rekeys in the log. A command that was proposed twice counts

@@ -20,6 +20,7 @@ use super::peers::{PeerPool, build_response_mismatch_error};
 use super::persistent_connection::TrafficClass;
 use super::pre_vote_log::{LeaderContact, PreVoteLogger};
 use crate::raft::VoteTracker;
+use crate::raft::election::read_vote;
 use crate::raft_types::{
     CommandBytes, KeyServerNode, NodeId, Snapshot, SnapshotBytes, Types, Vote,
 };
@@ -173,7 +174,8 @@ impl RaftNetworkV2<Types> for Client {
             Err(error) => Err(error),
         };
         let vote_tracker = &self.network.vote_tracker;
-        vote_tracker.record_vote_response(term, self.target, response.as_ref().ok());
+        let vote = response.as_ref().map(read_vote).unwrap_or_default();
+        vote_tracker.send_modify(|it| it.record_vote(term, self.target, vote));
         response
     }
 
