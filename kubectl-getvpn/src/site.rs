@@ -27,10 +27,10 @@ use runtime::tls::{self, TlsFiles};
 use rustls::{ClientConfig, ClientConnection};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use testbed::ca::Certificate;
 
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::KeyServerClients;
-use ca::Certificate;
 pub(crate) use ca::format_date;
 pub(crate) use credentials::Written;
 use files::{Files, error_with_path, read_yaml};

@@ -83,6 +83,8 @@ pub enum LabError {
     /// Certificates or keys could not be generated.
     #[error("cannot create {what}: {message}")]
     Provision { what: String, message: String },
+    #[error(transparent)]
+    Ca(#[from] crate::ca::CaError),
     /// Standard output could not be written to.
     #[error("cannot write to standard output: {0}")]
     Output(#[source] std::io::Error),

@@ -42,7 +42,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("operator", &["crds", "operator-core", "runtime"]),
     (
         "testbed",
-        &["crds", "operator-core", "processes", "runtime"],
+        &["crds", "gikev2", "operator-core", "processes", "runtime"],
     ),
     (
         "kubectl-getvpn",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use e2e::cluster::{Cluster, Namespace, OPERATOR_NAMESPACE, group_manifest, member_pod};
 use serde_json::{Value, json};
-use testbed::provision::certificates::{CertificateSubject, LabCa};
+use testbed::ca::{Ca, Subject};
 
 use crate::NODES;
 use crate::node_members::add_node_group_member;
@@ -174,15 +174,14 @@ fn create_user_certificate_secret(namespace: &Namespace<'_>, secret: &str) {
     let directory = tempfile::tempdir().expect("directory");
     let [chain, key, trust] =
         ["tls.crt", "tls.key", "ca.crt"].map(|file| directory.path().join(file));
-    let ca = LabCa::new("authority of the user").expect("a CA");
-    let subject = CertificateSubject {
-        common_name: "key servers".to_owned(),
-        dns_names: vec![format!("wan-ks.{}.keyserver.getvpn", namespace.name)],
-        addresses: Vec::new(),
-    };
-    ca.issue_certificate(&subject, &chain, &key)
+    let ca = Ca::for_lab("authority of the user").expect("a CA");
+    let subject = Subject::in_lab(
+        "key servers",
+        &[&format!("wan-ks.{}.keyserver.getvpn", namespace.name)],
+    );
+    ca.issue_to_files(&subject, &chain, &key)
         .expect("a certificate");
-    std::fs::write(&trust, ca.certificate()).expect("written");
+    std::fs::write(&trust, ca.certificate.to_pem()).expect("written");
     let files = [chain, key, trust].map(|file| format!("--from-file={}", file.display()));
     let mut arguments = vec![
         "create",

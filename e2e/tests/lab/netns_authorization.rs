@@ -20,9 +20,9 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
 use testbed::admin::{admin_tls_paths, read_only_tls_paths};
+use testbed::ca::{Ca, Subject};
 use testbed::error::LabError;
 use testbed::namespace;
-use testbed::provision::certificates::{CertificateSubject, LabCa};
 use testbed::state::Node;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -125,14 +125,10 @@ impl Fixture {
     /// Returns an actor with a certificate for `m-2` from an untrusted CA.
     fn untrusted_actor(&self) -> Actor {
         let name = "m-2.member.getvpn";
-        let subject = CertificateSubject {
-            common_name: "m-2".to_owned(),
-            dns_names: vec![name.to_owned()],
-            addresses: Vec::new(),
-        };
+        let subject = Subject::in_lab("m-2", &[name]);
         let pair = self.temp_certificate_paths("stranger");
-        let ca = LabCa::new("somebody else").expect("a CA");
-        ca.issue_certificate(&subject, &pair.0, &pair.1)
+        let ca = Ca::for_lab("somebody else").expect("a CA");
+        ca.issue_to_files(&subject, &pair.0, &pair.1)
             .expect("a certificate");
         Actor::new(pair, name)
     }

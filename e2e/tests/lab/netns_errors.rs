@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use e2e::rig::{Rig, example_path};
-use testbed::provision::certificates::{CertificateSubject, LabCa};
+use testbed::ca::{Ca, LAB_ORGANIZATION};
 
 use super::support::binaries::{binary_path, run};
 
@@ -181,25 +181,30 @@ fn member_with_wrong_key_or_group_logs_reason_and_leaks_nothing() {
 
 /// Replaces the certificate and key of the member `m-1` with a pair issued by `ca`. Returns the
 /// previous file contents.
-fn replace_certificate(
-    directory: &Path,
-    ca: &LabCa,
-    last_day: Option<(i32, u8, u8)>,
-) -> [Vec<u8>; 2] {
-    let subject = CertificateSubject {
-        common_name: "m-1".to_owned(),
-        dns_names: vec!["m-1.member.getvpn".to_owned()],
-        addresses: Vec::new(),
-    };
+fn replace_certificate(directory: &Path, ca: &Ca, last_day: Option<(i32, u8, u8)>) -> [Vec<u8>; 2] {
+    let mut params =
+        rcgen::CertificateParams::new(["m-1.member.getvpn".to_owned()]).expect("a name");
+    params.distinguished_name = rcgen::DistinguishedName::new();
+    params
+        .distinguished_name
+        .push(rcgen::DnType::OrganizationName, LAB_ORGANIZATION);
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, "m-1");
+    if let Some((year, month, day)) = last_day {
+        params.not_after = rcgen::date_time_ymd(year, month, day);
+    }
     let files = CERTIFICATE_FILES.map(|name| directory.join(name));
     let original = files.each_ref().map(|file| {
         let content = std::fs::read(file).expect("file");
         std::fs::remove_file(file).expect("remove");
         content
     });
-    let [chain, key] = &files;
-    ca.issue_certificate_with_expiry(&subject, last_day, chain, key)
-        .expect("certificate");
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let certificate = params.signed_by(&key, ca.issuer()).expect("certificate");
+    for (file, text) in files.iter().zip([certificate.pem(), key.serialize_pem()]) {
+        std::fs::write(file, text).expect("written");
+    }
     original
 }
 
@@ -218,7 +223,7 @@ fn rejects_certificate_from_untrusted_ca() {
     let mut rig = Rig::up(&example_path("certificates.yaml"), "foreign", Some(2)).expect("lab");
     let node = rig.lab.node("m-1").expect("node").clone();
     let directory = node.configuration.parent().expect("directory").to_owned();
-    let untrusted_ca = LabCa::new("somebody else").expect("authority");
+    let untrusted_ca = Ca::for_lab("somebody else").expect("authority");
     let original = replace_certificate(&directory, &untrusted_ca, None);
     restart_until_logged(&mut rig, "m-1", "refused our identity or credentials");
     restore_certificate(&mut rig, &directory, original);
@@ -228,7 +233,7 @@ fn rejects_certificate_from_untrusted_ca() {
 #[ignore = "needs root"]
 fn rejects_expired_certificate_and_logs_expiry_date() {
     let mut rig = Rig::up(&example_path("certificates.yaml"), "expired", Some(2)).expect("lab");
-    let ca = LabCa::new("trusted as well").expect("authority");
+    let ca = Ca::for_lab("trusted as well").expect("authority");
     let key_servers: Vec<_> = ["ks-0", "ks-1", "ks-2"]
         .map(|name| rig.lab.node(name).expect("node").clone())
         .into();
@@ -239,7 +244,7 @@ fn rejects_expired_certificate_and_logs_expiry_date() {
             .expect("directory")
             .join("ike-ca.pem");
         let trusted_pem = std::fs::read_to_string(&trust).expect("trust anchors");
-        std::fs::write(&trust, trusted_pem + ca.certificate()).expect("write");
+        std::fs::write(&trust, trusted_pem + &ca.certificate.to_pem()).expect("write");
         rig.kill(&node.name).expect("kill");
         rig.heal(&node.name).expect("heal");
     }

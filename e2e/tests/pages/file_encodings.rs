@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use kubectl_getvpn::import::cisco_ios;
 use serde_json::{Value, json};
-use testbed::provision::certificates::{CertificateSubject, LabCa};
+use testbed::ca::{Ca, Subject};
 use testbed::resources::ValidatedManifests;
 
 /// Returns `text` in each encoding that editors commonly use, with the encoding's name.
@@ -100,14 +100,9 @@ const MEMBER_CONFIG: &str = "# Köln\nname: edge\ninterfaces: [eth0]\nidentity: 
 
 /// Writes one sample of each kind of input file to `directory`.
 fn write_samples(directory: &Path) -> Vec<Sample> {
-    let ca = LabCa::new("authority").expect("a CA");
-    let names = ["ks-0", "ks.example", "edge.example"].map(str::to_owned);
-    let subject = CertificateSubject {
-        common_name: "own".to_owned(),
-        dns_names: names.to_vec(),
-        addresses: vec!["127.0.0.1".parse().expect("an address")],
-    };
-    let issued = ca.issue_certificate(
+    let ca = Ca::for_lab("authority").expect("a CA");
+    let subject = Subject::in_lab("own", &["ks-0", "ks.example", "edge.example", "127.0.0.1"]);
+    let issued = ca.issue_to_files(
         &subject,
         &directory.join("own.pem"),
         &directory.join("own.key"),
@@ -115,7 +110,7 @@ fn write_samples(directory: &Path) -> Vec<Sample> {
     issued.expect("a certificate");
     let key = "0c".repeat(32);
     for (name, text) in [
-        ("ca.pem", ca.certificate()),
+        ("ca.pem", ca.certificate.to_pem().as_str()),
         ("sealing.key", &key),
         ("psk.key", &key),
         (

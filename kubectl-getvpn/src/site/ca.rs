@@ -1,95 +1,18 @@
-//! CAs that issue certificates for deployments outside Kubernetes.
+//! The files of a site's CAs and keys.
 
-use std::collections::BTreeSet;
-use std::error::Error;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use gikev2::crypto::TrustAnchors;
 use k8s_openapi::jiff::Timestamp;
-use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
-    DnType, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SigningKey,
-};
-use runtime::{clock, pem};
-use x509_parser::extensions::ParsedExtension;
-use zeroize::Zeroizing;
+use rcgen::KeyPair;
+use testbed::ca::{Ca, CaError, Subject, load_key};
 
 use super::files::{Files, error_with_path};
 use crate::cluster::error::ClusterError;
 
-const DAY: Duration = Duration::from_secs(86_400);
-const CA_VALIDITY_DAYS: u32 = 3_650;
-const LEAF_CERT_VALIDITY_DAYS: u32 = 365;
-// The position of `issuer` in TBSCertificate and TBSCertList (RFC 5280 §4.1, §5.1).
-const ISSUER_IN_CERTIFICATE: usize = 3;
-const ISSUER_IN_CRL: usize = 2;
-
-#[derive(Clone)]
-pub(super) struct Certificate {
-    pub(super) der: Vec<u8>,
-    pub(super) serial: String,
-    pub(super) subject: Vec<u8>,
-    pub(super) issuer: Vec<u8>,
-    pub(super) unit: String,
-    pub(super) is_ca: bool,
-    /// Unix time in seconds.
-    pub(super) expiry: i64,
-    key_id: Option<Vec<u8>>,
-}
-
-impl Certificate {
-    pub(super) fn parse(der: &[u8]) -> Result<Self, Box<dyn Error>> {
-        let (_, parsed) = x509_parser::parse_x509_certificate(der)?;
-        let unit = parsed
-            .subject()
-            .iter_organizational_unit()
-            .find_map(|it| it.as_str().ok());
-        Ok(Self {
-            der: der.to_vec(),
-            serial: hex::encode(parsed.raw_serial()),
-            subject: parsed.subject().as_raw().to_vec(),
-            issuer: parsed.issuer().as_raw().to_vec(),
-            unit: unit.unwrap_or_default().to_owned(),
-            is_ca: parsed.is_ca(),
-            expiry: parsed.validity().not_after.timestamp(),
-            key_id: parsed
-                .extensions()
-                .iter()
-                .find_map(|it| match it.parsed_extension() {
-                    ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
-                    _ => None,
-                }),
-        })
+impl From<CaError> for ClusterError {
+    fn from(error: CaError) -> Self {
+        Self::Usage(error.to_string())
     }
-
-    /// Returns no certificates if the file does not exist.
-    pub(super) fn read_all(path: &Path) -> Result<Vec<Self>, ClusterError> {
-        if !path.exists() {
-            return Ok(Vec::new());
-        }
-        let all = pem::read_certificates(path).map_err(error_with_path(path))?;
-        all.iter()
-            .map(|it| Self::parse(it).map_err(error_with_path(path)))
-            .collect()
-    }
-
-    pub(super) fn read(path: &Path) -> Result<Option<Self>, ClusterError> {
-        Ok(Self::read_all(path)?.into_iter().next())
-    }
-
-    pub(super) fn to_pem(&self) -> String {
-        encode_pem("CERTIFICATE", &self.der)
-    }
-}
-
-pub(super) fn encode_pem(label: &str, der: &[u8]) -> String {
-    let encoded = BASE64_STANDARD.encode(der);
-    let lines =
-        Vec::from_iter(encoded.as_bytes().chunks(64).map(String::from_utf8_lossy)).join("\n");
-    format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n")
 }
 
 pub(crate) fn format_date(unix_time: i64) -> String {
@@ -99,187 +22,24 @@ pub(crate) fn format_date(unix_time: i64) -> String {
         .to_string()
 }
 
-pub(super) struct Ca {
-    issuer: Issuer<'static, KeyPair>,
-    pub(super) certificate: Certificate,
-    /// The file with the certificate. It may have other CAs and revocation lists too.
-    pub(super) path: PathBuf,
-}
-
-/// The subject of a certificate.
-pub(super) struct Subject<'a> {
-    pub(super) common_name: &'a str,
-    pub(super) unit: &'a str,
-    /// The subject alternative name (SAN): a DNS name or IP address. If `None`, the certificate is
-    /// valid only for TLS client authentication.
-    pub(super) host: Option<String>,
-}
-
-impl Ca {
-    /// Loads a CA from `NAME.pem` and `NAME.key` in `directory`. Creates a self-signed CA if the
-    /// certificate does not exist.
-    pub(super) fn load_or_create(
-        files: &mut Files,
-        directory: &Path,
-        name: &str,
-    ) -> Result<Self, ClusterError> {
-        let [path, key] =
-            ["pem", "key"].map(|extension| directory.join(name).with_extension(extension));
-        if path.exists() {
-            return Self::load(&path, &key);
-        }
-        let subject = Subject {
-            common_name: name,
-            unit: "site",
-            host: None,
-        };
-        let mut params =
-            build_certificate_params(&subject, CA_VALIDITY_DAYS).map_err(error_with_path(&path))?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = load_or_create_key(files, key)?;
-        let signed = params.self_signed(&key).map_err(error_with_path(&path))?;
-        files.put(path.clone(), signed.pem());
-        Self::new(&path, signed.der(), key)
+/// Loads a CA from `NAME.pem` and `NAME.key` in `directory`, or creates a self-signed one.
+pub(super) fn load_or_create_ca(
+    files: &mut Files,
+    directory: &Path,
+    name: &str,
+) -> Result<Ca, ClusterError> {
+    let [path, key] =
+        ["pem", "key"].map(|extension| directory.join(name).with_extension(extension));
+    if path.exists() {
+        return Ok(Ca::load(&path, &key)?);
     }
-
-    pub(super) fn load(certificate: &Path, key: &Path) -> Result<Self, ClusterError> {
-        let chain = pem::read_certificates(certificate).map_err(error_with_path(certificate))?;
-        let pair = load_key(key)?;
-        let public_key = pair.public_key_raw();
-        let own = chain
-            .iter()
-            .find(|der| der.windows(public_key.len()).any(|it| it == public_key));
-        let own = own.ok_or_else(|| {
-            error_with_path(key)(format!("is not the key of {}", certificate.display()))
-        })?;
-        Self::new(certificate, own, pair)
-    }
-
-    fn new(path: &Path, der: &[u8], key: KeyPair) -> Result<Self, ClusterError> {
-        Ok(Self {
-            issuer: Issuer::from_ca_cert_der(&der.into(), key).map_err(error_with_path(path))?,
-            certificate: Certificate::parse(der).map_err(error_with_path(path))?,
-            path: path.to_owned(),
-        })
-    }
-
-    /// Issues a certificate, and verifies it as a key server would.
-    pub(super) fn issue(
-        &self,
-        subject: &Subject<'_>,
-        key: &KeyPair,
-    ) -> Result<Certificate, ClusterError> {
-        let issue = || {
-            let mut params = build_certificate_params(subject, LEAF_CERT_VALIDITY_DAYS)?;
-            params.use_authority_key_identifier_extension = true;
-            params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-            params.extended_key_usages = vec![ClientAuth];
-            params
-                .extended_key_usages
-                .extend(subject.host.as_ref().map(|_| ServerAuth));
-            let der = self.sign_with_exact_name(
-                params.signed_by(key, &self.issuer)?.der(),
-                ISSUER_IN_CERTIFICATE,
-            )?;
-            TrustAnchors::new([self.certificate.der.clone()])?
-                .verify_chain(&[&der], clock::since_epoch().as_secs())?;
-            Certificate::parse(&der)
-        };
-        issue().map_err(|error| {
-            error_with_path(&self.path)(format!(
-                "this CA cannot issue a valid certificate for {}: {error}",
-                subject.common_name
-            ))
-        })
-    }
-
-    /// Returns a revocation list in DER. The `serials` are in hexadecimal.
-    pub(super) fn revoke(&self, serials: &BTreeSet<String>) -> Result<Vec<u8>, ClusterError> {
-        let sign = || {
-            let now = rcgen::date_time_ymd(1970, 1, 1) + clock::since_epoch();
-            let entry = |serial: Vec<u8>| RevokedCertParams {
-                serial_number: serial.into(),
-                revocation_time: now,
-                reason_code: None,
-                invalidity_date: None,
-            };
-            let params = CertificateRevocationListParams {
-                this_update: now,
-                next_update: now + DAY * CA_VALIDITY_DAYS,
-                crl_number: clock::since_epoch().as_secs().into(),
-                issuing_distribution_point: None,
-                revoked_certs: serials
-                    .iter()
-                    .map(|it| hex::decode(it).map(entry))
-                    .collect::<Result<_, _>>()?,
-                key_identifier_method: self
-                    .certificate
-                    .key_id
-                    .clone()
-                    .map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified),
-            };
-            self.sign_with_exact_name(params.signed_by(&self.issuer)?.der(), ISSUER_IN_CRL)
-        };
-        sign().map_err(|error| {
-            error_with_path(&self.path)(format!("this CA cannot sign a revocation list: {error}"))
-        })
-    }
-
-    /// Puts the bytes of the CA's name into a certificate or revocation list, and signs it again.
-    /// rcgen keeps one value of each attribute type, but Active Directory's names have several `DC`.
-    fn sign_with_exact_name(&self, der: &[u8], position: usize) -> Result<Vec<u8>, Box<dyn Error>> {
-        let split = |der: &[u8]| {
-            yasna::parse_der(der, |it| it.collect_sequence_of(|it| it.read_der()))
-                .map_err(|it| it.to_string())
-        };
-        let join = |fields: &[Vec<u8>]| {
-            yasna::construct_der(|it| {
-                it.write_sequence(|writer| fields.iter().for_each(|it| writer.next().write_der(it)))
-            })
-        };
-        let [signed, algorithm, _]: [Vec<u8>; 3] =
-            split(der)?.try_into().map_err(|_| "no signature")?;
-        let mut fields = split(&signed)?;
-        fields
-            .get_mut(position)
-            .ok_or("no issuer")?
-            .clone_from(&self.certificate.subject);
-        let signed = join(&fields);
-        let signature = self.issuer.key().sign(&signed)?;
-        Ok(join(&[
-            signed,
-            algorithm,
-            yasna::construct_der(|it| it.write_bitvec_bytes(&signature, 8 * signature.len())),
-        ]))
-    }
-}
-
-fn build_certificate_params(
-    subject: &Subject<'_>,
-    days: u32,
-) -> Result<CertificateParams, rcgen::Error> {
-    let mut params = CertificateParams::new(subject.host.as_slice())?;
-    params.distinguished_name = DistinguishedName::new();
-    params
-        .distinguished_name
-        .push(DnType::OrganizationName, "getvpn");
-    params
-        .distinguished_name
-        .push(DnType::OrganizationalUnitName, subject.unit);
-    params
-        .distinguished_name
-        .push(DnType::CommonName, subject.common_name);
-    params.serial_number = Some(runtime::entropy::bytes::<16>().to_vec().into());
-    // Backdate the certificate by one day to tolerate clock skew.
-    let now = rcgen::date_time_ymd(1970, 1, 1) + clock::since_epoch();
-    (params.not_before, params.not_after) = (now - DAY, now + DAY * days);
-    Ok(params)
-}
-
-fn load_key(path: &Path) -> Result<KeyPair, ClusterError> {
-    let der = Zeroizing::new(pem::read_private_key(path).map_err(error_with_path(path))?);
-    KeyPair::try_from(&*der).map_err(error_with_path(path))
+    let ca = Ca::self_signed(
+        &path,
+        &Subject::in_site(name, "site", None),
+        load_or_create_key(files, key)?,
+    )?;
+    files.put(path, ca.certificate.to_pem());
+    Ok(ca)
 }
 
 pub(super) fn create_key(files: &mut Files, path: PathBuf) -> Result<KeyPair, ClusterError> {
@@ -293,7 +53,7 @@ pub(super) fn load_or_create_key(
     path: PathBuf,
 ) -> Result<KeyPair, ClusterError> {
     if path.exists() {
-        load_key(&path)
+        Ok(load_key(&path)?)
     } else {
         create_key(files, path)
     }

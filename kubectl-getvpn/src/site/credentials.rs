@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crds::pod::{CHAIN_FILE, GROUP_TRUST_FILE, KEY_FILE};
+use testbed::ca::{Ca, Certificate, Subject};
 use testbed::resources::ValidatedManifests;
 
 use super::Site;
-use super::ca::{Ca, Certificate, Subject, create_key, format_date, load_or_create_key};
+use super::ca::{create_key, format_date, load_or_create_ca, load_or_create_key};
 use super::files::Files;
 use super::gateways::GATEWAY_FILE;
 use super::key_servers::{KEY_SERVER_FILE, key_server_identity};
@@ -180,7 +181,7 @@ impl<'a> Update<'a> {
         // Members have a CA of their own, so that the admin API does not accept their certificates.
         let mut trust = Trust::load(match &site.member_ca {
             Some((certificate, key)) => Ca::load(certificate, key)?,
-            None => Ca::load_or_create(&mut files, &site.directory, "member-ca")?,
+            None => load_or_create_ca(&mut files, &site.directory, "member-ca")?,
         })?;
         // This includes the key servers that were just taken off the list.
         for host in std::fs::read_dir(site.host_directory(""))
@@ -251,11 +252,7 @@ impl<'a> Update<'a> {
                 true => create_key(&mut self.files, directory.join(KEY_FILE))?,
                 false => load_or_create_key(&mut self.files, directory.join(KEY_FILE))?,
             };
-        let subject = Subject {
-            common_name: host_name,
-            unit,
-            host: Some(host_name.to_owned()),
-        };
+        let subject = Subject::in_site(host_name, unit, Some(host_name.to_owned()));
         let issued = self.trust.ca.issue(&subject, &key)?;
         self.files.put(directory.join(CHAIN_FILE), issued.to_pem());
         self.site
@@ -283,12 +280,8 @@ impl<'a> Update<'a> {
 
     /// Renews the files of the administrator and the key servers, and writes everything.
     fn finish(mut self, keys: &PreSharedKeys) -> Result<Written, ClusterError> {
-        let ca = Ca::load_or_create(&mut self.files, &self.site.directory, "ca")?;
-        let admin = Subject {
-            common_name: "admin",
-            unit: "administrators",
-            host: None,
-        };
+        let ca = load_or_create_ca(&mut self.files, &self.site.directory, "ca")?;
+        let admin = Subject::in_site("admin", "administrators", None);
         self.issue_for_tls(&ca, &admin, self.site.directory.join("admin"))?;
         let previous = std::mem::replace(&mut self.site.records.trusted, self.trust.fingerprints());
         if let count @ 2.. = self.site.records.trusted.len() {
@@ -304,13 +297,9 @@ impl<'a> Update<'a> {
             } else {
                 self.site.model_key_server_directory()
             };
-            let subject = Subject {
-                common_name: &name,
-                unit: "key servers",
-                host: Some(address.to_string()),
-            };
+            let subject = Subject::in_site(&name, "key servers", Some(address.to_string()));
             self.issue_for_tls(&ca, &subject, directory.join("tls"))?;
-            self.issue(&name, &key_server_identity().value, subject.unit)?;
+            self.issue(&name, &key_server_identity().value, "key servers")?;
             let mut cas = Certificate::read_all(&model.join("ca.pem"))?;
             cas.retain(|it| it.subject != ca.certificate.subject);
             let files = &mut self.files;

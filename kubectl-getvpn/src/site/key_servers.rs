@@ -1,15 +1,16 @@
 //! The names and the configuration of a site's key servers.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use crds::identity::{CertificateFiles, IdentityKind, IdentityPattern};
+use crds::identity::CertificateFiles;
 use crds::key_server_config::{self as config, KeyServerConfig};
 use crds::member_config::IdentityConfig;
-use crds::pod::{CHAIN_FILE, GROUP_TRUST_FILE, KEY_FILE, STANDARD_IKE_PORT};
-use operator_core::key_server::build::{ADMIN_PORT, METRICS_PORT, RAFT_PORT};
+use crds::pod::{CHAIN_FILE, GROUP_TRUST_FILE, KEY_FILE};
+use operator_core::key_server::build::RAFT_PORT;
 use operator_core::member_configuration;
+use testbed::key_server_config;
 
 use super::Site;
 use super::files::read_yaml;
@@ -121,52 +122,11 @@ impl Site {
                 address: Some(SocketAddr::new(address, RAFT_PORT).to_string()),
                 priority,
             });
-        KeyServerConfig {
-            name: Some(name),
-            data_directory: "/var/lib/keyserver".into(),
-            sealing_key_file: "sealing.key".into(),
-            priority: None,
-            ike: config::IkeConfig {
-                addresses: Some(vec![address]),
-                port: STANDARD_IKE_PORT,
-                nat_traversal_port: 4500,
-            },
-            identity: IdentityPattern {
-                kind: IdentityKind::Fqdn,
-                value: key_server_identity().value,
-            },
-            authentication: config::Authentication {
-                pre_shared_keys_file: Some("psk.yaml".into()),
-                certificate: Some(ike_certificate_paths()),
-                ..Default::default()
-            },
-            cooperative: config::CooperativeConfig {
-                listen: (address, RAFT_PORT).into(),
-                domain: None,
-                tls: config::PeerTls {
-                    certificate_file: "tls.pem".into(),
-                    key_file: "tls.key".into(),
-                    trust_file: "ca.pem".into(),
-                },
-                initial_members: peers.collect(),
-            },
-            admin: config::AdminConfig {
-                listen: (address, ADMIN_PORT).into(),
-                address: None,
-                readers: vec![crds::identity::READERS.to_owned()],
-                administrators: vec!["CN=*,OU=administrators,O=getvpn".to_owned()],
-                tls: config::AdminTls {
-                    certificate_file: "tls.pem".into(),
-                    key_file: "tls.key".into(),
-                    client_trust_file: "ca.pem".into(),
-                },
-            },
-            metrics: Some(config::MetricsConfig {
-                listen: (Ipv4Addr::LOCALHOST, METRICS_PORT).into(),
-                certificate_renew_before_seconds: config::default_certificate_renew_before(),
-            }),
-            timing: config::TimingConfig::default(),
-        }
+        let mut config =
+            key_server_config::build(name, address, key_server_identity().value, peers.collect());
+        config.authentication.pre_shared_keys_file = Some("psk.yaml".into());
+        config.authentication.certificate = Some(ike_certificate_paths());
+        config
     }
 }
 

@@ -4,7 +4,7 @@
 //! directories have mode 0700.
 
 mod bypass_flows;
-pub mod certificates;
+mod certificates;
 mod flow;
 mod key_server;
 mod member;
@@ -21,7 +21,7 @@ use crds::policy::Rule;
 use crds::v1alpha1::{AuthenticationMode, Identity as IdentityMode};
 use serde::Serialize;
 
-use self::certificates::{CertificateSubject, LabCa, distinguished_name};
+use self::certificates::distinguished_name;
 use super::address::NodeAddresses;
 use super::admin;
 use super::error::LabError;
@@ -29,6 +29,7 @@ use super::name::LabName;
 use super::plan::{LabPlan, MemberPlan};
 use super::preflight::LabBinaries;
 use super::state::{Group, Node, NodeRole, write_owner_only_file};
+use crate::ca::{Ca, Subject};
 
 /// Domain of key servers' host names.
 const KEY_SERVER_DOMAIN: &str = "keyserver.getvpn";
@@ -80,15 +81,12 @@ impl NodeIkeIdentity {
     }
 }
 
-/// Common names of the lab's two CAs: one for the key servers' TLS endpoints and one for IKE.
-const CA_NAMES: [&str; 2] = ["getvpn lab administration", "getvpn lab members"];
-
 /// Generator of the credentials and configuration files of one lab.
 pub(super) struct Provisioner<'a> {
     lab: &'a LabName,
     plan: &'a LabPlan,
-    tls_ca: LabCa,
-    ike_ca: LabCa,
+    tls_ca: Ca,
+    ike_ca: Ca,
     /// Hexadecimal pre-shared keys by member name.
     pre_shared_keys: BTreeMap<String, String>,
     /// The common pre-shared key of all members that are added after `lab up`.
@@ -99,12 +97,11 @@ impl<'a> Provisioner<'a> {
     /// Generates the lab's CAs and pre-shared keys.
     pub(super) fn new(lab: &'a LabName, plan: &'a LabPlan) -> Result<Self, LabError> {
         let key = || hex::encode(runtime::entropy::bytes::<32>());
-        let [tls, ike] = CA_NAMES;
         Ok(Self {
             lab,
             plan,
-            tls_ca: LabCa::new(tls)?,
-            ike_ca: LabCa::new(ike)?,
+            tls_ca: Ca::for_lab("getvpn lab administration")?,
+            ike_ca: Ca::for_lab("getvpn lab members")?,
             pre_shared_keys: assign_pre_shared_keys(plan, key),
             added_member_psk: key(),
         })
@@ -115,12 +112,12 @@ impl<'a> Provisioner<'a> {
         let [tls, ike, psk_path] = Self::saved_secret_paths(lab);
         let added_member_psk = std::fs::read_to_string(&psk_path)
             .map_err(LabError::wrap_file_error("read", &psk_path))?;
-        let [tls_name, ike_name] = CA_NAMES;
+        let load = |stem: &Path| Ca::load(&stem.with_extension("pem"), &stem.with_extension("key"));
         Ok(Self {
             lab,
             plan,
-            tls_ca: LabCa::load(tls_name, &tls)?,
-            ike_ca: LabCa::load(ike_name, &ike)?,
+            tls_ca: load(&tls)?,
+            ike_ca: load(&ike)?,
             pre_shared_keys: assign_pre_shared_keys(plan, || added_member_psk.clone()),
             added_member_psk,
         })
@@ -231,14 +228,13 @@ impl<'a> Provisioner<'a> {
         let files = admin::admin_tls_paths(self.lab);
         let reader = admin::read_only_tls_paths(self.lab);
         for (name, files) in [("administrator", &files), (READER_COMMON_NAME, &reader)] {
-            let subject = CertificateSubject {
-                common_name: name.to_owned(),
-                dns_names: vec![format!("{name}.getvpn")],
-                ..CertificateSubject::default()
-            };
-            self.tls_ca.issue_client_certificate(&subject, files)?;
+            self.tls_ca.issue_to_files(
+                &Subject::in_lab(name, &[]),
+                &files.certificate,
+                &files.key,
+            )?;
         }
-        write_owner_only_file(&files.trust, self.tls_ca.certificate().as_bytes())
+        write_owner_only_file(&files.trust, self.tls_ca.certificate.to_pem().as_bytes())
     }
 
     fn create_node_directory(&self, name: &str) -> Result<PathBuf, LabError> {
@@ -256,11 +252,8 @@ impl<'a> Provisioner<'a> {
         identity: &NodeIkeIdentity,
         addresses: NodeAddresses,
     ) -> Result<(), LabError> {
-        let subject = CertificateSubject {
-            common_name: name.to_owned(),
-            dns_names: vec![identity.host_name.clone()],
-            addresses: addresses.ips().to_vec(),
-        };
+        let [ipv4, ipv6] = addresses.ips().map(|it| it.to_string());
+        let subject = Subject::in_lab(name, &[&identity.host_name, &ipv4, &ipv6]);
         let directory = self.lab.directory().join(name);
         self.ike_ca.write_credentials(&subject, &directory, "ike")
     }

@@ -7,7 +7,7 @@ use gikev2::Secret;
 use gikev2::crypto::TrustAnchors;
 use gikev2::crypto::signature::PrivateKey;
 use gikev2::exchange::authentication::{CertificateCredentials, Credentials};
-use testbed::provision::certificates::{CertificateSubject, LabCa};
+use testbed::ca::{Ca, Subject};
 
 /// The authentication method of simulated members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -24,20 +24,11 @@ pub fn member_name(index: usize) -> String {
     format!("m-{index}.member.getvpn")
 }
 
-/// Returns the certificate subject for the host name `name`.
-pub(super) fn subject(name: &str) -> CertificateSubject {
-    CertificateSubject {
-        common_name: name.to_owned(),
-        dns_names: vec![name.to_owned()],
-        addresses: Vec::new(),
-    }
-}
-
-fn issue_credentials(ca: &LabCa, name: &str, anchors: &Arc<TrustAnchors>) -> Result<Credentials> {
-    let (certificate, key) = ca.issue_certificate_in_memory(&subject(name))?;
+fn issue_credentials(ca: &Ca, name: &str, anchors: &Arc<TrustAnchors>) -> Result<Credentials> {
+    let (certificate, key) = ca.issue_with_new_key(&Subject::in_lab(name, &[name]))?;
     let signer = PrivateKey::from_pkcs8(key.serialized_der())?;
     Ok(Credentials::Certificate(CertificateCredentials {
-        chain: vec![certificate.der().to_vec()],
+        chain: vec![certificate.der],
         signer: Arc::new(signer),
         trust_anchors: Arc::clone(anchors),
     }))
@@ -58,10 +49,8 @@ pub fn from_pre_shared_keys(keys: &[Vec<u8>]) -> Vec<Credentials> {
 }
 
 /// Issues a certificate for each of `count` members, in parallel on all CPUs.
-pub fn certificates(ca: &LabCa, count: usize) -> Result<Vec<Credentials>> {
-    let trusted =
-        runtime::pem::parse_certificates(ca.certificate().as_bytes(), "the CA certificate")?;
-    let anchors = Arc::new(TrustAnchors::new(trusted.iter().map(|it| it.to_vec()))?);
+pub fn certificates(ca: &Ca, count: usize) -> Result<Vec<Credentials>> {
+    let anchors = Arc::new(TrustAnchors::new([ca.certificate.der.clone()])?);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let chunk_size = count.div_ceil(threads).max(1);
     let issue_chunk = |first: usize| -> Result<Vec<Credentials>> {

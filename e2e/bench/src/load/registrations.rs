@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::proposal::KeyExchangeChoice;
-use testbed::provision::certificates::LabCa;
+use testbed::ca::Ca;
 
 use super::credentials::{self, MemberAuthMethod};
 use super::fleet::{Fleet, FleetConfig, RegistrationStats};
@@ -140,7 +140,7 @@ async fn set_up(plan: &Plan, settings: GroupOptions) -> Result<(KeyServerCluster
             (servers, credentials::from_pre_shared_keys(&keys))
         }
         MemberAuthMethod::Certificate => {
-            let ca = LabCa::new("getvpn load")?;
+            let ca = Ca::for_lab("getvpn load")?;
             let issued = credentials::certificates(&ca, plan.members)?;
             let trust = MemberTrust::Certificates(&ca);
             let servers =

@@ -11,18 +11,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use crds::admin::client::Client;
 use crds::admin::status::ServerRole;
-use crds::identity::{CertificateFiles, IdentityKind, IdentityPattern, READERS};
-use crds::key_server_config::{
-    AdminConfig, AdminTls, Authentication, CooperativeConfig, IkeConfig, KeyServerConfig,
-    MemberConfig, MetricsConfig, PeerTls, TimingConfig, default_certificate_renew_before,
-};
+use crds::identity::CertificateFiles;
+use crds::key_server_config::{AdminTls, Authentication, MemberConfig, PeerTls};
 use crds::policy::{GroupPolicy, SignatureAlgorithm};
 use processes::Daemon;
 use runtime::tls::TlsFiles;
 use serde_json::json;
-use testbed::provision::certificates::{CertificateSubject, LabCa};
+use testbed::ca::{Ca, Subject};
+use testbed::key_server_config;
 
-use super::credentials::{member_name, subject};
+use super::credentials::member_name;
 use super::ports::PortReservations;
 use super::{GROUP_ID, GROUP_NAME};
 
@@ -37,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub enum MemberTrust<'a> {
     /// The pre-shared key of each member, by member index.
     PreSharedKeys(&'a [Vec<u8>]),
-    Certificates(&'a LabCa),
+    Certificates(&'a Ca),
 }
 
 /// The group settings of a load test.
@@ -290,13 +288,13 @@ fn write_config_files(
     trust: &MemberTrust<'_>,
     ports: &mut PortReservations,
 ) -> Result<Client> {
-    let tls = LabCa::new("getvpn load administration")?;
-    write(directory, "tls-ca.pem", tls.certificate())?;
+    let tls = Ca::for_lab("getvpn load administration")?;
+    write(directory, "tls-ca.pem", &tls.certificate.to_pem())?;
     let sealing_key = hex::encode(runtime::entropy::bytes::<32>());
     write(directory, "sealing.key", &sealing_key)?;
     match trust {
         MemberTrust::PreSharedKeys(keys) => write(directory, "psk.yaml", &render_psk_file(keys))?,
-        MemberTrust::Certificates(ca) => write(directory, "ike-ca.pem", ca.certificate())?,
+        MemberTrust::Certificates(ca) => write(directory, "ike-ca.pem", &ca.certificate.to_pem())?,
     }
     let nat_traversal = ports.reserve()?;
     let (mut peers, mut listening) = (Vec::new(), Vec::new());
@@ -323,8 +321,8 @@ fn write_config_files(
             }
             MemberTrust::Certificates(ca) => {
                 let (chain, key) = (format!("ike-{name}.pem"), format!("ike-{name}.key"));
-                ca.issue_certificate(
-                    &subject(&identity),
+                ca.issue_to_files(
+                    &Subject::in_lab(&identity, &[&identity]),
                     &directory.join(&chain),
                     &directory.join(&key),
                 )?;
@@ -336,48 +334,28 @@ fn write_config_files(
             }
         }
         let tls_file = |suffix: &str| PathBuf::from(format!("tls-{name}.{suffix}"));
-        let configuration = KeyServerConfig {
-            name: Some(name.clone()),
-            data_directory: format!("data-{name}").into(),
-            sealing_key_file: "sealing.key".into(),
-            priority: None,
-            ike: IkeConfig {
-                addresses: Some(vec![server.ike.ip()]),
-                port: server.ike.port(),
-                nat_traversal_port: nat_traversal,
-            },
-            identity: IdentityPattern {
-                kind: IdentityKind::Fqdn,
-                value: identity,
-            },
-            authentication,
-            cooperative: CooperativeConfig {
-                listen: listening[index],
-                domain: None,
-                tls: PeerTls {
-                    certificate_file: tls_file("pem"),
-                    key_file: tls_file("key"),
-                    trust_file: "tls-ca.pem".into(),
-                },
-                initial_members: peers.clone(),
-            },
-            admin: AdminConfig {
-                listen: server.admin,
-                address: None,
-                readers: vec![READERS.to_owned()],
-                administrators: Vec::new(),
-                tls: AdminTls {
-                    certificate_file: tls_file("pem"),
-                    key_file: tls_file("key"),
-                    client_trust_file: "tls-ca.pem".into(),
-                },
-            },
-            metrics: Some(MetricsConfig {
-                listen: SocketAddr::from((Ipv4Addr::LOCALHOST, ports.reserve()?)),
-                certificate_renew_before_seconds: default_certificate_renew_before(),
-            }),
-            timing: TimingConfig::default(),
+        let mut configuration =
+            key_server_config::build(name.clone(), server.ike.ip(), identity, peers.clone());
+        configuration.data_directory = format!("data-{name}").into();
+        configuration.authentication = authentication;
+        configuration.ike.port = server.ike.port();
+        configuration.ike.nat_traversal_port = nat_traversal;
+        configuration.cooperative.listen = listening[index];
+        configuration.cooperative.tls = PeerTls {
+            certificate_file: tls_file("pem"),
+            key_file: tls_file("key"),
+            trust_file: "tls-ca.pem".into(),
         };
+        configuration.admin.listen = server.admin;
+        configuration.admin.administrators.clear();
+        configuration.admin.tls = AdminTls {
+            certificate_file: tls_file("pem"),
+            key_file: tls_file("key"),
+            client_trust_file: "tls-ca.pem".into(),
+        };
+        if let Some(metrics) = &mut configuration.metrics {
+            metrics.listen.set_port(ports.reserve()?);
+        }
         // JSON is valid YAML, so the configuration can be written as JSON.
         let text = serde_json::to_string_pretty(&configuration)?;
         write(directory, &format!("{name}.yaml"), &text)?;
@@ -393,17 +371,14 @@ fn write_config_files(
         .with_connect_timeout(READY_TIMEOUT))
 }
 
-fn issue(tls: &LabCa, directory: &Path, name: &str) -> Result<TlsFiles> {
-    let subject = CertificateSubject {
-        addresses: vec![Ipv4Addr::LOCALHOST.into()],
-        ..subject(name)
-    };
+fn issue(tls: &Ca, directory: &Path, name: &str) -> Result<TlsFiles> {
+    let subject = Subject::in_lab(name, &[name, "127.0.0.1"]);
     let files = TlsFiles {
         certificate: directory.join(format!("tls-{name}.pem")),
         key: directory.join(format!("tls-{name}.key")),
         trust: directory.join("tls-ca.pem"),
     };
-    tls.issue_certificate(&subject, &files.certificate, &files.key)?;
+    tls.issue_to_files(&subject, &files.certificate, &files.key)?;
     Ok(files)
 }
 

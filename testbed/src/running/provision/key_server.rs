@@ -1,28 +1,20 @@
 //! Generates a key server's credentials and configuration.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::IpAddr;
 use std::path::Path;
 
-use crds::key_server_config::{
-    AdminConfig, AdminTls, Authentication, CooperativeConfig, IkeConfig, KeyServerConfig,
-    MemberConfig, MetricsConfig, PeerTls, TimingConfig, default_certificate_renew_before,
-};
+use crds::key_server_config::{Authentication, MemberConfig};
+pub(super) use operator_core::key_server::build::{ADMIN_PORT, RAFT_PORT};
 use serde_json::{Value, json};
 
-use super::certificates::{CertificateSubject, distinguished_name};
-use super::member::REGISTRATION_PORT;
+use super::certificates::distinguished_name;
 use super::{MEMBER_DOMAIN, NodeIkeIdentity, Provisioner, READER_COMMON_NAME};
+use crate::ca::Subject;
 use crate::error::LabError;
+use crate::key_server_config;
 use crate::plan::{ClusterPlan, KeyServerPlan};
 use crate::state::write_owner_only_file;
-
-/// TCP port for Raft traffic between key servers.
-pub(super) const RAFT_PORT: u16 = 9443;
-/// TCP port of the admin API.
-pub(super) const ADMIN_PORT: u16 = 9444;
-/// Listen address of the metrics endpoint.
-const METRICS_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9445);
 
 impl Provisioner<'_> {
     /// Writes a key server's credentials and configuration. Returns the path of the configuration
@@ -39,54 +31,24 @@ impl Provisioner<'_> {
         let sealing_key = hex::encode(runtime::entropy::bytes::<32>());
         write_owner_only_file(&directory.join("sealing.key"), sealing_key.as_bytes())?;
         let ipv4 = IpAddr::V4(node.addresses.ipv4);
-        let subject = CertificateSubject {
-            common_name: node.name.clone(),
-            dns_names: vec![node.name.clone(), identity.host_name.clone()],
-            addresses: vec![ipv4],
-        };
+        let subject = Subject::in_lab(
+            &node.name,
+            &[&node.name, &identity.host_name, &ipv4.to_string()],
+        );
         self.tls_ca.write_credentials(&subject, &directory, "tls")?;
         let authentication =
             self.provision_ike_authentication(cluster, node, &identity, &directory)?;
 
-        let configuration = KeyServerConfig {
-            name: Some(node.name.clone()),
-            data_directory: "data".into(),
-            sealing_key_file: "sealing.key".into(),
-            priority: Some(node.priority),
-            ike: IkeConfig {
-                addresses: Some(vec![ipv4]),
-                port: REGISTRATION_PORT,
-                nat_traversal_port: 4500,
-            },
-            identity: identity.to_identity_pattern(),
-            authentication,
-            cooperative: CooperativeConfig {
-                listen: SocketAddr::new(ipv4, RAFT_PORT),
-                domain: None,
-                tls: PeerTls {
-                    certificate_file: "tls.pem".into(),
-                    key_file: "tls.key".into(),
-                    trust_file: "tls-ca.pem".into(),
-                },
-                initial_members: initial_raft_members(members),
-            },
-            admin: AdminConfig {
-                listen: SocketAddr::new(ipv4, ADMIN_PORT),
-                address: None,
-                readers: vec![distinguished_name(READER_COMMON_NAME)],
-                administrators: Vec::new(),
-                tls: AdminTls {
-                    certificate_file: "tls.pem".into(),
-                    key_file: "tls.key".into(),
-                    client_trust_file: "tls-ca.pem".into(),
-                },
-            },
-            metrics: Some(MetricsConfig {
-                listen: METRICS_ADDRESS.into(),
-                certificate_renew_before_seconds: default_certificate_renew_before(),
-            }),
-            timing: TimingConfig::default(),
-        };
+        let peers = initial_raft_members(members);
+        let mut configuration =
+            key_server_config::build(node.name.clone(), ipv4, identity.host_name, peers);
+        configuration.data_directory = "data".into();
+        configuration.priority = Some(node.priority);
+        configuration.authentication = authentication;
+        configuration.cooperative.tls.trust_file = "tls-ca.pem".into();
+        configuration.admin.tls.client_trust_file = "tls-ca.pem".into();
+        configuration.admin.readers = vec![distinguished_name(READER_COMMON_NAME)];
+        configuration.admin.administrators.clear();
         fs::create_dir(directory.join("data"))
             .map_err(LabError::wrap_file_error("create", directory.join("data")))?;
         super::write_configuration(&directory, &configuration)
