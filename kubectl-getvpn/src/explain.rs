@@ -10,9 +10,9 @@ use std::fmt;
 
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{Flow, GroupMember, MemberDirection};
-use operator_core::bypass_pods::to_wildcard_flow;
-use operator_core::explain::{PolicyMatch, rules_in_order};
-use operator_core::group_member::policy_coverage::bypass_flow_to_deny_rules;
+use operator_core::pods::bypass_pods::to_wildcard_flow;
+use operator_core::resources::group_member::policy_coverage::bypass_flow_to_deny_rules;
+use operator_core::traffic::explain::{PolicyMatch, rules_in_order};
 use serde::Serialize;
 
 pub(crate) use pods::{PacketEndpoint, explain_packet_between};

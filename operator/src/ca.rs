@@ -19,7 +19,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, PostParams, Preconditions};
 use kube::{Api, Client, ResourceExt};
 use operator_core::key_server::build::secrets::TLS_CA_BUNDLE_FILE;
-use operator_core::{labels, names};
+use operator_core::objects::{labels, names};
 use runtime::{pem, text};
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use operator_core::injection::TunDeviceSource;
 use operator_core::key_server::admission::KeyServerRestrictions;
-use operator_core::trace_export::TraceCollector;
+use operator_core::objects::trace_export::TraceCollector;
+use operator_core::pods::injection::TunDeviceSource;
 use runtime::logging::LogArguments;
 
 /// Kubernetes operator for GET VPN groups: manages key servers, policy and members.

@@ -1,14 +1,13 @@
 //! The enrolment endpoint, where pods authenticate and receive their certificates and
 //! configuration.
 //!
-//! Every operator replica serves the endpoint. Only the leader streams cluster updates to members.
+//! Every operator replica serves the endpoint. Only the leader serves the feed.
 //! If no replica is reachable, a member keeps its current certificates and configuration.
 
 mod bypass_pods;
 mod caller;
 mod change_notifier;
 mod configuration_watches;
-mod feed;
 mod host_caller;
 mod host_config;
 mod host_endpoint;
@@ -17,6 +16,7 @@ mod network_policies;
 mod node_agent_poll;
 mod pod_environment;
 mod pod_events;
+mod subscriptions;
 mod tokens;
 
 use std::sync::Arc;
@@ -34,11 +34,11 @@ use crds::enrolment::{
 use crds::v1alpha1::GroupMember;
 use crds::{node_member, pod};
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::group_member::pods::is_finished;
-use operator_core::group_sharing::GroupKey;
-use operator_core::host;
-use operator_core::injection::OperatorIdentity;
-use operator_core::pod_selection::is_gateway;
+use operator_core::pods::injection::OperatorIdentity;
+use operator_core::resources::group_member::pods::is_finished;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::host;
+use operator_core::resources::pod_selection::is_gateway;
 use runtime::log_limiter::LogRateLimiter;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -46,13 +46,13 @@ use tokio::time::timeout;
 use crate::ca::CaError;
 use crate::cache::sharing::list_hosts;
 use crate::context::Context;
+use crate::feed::FeedHandle;
 use crate::metrics::EnrolmentLabel;
 use caller::AuthenticatedPod;
 use change_notifier::ChangeScope;
 
 pub use bypass_pods::BypassPodWatches;
 pub use change_notifier::{ChangeNotifier, start_change_notifier};
-pub use feed::FeedHandle;
 pub use host_endpoint::host_router;
 pub use pod_events::PodEventPublisher;
 pub use tokens::{TokenReviewCache, TokenReviewLimiter};
@@ -153,7 +153,7 @@ pub fn router(enrolment: EnrolmentState) -> Router {
     Router::new()
         .route(ENROL, post(enrol))
         .route(WATCH, post(watch_config))
-        .route(crds::feed::ENDPOINT_PATH, post(feed::subscribe))
+        .route(crds::feed::ENDPOINT_PATH, post(subscriptions::subscribe))
         .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
         .route(
             node_member::CHANGES,

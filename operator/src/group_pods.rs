@@ -6,12 +6,12 @@ use crds::node_member::PodName;
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::group_member::pods::{
+use operator_core::objects::versions::{self, ReportedVersion};
+use operator_core::pods::injection::injecting_operator_version;
+use operator_core::resources::group_member::pods::{
     group_members_for_pod, is_finished_or_terminating, uses_node_agent,
 };
-use operator_core::group_sharing::GroupKey;
-use operator_core::injection::injecting_operator_version;
-use operator_core::versions::{self, ReportedVersion};
+use operator_core::resources::group_sharing::GroupKey;
 
 use crate::cache::sharing::group_namespaces;
 use crate::context::Context;

@@ -7,7 +7,8 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
-use operator_core::{host, labels};
+use operator_core::objects::labels;
+use operator_core::resources::host;
 use serde_json::json;
 
 use crate::ca::read_secret_entry;

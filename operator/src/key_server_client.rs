@@ -15,7 +15,7 @@ use operator_core::key_server::build::ADMIN_PORT;
 use operator_core::key_server::observed_state::{
     ObservedKeyServerPod, ObservedKeyServers, PodState,
 };
-use operator_core::names;
+use operator_core::objects::names;
 use runtime::pem;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;

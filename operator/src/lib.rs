@@ -17,6 +17,7 @@ pub mod controllers;
 pub mod enrolment;
 pub mod entry_point;
 pub mod error;
+mod feed;
 mod group_pods;
 mod host_records;
 pub mod install_check;

@@ -1,6 +1,6 @@
 //! Catalog of the Kubernetes Events that the operator publishes. Each Event is also logged.
 
-use operator_core::events::EventReason;
+use operator_core::objects::events::EventReason;
 use runtime::message::Message;
 use runtime::message::Severity::{Info, Warning};
 

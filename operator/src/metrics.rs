@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crds::v1alpha1::ExposureReason::{Exception, Migrating, NoRule, Outsider, Refused};
 use crds::v1alpha1::{FlowDirection, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::group_member::pods::{is_finished_or_terminating, uses_node_agent};
+use operator_core::resources::group_member::pods::{is_finished_or_terminating, uses_node_agent};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -15,12 +15,12 @@ use crds::v1alpha1::{GroupMember, MigrationStep};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Api, ResourceExt};
 use operator_core::feed::POD_START_DELAY_AFTER_ELECTION;
-use operator_core::group_member::pods::{
+use operator_core::objects::labels;
+use operator_core::pods::injection::build_label_repair_patch;
+use operator_core::resources::group_member::pods::{
     group_members_for_pod, is_leaving, is_ready, uses_node_agent,
 };
-use operator_core::injection::build_label_repair_patch;
-use operator_core::labels;
-use operator_core::pod_selection::SelectorIndex;
+use operator_core::resources::pod_selection::SelectorIndex;
 use runtime::clock;
 use serde_json::json;
 

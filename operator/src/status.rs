@@ -7,8 +7,8 @@ use crds::v1alpha1::MigrationStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
-use operator_core::conditions::time_from_millis;
-use operator_core::labels;
+use operator_core::objects::conditions::time_from_millis;
+use operator_core::objects::labels;
 use serde::Serialize;
 use serde_json::json;
 

@@ -19,7 +19,8 @@ use tokio::task::{JoinError, JoinSet};
 use crate::cli::{Arguments, Command, FeatureToggle};
 use crate::context::Context;
 use crate::controllers;
-use crate::enrolment::{ChangeNotifier, FeedHandle};
+use crate::enrolment::ChangeNotifier;
+use crate::feed::FeedHandle;
 use crate::install_check;
 use crate::k8s::crd_discovery;
 use crate::lease::KubernetesLease;
@@ -299,7 +300,7 @@ async fn run_leader_election(
                     &context, &serving, &shutdown,
                 ));
                 if let Some((feeds, changes)) = feeds.clone() {
-                    started.spawn(feeds.serve(context.clone(), changes));
+                    started.spawn(feeds.serve(context.clone(), changes.subscribe()));
                 }
             }
             (false, Some(running)) => {

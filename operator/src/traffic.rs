@@ -7,13 +7,13 @@ use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GroupMember, PeerKind, TrafficStatus};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::edges::{Ledger, PERIOD_SECONDS, PeerDirectory};
-use operator_core::group_member::pods::{
+use operator_core::pods::node_context::node_source_addresses;
+use operator_core::pods::services::cluster_ips_of_service;
+use operator_core::resources::group_member::pods::{
     is_finished, pod_ip_addresses, runs_member, workload_name,
 };
-use operator_core::host;
-use operator_core::node_context::node_source_addresses;
-use operator_core::services::cluster_ips_of_service;
+use operator_core::resources::host;
+use operator_core::traffic::edges::{Ledger, PERIOD_SECONDS, PeerDirectory};
 
 use crate::cache::cluster_cache::ClusterCache;
 use crate::metrics::{Metrics, TrafficLabels};

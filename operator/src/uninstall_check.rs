@@ -7,8 +7,8 @@ use crds::pod::RELEASED_LABEL;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
-use operator_core::decode::Decoded;
-use operator_core::group_member::pods::{is_finished_or_terminating, runs_member};
+use operator_core::objects::decode::Decoded;
+use operator_core::resources::group_member::pods::{is_finished_or_terminating, runs_member};
 use runtime::standard_output::print_output;
 
 use crate::cli::Arguments;

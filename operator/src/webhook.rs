@@ -14,7 +14,7 @@ use axum::{Json, Router};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::ByteString;
 use kube::ResourceExt as _;
-use operator_core::injection::{
+use operator_core::pods::injection::{
     InjectionDecision, InjectionFailure, InjectionTemplate, OperatorIdentity, PROTECT_WEBHOOK_PATH,
     ResourceIndex, WEBHOOK_PATH, decide_injection, decide_injection_in_protected_namespace,
     default_sidecar_resources,

@@ -16,7 +16,7 @@ pub enum LabError {
     Usage(String),
     /// A value in a resource is invalid.
     #[error(transparent)]
-    Value(#[from] operator_core::flow::FlowParseError),
+    Value(#[from] operator_core::resources::flow::FlowParseError),
     /// The lab's name is malformed.
     #[error(transparent)]
     Name(#[from] InvalidLabName),

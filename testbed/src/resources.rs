@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
-use operator_core::group::RejectionReason;
-use operator_core::{namespace, policy};
+use operator_core::resources::group::RejectionReason;
+use operator_core::resources::{namespace, policy};
 use serde_json::{Value, json};
 
 use super::error::LabError;

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use gikev2::crypto::{TrustAnchors, certificate};
 use kubectl_getvpn::import::cisco_ios::{self, IosConfigFile, MigrationAddresses};
-use operator_core::injection::{
+use operator_core::pods::injection::{
     InjectionTemplate, ResourceIndex, TunDeviceSource, decide_injection,
 };
 use rcgen::{
@@ -146,7 +146,7 @@ pub(crate) fn manifest(input: &[u8]) {
         return;
     };
     match crds::load("file", &text) {
-        Ok(all) => drop(operator_core::namespace::validate_resources(
+        Ok(all) => drop(operator_core::resources::namespace::validate_resources(
             &all.groups,
             &all.security_associations,
             &all.members,

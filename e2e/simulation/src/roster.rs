@@ -243,7 +243,7 @@ impl RosterSimulation {
         let pods: Vec<PublishedMemberPod> = listed.collect();
         let content: Vec<_> = pods.iter().map(|it| (&it.uid, &it.addresses)).collect();
         let namespace = NamespaceState {
-            revision: Some(operator_core::fingerprint::hash_u64(&content)),
+            revision: Some(operator_core::objects::fingerprint::hash_u64(&content)),
             pods,
             ..NamespaceState::default()
         };

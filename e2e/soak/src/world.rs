@@ -19,7 +19,7 @@ use e2e_cluster::topology::CONTROL_MACHINE;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use operator_core::group_member::pods::is_ready;
+use operator_core::resources::group_member::pods::is_ready;
 use processes::ProcessRecord;
 use runtime::lock;
 

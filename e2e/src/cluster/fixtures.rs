@@ -12,7 +12,7 @@ use e2e_cluster::topology::ClusterTopology;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::runtime::wait::await_condition;
-use operator_core::group_member::pods::is_ready;
+use operator_core::resources::group_member::pods::is_ready;
 use processes::last_lines;
 use serde_json::{Value, json};
 

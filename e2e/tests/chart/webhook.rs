@@ -1,6 +1,6 @@
 //! Tests which pods are sent to the injection webhook and which are always excluded.
 
-use operator_core::labels;
+use operator_core::objects::labels;
 use operator_core::rbac::WEBHOOK_CONFIGURATIONS;
 use serde_json::{Value, json};
 
@@ -53,7 +53,7 @@ fn webhook_selects_opted_in_namespaces_but_no_system_namespaces() {
     let mut expected = webhook.clone();
     expected["name"] = json!("protection.getvpn.dev");
     expected["clientConfig"]["service"]["path"] =
-        json!(operator_core::injection::PROTECT_WEBHOOK_PATH);
+        json!(operator_core::pods::injection::PROTECT_WEBHOOK_PATH);
     expected["namespaceSelector"]["matchLabels"][labels::NAMESPACE_INJECTION_LABEL] =
         json!(labels::INJECTION_PROTECT);
     assert_eq!(*protection, expected);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use e2e::cluster::{Cluster, Namespace, group_manifest};
-use operator_core::labels;
+use operator_core::objects::labels;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(400);

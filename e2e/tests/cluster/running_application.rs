@@ -204,7 +204,7 @@ impl Application<'_> {
         let mut preview = Cluster::wait_for("three outsiders", TIMEOUT, || {
             let preview = Plugin::new(&db.namespace).json(&["exposure", "--if-strict"])[0].take();
             let flows = preview["flows"].as_array().into_iter().flatten();
-            let peers = operator_core::list_utils::sorted_unique(
+            let peers = operator_core::objects::list_utils::sorted_unique(
                 flows.filter_map(|it| it["peer"].as_str()),
             );
             ensure!(

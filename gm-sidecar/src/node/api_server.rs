@@ -7,7 +7,7 @@ use kube::client::ClientBuilder;
 use kube::runtime::reflector::{self, Store};
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client, Config, Resource, ResourceExt};
-use operator_core::decode::Decoded;
+use operator_core::objects::decode::Decoded;
 use runtime::api_timeout::TimeoutLayer;
 use runtime::log_event;
 use serde::de::DeserializeOwned;

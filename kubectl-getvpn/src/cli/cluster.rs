@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use operator_core::namespace_protection::GroupName;
+use operator_core::pods::namespace_protection::GroupName;
 
 use super::member::MemberCommand;
 use crate::cluster::arguments::parse_duration;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use ipnet::IpNet;
-use operator_core::namespace_protection::GroupName;
+use operator_core::pods::namespace_protection::GroupName;
 
 use crate::cluster::arguments::parse_duration;
 use crate::cluster::gateway_config::CONFIG_DIRECTORY;

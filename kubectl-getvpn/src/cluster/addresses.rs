@@ -7,11 +7,11 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::is_finished;
-use operator_core::node_context::node_source_addresses;
-use operator_core::services::{
+use operator_core::pods::node_context::node_source_addresses;
+use operator_core::pods::services::{
     ALL_NETWORKS, DnatCandidateService, PodLocation, find_services_for_dnat,
 };
+use operator_core::resources::group_member::pods::is_finished;
 use serde_json::{Value, json};
 
 use super::connection::Connection;

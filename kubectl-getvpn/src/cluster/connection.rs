@@ -8,7 +8,7 @@ use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Config, Resource};
-use operator_core::decode::Decoded;
+use operator_core::objects::decode::Decoded;
 use runtime::api_timeout::TimeoutLayer;
 use serde::de::DeserializeOwned;
 

@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use crds::node_member::{PROBE_PATH, ProbeRequest};
 use crds::pod::{PROGRAM, TUN_NAME};
 use crds::v1alpha1::{Flow as Exception, MemberDirection};
-use operator_core::explain::Flow;
-use operator_core::services::PodLocation;
+use operator_core::pods::services::PodLocation;
+use operator_core::traffic::explain::Flow;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

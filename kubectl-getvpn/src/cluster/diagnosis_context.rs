@@ -10,9 +10,10 @@ use k8s_openapi::api::core::v1::{Event, Namespace, Node, PersistentVolumeClaim, 
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::is_node_unready;
-use operator_core::group_member::selector::CONDITION_NO_MATCHING_PODS;
-use operator_core::{labels, names, rbac};
+use operator_core::objects::{labels, names};
+use operator_core::rbac;
+use operator_core::resources::group_member::pods::is_node_unready;
+use operator_core::resources::group_member::selector::CONDITION_NO_MATCHING_PODS;
 
 use super::connection::{Connection, NamespacedResource, list_valid};
 use super::diagnosis::{

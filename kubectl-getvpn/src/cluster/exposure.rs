@@ -10,13 +10,13 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
-use operator_core::fingerprint;
-use operator_core::group_member::pods::{
+use operator_core::objects::fingerprint;
+use operator_core::objects::labels::{Labels, NAMESPACE_NAME_LABEL};
+use operator_core::pods::node_context::node_source_addresses;
+use operator_core::pods::services::cluster_ips_of_service;
+use operator_core::resources::group_member::pods::{
     is_finished, owning_workload, pod_ip_addresses, uses_host_network,
 };
-use operator_core::labels::{Labels, NAMESPACE_NAME_LABEL};
-use operator_core::node_context::node_source_addresses;
-use operator_core::services::cluster_ips_of_service;
 use serde::Serialize;
 use serde_json::{Value, json};
 

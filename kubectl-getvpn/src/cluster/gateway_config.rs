@@ -8,9 +8,11 @@ use crds::member_config::{AuthenticationConfig, MemberConfig};
 use crds::pod;
 use crds::v1alpha1::{AuthenticationMode, Flow, GetVpnGroup, GroupMember, MulticastDelivery};
 use k8s_openapi::api::core::v1::Service;
-use operator_core::flow::FlowParseError;
-use operator_core::member::{MemberEnvironment, expand_all_presets, registration_service_port};
-use operator_core::member_configuration::{self, LocalGroupSettings};
+use operator_core::pods::member_configuration::{self, LocalGroupSettings};
+use operator_core::pods::presets::{
+    MemberEnvironment, expand_all_presets, registration_service_port,
+};
+use operator_core::resources::flow::FlowParseError;
 
 /// Directory for the configuration and credentials of a gateway or VM.
 pub const CONFIG_DIRECTORY: &str = "/etc/getvpn";

@@ -10,8 +10,8 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::host;
-use operator_core::services::cluster_ips_of_service;
+use operator_core::pods::services::cluster_ips_of_service;
+use operator_core::resources::host;
 
 use super::connection::Connection;
 use super::error::ClusterError;

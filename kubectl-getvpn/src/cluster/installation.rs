@@ -8,9 +8,9 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::Api;
 use kube::api::ListParams;
-use operator_core::injection::WEBHOOK_CONFIGURATIONS;
-use operator_core::list_utils::sorted_unique;
-use operator_core::plugin_policies::{PluginPolicies, Scan};
+use operator_core::migration::plugin_policies::{PluginPolicies, Scan};
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::pods::injection::WEBHOOK_CONFIGURATIONS;
 
 use super::connection::{Connection, list_valid};
 use super::error::{ClusterError, is_forbidden};

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::ResourceExt;
 use kube::api::{Api, ListParams};
 use operator_core::key_server::build::ADMIN_PORT;
-use operator_core::{labels, names};
+use operator_core::objects::{labels, names};
 use runtime::pem;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;

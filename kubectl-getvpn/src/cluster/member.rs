@@ -8,8 +8,8 @@ use crds::pod::{self, PROGRAM};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{AttachParams, ListParams};
-use operator_core::group_member::pods::uses_node_agent;
-use operator_core::labels;
+use operator_core::objects::labels;
+use operator_core::resources::group_member::pods::uses_node_agent;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::core::Selector;
 use kube::{Api, Resource, ResourceExt};
-use operator_core::labels;
+use operator_core::objects::labels;
 
 use super::connection::{Connection, NamespacedResource};
 use super::error::{ClusterError, is_forbidden};

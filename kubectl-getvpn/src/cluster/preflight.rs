@@ -11,11 +11,11 @@ mod tests;
 
 use crds::v1alpha1::Resources;
 use kube::ResourceExt;
-use operator_core::injection::find_quota_conflict;
-use operator_core::labels::{self, POD_SECURITY_ENFORCE_LABEL};
-use operator_core::list_utils::sorted_unique;
-use operator_core::namespace_protection::check_default_storage_class;
-use operator_core::plugin_policies::describe_bypass;
+use operator_core::migration::plugin_policies::describe_bypass;
+use operator_core::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::pods::injection::find_quota_conflict;
+use operator_core::pods::namespace_protection::check_default_storage_class;
 
 use super::diagnosis::Severity;
 pub use report::Report;

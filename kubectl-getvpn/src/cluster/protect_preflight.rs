@@ -6,15 +6,15 @@ use k8s_openapi::api::core::v1::{LimitRange, Namespace, Pod, ResourceQuota};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{is_finished, uses_host_network};
-use operator_core::injection::find_quota_conflict;
-use operator_core::labels;
-use operator_core::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
-use operator_core::namespace_protection::{
+use operator_core::migration::plugin_policies::{self, NamespacePods, PluginPolicies};
+use operator_core::objects::labels;
+use operator_core::pods::injection::find_quota_conflict;
+use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
+use operator_core::pods::namespace_protection::{
     DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, GroupName, NamespaceProtection,
     check_default_storage_class, default_placement, has_dns_label_chars,
 };
-use operator_core::plugin_policies::{self, NamespacePods, PluginPolicies};
+use operator_core::resources::group_member::pods::{is_finished, uses_host_network};
 
 use super::connection::Connection;
 use super::error::ClusterError;

@@ -4,10 +4,10 @@
 use crds::pod::PROBE_PORT;
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
-use operator_core::explain::{Flow, PolicyMatch, find_matching_rule};
-use operator_core::group_member::policy_coverage::bypass_flow_to_deny_rules;
 use operator_core::migration::networks;
-use operator_core::{namespace, policy};
+use operator_core::resources::group_member::policy_coverage::bypass_flow_to_deny_rules;
+use operator_core::resources::{namespace, policy};
+use operator_core::traffic::explain::{Flow, PolicyMatch, find_matching_rule};
 
 use super::connection::Connection;
 use super::connectivity::{MemberUnderTest, TCP, UDP};

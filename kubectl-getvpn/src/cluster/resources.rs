@@ -8,10 +8,10 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use operator_core::group_member::pods::group_members_for_pod;
-use operator_core::group_sharing::GroupKey;
-use operator_core::list_utils::sorted_unique;
-use operator_core::pod_selection::SelectorIndex;
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::resources::group_member::pods::group_members_for_pod;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::pod_selection::SelectorIndex;
 use serde::Serialize;
 use serde_json::{Value, json};
 

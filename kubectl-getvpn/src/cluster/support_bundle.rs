@@ -9,7 +9,7 @@ use std::io::Write;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use operator_core::key_server::build as key_server;
-use operator_core::labels;
+use operator_core::objects::labels;
 use serde_json::Value;
 
 use super::error::ClusterError;

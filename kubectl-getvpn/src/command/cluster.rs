@@ -23,10 +23,10 @@ use std::process::ExitCode;
 use crds::admin::request::RekeyRequest;
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
-use operator_core::group_sharing::{GroupKey, is_cross_namespace};
-use operator_core::list_utils::sorted_unique;
-use operator_core::member_configuration::external_key_servers;
-use operator_core::names;
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::objects::names;
+use operator_core::pods::member_configuration::external_key_servers;
+use operator_core::resources::group_sharing::{GroupKey, is_cross_namespace};
 
 pub(crate) use self::completion::fetch_completion_names;
 use self::list::ListKind;
@@ -300,10 +300,10 @@ impl ClusterSession {
             Some(external) => external_key_servers(external, &member.spec),
             None => self.registration_addresses(&host).await?,
         };
-        let mut warnings = operator_core::group_member::warnings::collect_member_warnings(&member);
-        warnings.extend(operator_core::ignored_fields::in_configuration_file(
-            &member.spec,
-        ));
+        let mut warnings =
+            operator_core::resources::group_member::warnings::collect_member_warnings(&member);
+        warnings
+            .extend(operator_core::resources::ignored_fields::in_configuration_file(&member.spec));
         if !member.spec.key_server_order.is_empty() && group.spec.external_key_servers.is_none() {
             warnings.push(
                 "`keyServerOrder` has no effect, because the host registers through a Service"

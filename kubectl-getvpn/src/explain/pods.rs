@@ -2,11 +2,11 @@
 
 use crds::policy::{Action, Direction, GroupPolicy};
 use crds::v1alpha1::{GroupMember, MigrationStep};
-use operator_core::conditions::find_condition;
-use operator_core::explain::rules_in_order;
-use operator_core::group_sharing::GroupKey;
 use operator_core::migration::pods::denies_non_members;
-use operator_core::services::ALL_NETWORKS;
+use operator_core::objects::conditions::find_condition;
+use operator_core::pods::services::ALL_NETWORKS;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::traffic::explain::rules_in_order;
 
 use super::{PacketQuery, RuleMatch, describe_packet_verdict};
 

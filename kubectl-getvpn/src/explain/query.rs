@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use crds::member_config::Protocol;
 use crds::policy::Rule;
-use operator_core::flow::format_port_ranges;
+use operator_core::resources::flow::format_port_ranges;
 
 use testbed::error::LabError;
 

@@ -33,7 +33,7 @@ pub use convert::routers::{MigrationAddresses, Router, RouterScript};
 pub use note::{ImportNote, Severity};
 
 use crds::policy::GroupPolicy;
-use operator_core::{namespace, policy};
+use operator_core::resources::{namespace, policy};
 
 use super::yaml::{YamlNode, to_printable_ascii};
 

@@ -6,8 +6,8 @@ use askama::Template;
 use crds::v1alpha1::PeerKind;
 use dagre::graph::{Graph, GraphOptions};
 use dagre::layout::types::{EdgeLabel, LabelPos, LayoutOptions, NodeLabel, Point, RankDir};
-use operator_core::edges::is_preset_label;
-use operator_core::list_utils::sorted_unique;
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::traffic::edges::is_preset_label;
 
 use super::graph::{Class, Link, build_links, identify_parties};
 use super::traffic::{Party, Traffic, format_bytes};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use crds::feed::Verdict;
-use operator_core::list_utils::sorted_unique;
+use operator_core::objects::list_utils::sorted_unique;
 
 use super::traffic::{Conversation, Party, Traffic, format_bytes};
 

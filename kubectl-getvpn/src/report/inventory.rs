@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use crds::v1alpha1::{Action, FailureMode, GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::edges::{bypass_label, deny_rule_label, preset_label};
-use operator_core::group_member::pods::{is_finished, runs_member};
-use operator_core::group_sharing::GroupKey;
-use operator_core::list_utils::sorted_unique;
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::resources::group_member::pods::{is_finished, runs_member};
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::traffic::edges::{bypass_label, deny_rule_label, preset_label};
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Event, Secret};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use operator_core::names;
+use operator_core::objects::names;
 use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 use zeroize::Zeroizing;

@@ -8,7 +8,8 @@ use crds::member_config::{AuthenticationConfig, FailureMode, FlowEntry, MemberCo
 use crds::pod::{self, STANDARD_IKE_PORT};
 use crds::v1alpha1::{AuthenticationMode, GroupMember, MulticastDelivery};
 use kube::ResourceExt;
-use operator_core::{ignored_fields, names};
+use operator_core::objects::names;
+use operator_core::resources::ignored_fields;
 use serde_json::json;
 use testbed::resources::{UNUSED_SECRET_NAME, ValidatedManifests};
 

@@ -9,7 +9,7 @@ use crds::key_server_config::{self as config, KeyServerConfig};
 use crds::member_config::IdentityConfig;
 use crds::pod::{CHAIN_FILE, GROUP_TRUST_FILE, KEY_FILE};
 use operator_core::key_server::build::RAFT_PORT;
-use operator_core::member_configuration;
+use operator_core::pods::member_configuration;
 use testbed::key_server_config;
 
 use super::Site;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
-use operator_core::explain::rules_in_order;
-use operator_core::rule_expansion::{rule_covers, rules_overlap};
+use operator_core::resources::rule_expansion::{rule_covers, rules_overlap};
+use operator_core::traffic::explain::rules_in_order;
 use serde_json::{Value, json};
 
 /// Returns one line for each setting or rule that is added (`+`), removed (`-`) or changed (`~`).

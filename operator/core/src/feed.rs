@@ -1,4 +1,4 @@
-//! Streams cluster state updates from the operator to a group's members. See [`crds::feed`] for the
+//! Streams roster and Services from the operator to a group's members. See [`crds::feed`] for the
 //! protocol.
 //!
 //! The updates contain member addresses and Services. They also tell a new pod when it can start.
@@ -17,14 +17,17 @@ use crds::v1alpha1::{GroupMember, HeldBackNamespace, MigrationStep};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::admissions::{NamespaceAdmissions, current_step};
-use crate::group_member::pods::{
+use crate::objects::fingerprint;
+use crate::pods::admissions::{NamespaceAdmissions, current_step};
+use crate::pods::services::{
+    StreamedService, parse_protocol, port_number, with_optional_frontends,
+};
+use crate::resources::group_member::pods::{
     all_containers, is_finished, is_finished_or_terminating, is_leaving, pod_ip_addresses,
     runs_member,
 };
-use crate::group_sharing::GroupKey;
-use crate::services::{StreamedService, parse_protocol, port_number, with_optional_frontends};
-use crate::{fingerprint, host};
+use crate::resources::group_sharing::GroupKey;
+use crate::resources::host;
 
 pub use former_members::{AddressOwner, has_lost_sandbox};
 pub use topic::{MembershipTopic, POD_START_DELAY_AFTER_ELECTION, PodState, Subscriber};

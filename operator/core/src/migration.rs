@@ -8,18 +8,19 @@
 //! elected operator leader resume the migration.
 
 pub mod networks;
+pub mod plugin_policies;
 pub mod pods;
 
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{GroupMember, Migration, MigrationMode, MigrationStatus, OnFailure};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use crate::conditions::{
+use crate::objects::conditions::{
     CONDITION_MIGRATED, CONDITION_PAUSED, CONDITION_STALLED, ConditionUpdate,
     REASON_MIGRATION_FAILED, REASON_MIGRATION_PAUSED, find_condition,
 };
-use crate::group_member::status::CONDITION_INJECTION_ALLOWED;
-use crate::{fingerprint, labels};
+use crate::objects::{fingerprint, labels};
+use crate::resources::group_member::status::CONDITION_INJECTION_ALLOWED;
 
 /// Reason used in the `Migrated` condition while a migration is in progress.
 pub const REASON_MIGRATING: &str = "Migrating";
@@ -265,5 +266,5 @@ fn format_problem_and_affected_objects(
     problem: &str,
     names: impl IntoIterator<Item = String>,
 ) -> Option<String> {
-    crate::list_utils::join_truncated(names).map(|names| format!("{problem}: {names}"))
+    crate::objects::list_utils::join_truncated(names).map(|names| format!("{problem}: {names}"))
 }

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::rbac::v1::PolicyRule;
 
-pub use crate::injection::WEBHOOK_CONFIGURATIONS;
+pub use crate::pods::injection::WEBHOOK_CONFIGURATIONS;
 
 /// The scope in which an RBAC rule applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -346,7 +346,7 @@ pub const RULES: &[Rule] = &[
         scope: Scope::Own,
         group: "",
         resources: &["services"],
-        names: &[crate::names::ENROLMENT_SERVICE],
+        names: &[crate::objects::names::ENROLMENT_SERVICE],
         verbs: &["get"],
         reason: "gives members the address of the enrolment endpoint",
     },

@@ -267,7 +267,7 @@ mod tests {
         // `x509_parser` prints the RDNs in encoding order, the reverse of the expected string.
         let subject = certificate.subject().to_string();
         let parts: Vec<&str> = subject.rsplit(", ").collect();
-        let expected = operator_core::names::member_subject(IDENTITY, "wan", "voice");
+        let expected = operator_core::objects::names::member_subject(IDENTITY, "wan", "voice");
         assert_eq!(parts.join(","), expected);
         assert_eq!(certificate.validity().not_after.timestamp(), 1_900_003_600);
         assert_eq!(certificate.validity().not_before.timestamp(), 1_899_999_700);

@@ -13,9 +13,9 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::Client;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher;
-use operator_core::group_member::pods::pod_ip_addresses;
-use operator_core::labels;
-use operator_core::list_utils::sorted_unique;
+use operator_core::objects::labels;
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::resources::group_member::pods::pod_ip_addresses;
 use tokio::task::JoinSet;
 
 use crate::cache::outsiders::Outsiders;
@@ -156,7 +156,7 @@ impl ClusterCache {
             self.quotas.in_namespace(namespace),
             self.limit_ranges.in_namespace(namespace),
         );
-        operator_core::injection::find_quota_conflict(resources, &quotas, &ranges)
+        operator_core::pods::injection::find_quota_conflict(resources, &quotas, &ranges)
             .filter(|_| self.limit_ranges.is_namespace_synced(namespace))
     }
 

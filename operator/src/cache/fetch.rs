@@ -11,12 +11,12 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
-use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::inputs::MAX_REPLICAS;
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::ownership::{self, ConflictingObject};
 use operator_core::key_server::storage::ObservedVolumeClaim;
-use operator_core::{labels, names};
+use operator_core::objects::{labels, names};
+use operator_core::resources::group_sharing::GroupKey;
 
 use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::sharing;

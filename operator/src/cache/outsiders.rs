@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::watcher::Event;
 use operator_core::feed::AddressOwner;
-use operator_core::group_member::pods::runs_member;
-use operator_core::labels;
+use operator_core::objects::labels;
+use operator_core::resources::group_member::pods::runs_member;
 use runtime::lock;
 use tokio::sync::{broadcast, watch};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kube::Client;
-use operator_core::plugin_policies::{PluginPolicies, Scan};
+use operator_core::migration::plugin_policies::{PluginPolicies, Scan};
 use runtime::clock;
 use tokio::sync::{Mutex, watch};
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use kube::ResourceExt;
-use operator_core::group_sharing::{self, GroupKey};
-use operator_core::labels::{Labels, NAMESPACE_NAME_LABEL};
+use operator_core::objects::labels::{Labels, NAMESPACE_NAME_LABEL};
+use operator_core::resources::group_sharing::{self, GroupKey};
 
 use crate::cache::cluster_cache::ClusterCache;
 

@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 use kube::{Api, Client, Resource};
-use operator_core::decode::Decoded;
-use operator_core::labels;
+use operator_core::objects::decode::Decoded;
+use operator_core::objects::labels;
 use runtime::lock;
 use tokio::sync::OnceCell;
 

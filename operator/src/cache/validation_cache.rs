@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex};
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::GetVpnGroup;
-use operator_core::group_sharing::GroupKey;
-use operator_core::injection::ResourceIndex;
 use operator_core::migration::{PublishedProgress, published_progress};
-use operator_core::namespace::{self, ValidationReport};
-use operator_core::pod_selection::is_gateway;
-use operator_core::policy::{self, BuildError};
+use operator_core::pods::injection::ResourceIndex;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::namespace::{self, ValidationReport};
+use operator_core::resources::pod_selection::is_gateway;
+use operator_core::resources::policy::{self, BuildError};
 use runtime::lock;
 use self_cell::self_cell;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crds::v1alpha1::SecurityAssociation;
 use kube::ResourceExt;
 use kube::runtime::controller::Action;
-use operator_core::association::{self, AssociationOutcome};
+use operator_core::resources::association::{self, AssociationOutcome};
 
 use super::shared_state::ControllerState;
 use crate::backoff::with_jitter;

@@ -23,8 +23,6 @@ use crds::v1alpha1::{GetVpnGroup, MemberSelector, MigrationStatus};
 use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{Api, ResourceExt};
-use operator_core::group::Rejection;
-use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::events::build_status_change_events;
 use operator_core::key_server::inputs::find_groups_sharing_key_servers;
 use operator_core::key_server::ownership::ConflictingObject;
@@ -33,9 +31,12 @@ use operator_core::key_server::status::{
     GroupStatusInputs, KeyServerSetInfo, MemberCounts, PermanentFailure,
 };
 use operator_core::migration::networks;
-use operator_core::namespace::GroupValidation;
-use operator_core::pod_selection::build_status_pod_selectors;
-use operator_core::{labels, policy};
+use operator_core::objects::labels;
+use operator_core::resources::group::Rejection;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::namespace::GroupValidation;
+use operator_core::resources::pod_selection::build_status_pod_selectors;
+use operator_core::resources::policy;
 
 use super::shared_state::{CachedGroupState, ControllerState};
 use crate::backoff::with_jitter;

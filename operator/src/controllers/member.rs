@@ -14,25 +14,25 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use kube::runtime::controller::Action;
-use operator_core::conditions::{ConditionUpdate, find_condition};
-use operator_core::group_member::events::build_status_change_events;
-use operator_core::group_member::gateway;
-use operator_core::group_member::pods::{
-    MemberPod, belongs_to_group_member, count_uninjectable_pods, is_finished, is_node_unready,
-    runs_member, uninjected_pod_names, uses_host_network,
-};
-use operator_core::group_member::policy_coverage::{self, PodAddresses};
-use operator_core::group_member::selector;
-use operator_core::group_member::status::{
-    CONDITION_REGISTERED, MemberStatusInputs, REASON_PODS_STARTING, compute_status_with_conditions,
-};
-use operator_core::group_sharing::GroupKey;
-use operator_core::injection::{
+use operator_core::objects::conditions::{ConditionUpdate, find_condition};
+use operator_core::objects::labels;
+use operator_core::pods::injection::{
     InjectionInputs, build_injection_allowed_condition, can_inject_pods,
     detect_removed_namespace_label,
 };
-use operator_core::labels;
-use operator_core::pod_selection::{SelectorIndex, injected_member_names, is_gateway};
+use operator_core::resources::group_member::events::build_status_change_events;
+use operator_core::resources::group_member::gateway;
+use operator_core::resources::group_member::pods::{
+    MemberPod, belongs_to_group_member, count_uninjectable_pods, is_finished, is_node_unready,
+    runs_member, uninjected_pod_names, uses_host_network,
+};
+use operator_core::resources::group_member::policy_coverage::{self, PodAddresses};
+use operator_core::resources::group_member::selector;
+use operator_core::resources::group_member::status::{
+    CONDITION_REGISTERED, MemberStatusInputs, REASON_PODS_STARTING, compute_status_with_conditions,
+};
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::pod_selection::{SelectorIndex, injected_member_names, is_gateway};
 use runtime::lock;
 
 use super::shared_state::ControllerState;

@@ -8,14 +8,14 @@ use crds::v1alpha1::{GroupMember, NetworkPolicyMode, PodSelector};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::DeleteParams;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{is_finished, runs_member};
-use operator_core::group_sharing::GroupKey;
-use operator_core::labels;
-use operator_core::namespace_protection::{
+use operator_core::objects::labels;
+use operator_core::pods::namespace_protection::{
     build_vpn_traffic_policy_with_owner_ref, is_created_by_namespace_protection,
 };
-use operator_core::network_policies::{OperatorPods, VpnTrafficPolicyOptions};
-use operator_core::pod_selection::is_gateway;
+use operator_core::pods::network_policies::{OperatorPods, VpnTrafficPolicyOptions};
+use operator_core::resources::group_member::pods::{is_finished, runs_member};
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::pod_selection::is_gateway;
 
 use super::DEBOUNCE_INTERVAL;
 use super::protection::log_errors_and_choose_delay;
@@ -32,7 +32,7 @@ pub(super) async fn reconcile_companions(context: Context, applier: Applier) {
     let cache = &context.cache;
     let (mut members, mut has_member_changed) = (
         cache.members.subscribe(),
-        build_change_filter(|it| (version(it), operator_core::host::networks(it))),
+        build_change_filter(|it| (version(it), operator_core::resources::host::networks(it))),
     );
     let (mut groups, mut has_group_changed) =
         (cache.groups.subscribe(), build_change_filter(version));

@@ -14,12 +14,12 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, PostParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
-use operator_core::group_sharing::GroupKey;
-use operator_core::labels;
-use operator_core::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
-use operator_core::namespace_protection::{
+use operator_core::objects::labels;
+use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
+use operator_core::pods::namespace_protection::{
     self, DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, GroupName, NamespaceProtection,
 };
+use operator_core::resources::group_sharing::GroupKey;
 use runtime::message::Message;
 use serde::Serialize;
 use serde_json::Value;

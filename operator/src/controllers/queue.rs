@@ -9,7 +9,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use futures::Stream;
 use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
-use operator_core::group_sharing::GroupKey;
+use operator_core::resources::group_sharing::GroupKey;
 use runtime::lock;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};

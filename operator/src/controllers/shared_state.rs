@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use crds::v1alpha1::EvictedStatus;
-use operator_core::events::PendingEvent;
 use operator_core::key_server::admission::KeyServerRestrictions;
 use operator_core::key_server::inputs::KeyServerDefaults;
+use operator_core::objects::events::PendingEvent;
 use runtime::lock;
 
 use super::queue::WorkQueues;

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use crds::v1alpha1::GetVpnGroup;
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota};
 use kube::ResourceExt;
-use operator_core::conditions::find_condition;
-use operator_core::group_member::pods::{group_members_for_pod, is_node_unready, runs_member};
-use operator_core::group_sharing::GroupKey;
-use operator_core::labels;
 use operator_core::migration::published_progress;
-use operator_core::opt_out::CONDITION_PLAINTEXT_DROPPED;
-use operator_core::pod_selection::SelectorIndex;
+use operator_core::objects::conditions::find_condition;
+use operator_core::objects::labels;
+use operator_core::resources::group_member::pods::{
+    group_members_for_pod, is_node_unready, runs_member,
+};
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::opt_out::CONDITION_PLAINTEXT_DROPPED;
+use operator_core::resources::pod_selection::SelectorIndex;
 use tokio::sync::broadcast::Receiver;
 use tokio::task::JoinSet;
 

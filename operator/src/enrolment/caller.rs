@@ -12,8 +12,10 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInf
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
 use kube::api::PostParams;
 use kube::{Api, Client};
-use operator_core::group_member::pods::{has_sidecar, pod_ip_addresses, uses_node_agent};
-use operator_core::node_context::parse_next_hops;
+use operator_core::pods::node_context::parse_next_hops;
+use operator_core::resources::group_member::pods::{
+    has_sidecar, pod_ip_addresses, uses_node_agent,
+};
 
 use super::change_notifier::ChangeScope;
 use super::host_caller::AuthenticatedHost;
@@ -39,7 +41,7 @@ pub(super) struct AuthenticatedPod {
     pub(super) next_hops: Vec<IpAddr>,
     /// Whether the pod's sidecar or node agent can enforce NetworkPolicies.
     pub(super) enforces_network_policies: bool,
-    /// Whether the pod receives Service updates through the feed (the operator's update stream).
+    /// Whether the pod receives Service updates through the feed.
     pub(super) follows_feed: bool,
 }
 
@@ -163,7 +165,7 @@ async fn authenticate_user(
     Ok(user)
 }
 
-/// An authenticated client of the operator's update stream: a node agent or a sidecar.
+/// An authenticated client of the feed: a node agent or a sidecar.
 pub(super) enum AuthenticatedSubscriber {
     /// A node agent, identified by its node name.
     Agent(String),

@@ -10,15 +10,16 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use futures::future::select_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use operator_core::group_member::pods::{is_finished, pod_ip_addresses};
-use operator_core::group_sharing::GroupKey;
 use operator_core::migration::published_progress;
-use operator_core::network_policies::has_ip_block;
-use operator_core::node_context::{node_source_addresses, pod_location_for_node};
-use operator_core::opt_out::locked_namespaces;
-use operator_core::pod_selection::is_gateway;
-use operator_core::services::{DnatCandidateService, SERVICE_NAME_LABEL};
-use operator_core::{host, labels};
+use operator_core::objects::labels;
+use operator_core::pods::network_policies::has_ip_block;
+use operator_core::pods::node_context::{node_source_addresses, pod_location_for_node};
+use operator_core::pods::services::{DnatCandidateService, SERVICE_NAME_LABEL};
+use operator_core::resources::group_member::pods::{is_finished, pod_ip_addresses};
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::host;
+use operator_core::resources::opt_out::locked_namespaces;
+use operator_core::resources::pod_selection::is_gateway;
 use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
@@ -139,7 +140,7 @@ impl ChangeNotifier {
 
     /// Subscribes to all changes. Each item is the affected namespace, or `None` if all namespaces
     /// are affected.
-    pub(super) fn subscribe(&self) -> broadcast::Receiver<Option<String>> {
+    pub(crate) fn subscribe(&self) -> broadcast::Receiver<Option<String>> {
         let mut state = self.lock_state();
         let all = state
             .feed_sender

@@ -7,7 +7,7 @@ use crds::host::{HostName, REMOVED_REASON};
 use crds::node_member::PodName;
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
-use operator_core::host;
+use operator_core::resources::host;
 use runtime::tls::fingerprint;
 
 use super::tokens::{bearer_token, invalid_token_error};

@@ -3,10 +3,10 @@
 use axum::http::StatusCode;
 use crds::enrolment::{SubscribedGroup, SubscriptionSettings, WatchResponse};
 use crds::host::HostSettings;
-use operator_core::group_sharing::GroupKey;
-use operator_core::host;
-use operator_core::member_configuration::{PodIdentity, build_joined_host_config};
 use operator_core::migration::pods::denies_non_members;
+use operator_core::pods::member_configuration::{PodIdentity, build_joined_host_config};
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::host;
 
 use super::change_notifier::{ChangeScope, ChangeSubscription};
 use super::host_caller::AuthenticatedHost;

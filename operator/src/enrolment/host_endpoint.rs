@@ -7,15 +7,15 @@ use axum::routing::post;
 use axum::{Json, Router};
 use crds::enrolment::{ENROL, EnrolRequest, EnrolResponse, WATCH, WatchRequest};
 use crds::host::{JOIN, JoinRequest, JoinResponse};
-use operator_core::conditions::{CONDITION_READY, find_condition};
 use operator_core::feed::Subscriber;
-use operator_core::group_sharing::GroupKey;
+use operator_core::objects::conditions::{CONDITION_READY, find_condition};
+use operator_core::resources::group_sharing::GroupKey;
 
 use super::caller::StreamOwner;
 use super::host_caller::AuthenticatedHost;
 use super::{
-    EnrolmentError, EnrolmentState, FOLLOWER_POLL_TIMEOUT, MAX_REQUEST_BYTES, feed, host_config,
-    log_and_count_request, long_poll_timeout, sign_requests,
+    EnrolmentError, EnrolmentState, FOLLOWER_POLL_TIMEOUT, MAX_REQUEST_BYTES, host_config,
+    log_and_count_request, long_poll_timeout, sign_requests, subscriptions,
 };
 
 pub fn host_router(enrolment: EnrolmentState) -> Router {
@@ -107,7 +107,7 @@ async fn subscribe(
     State(enrolment): State<EnrolmentState>,
     request: Request,
 ) -> Result<Response, EnrolmentError> {
-    feed::serve_stream(enrolment.clone(), request, |headers, group| async move {
+    subscriptions::serve_stream(enrolment.clone(), request, |headers, group| async move {
         let host = AuthenticatedHost::authenticate(&enrolment, &headers, None).await?;
         if GroupKey::from_member(&*host.member(&enrolment.context)?).to_string() != group {
             return Err(EnrolmentError::forbidden(

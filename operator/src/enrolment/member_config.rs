@@ -9,27 +9,25 @@ use std::sync::Arc;
 use crds::enrolment::WatchResponse;
 use crds::feed;
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MulticastDelivery};
-use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Pod, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::admissions::NamespaceAdmissions;
-use operator_core::bypass_pods::{MAX_NETWORKS_PER_FLOW, convert_bypass_pods_to_cidrs};
-use operator_core::group_member::pods::{MemberPod as MemberState, pod_ip_addresses, runs_member};
-use operator_core::group_sharing::{GroupKey, requires_node_agent};
-use operator_core::injection::{PodMemberships, ResourceIndex, resolve_memberships};
 use operator_core::key_server::{build, ownership};
-use operator_core::member_configuration::{
+use operator_core::migration::pods::{denies_non_members, direction_for_pod_config};
+use operator_core::objects::{fingerprint, labels, names};
+use operator_core::pods::admissions::NamespaceAdmissions;
+use operator_core::pods::bypass_pods::{MAX_NETWORKS_PER_FLOW, convert_bypass_pods_to_cidrs};
+use operator_core::pods::injection::{PodMemberships, ResourceIndex, resolve_memberships};
+use operator_core::pods::member_configuration::{
     ConfigNotReadyError, KeyServerPod, Membership, PodIdentity, build_pod_config,
 };
-use operator_core::migration::pods::{denies_non_members, direction_for_pod_config};
-use operator_core::pod_selection::PodLabels;
-use operator_core::services::{
-    ALL_NETWORKS, DnatCandidateService, MemberPod, build_node_port_bypass_flows,
-    build_pod_dnat_table, cluster_ips_of_service, dnat_exempt_addresses, find_services_for_dnat,
-    rule_networks,
+use operator_core::pods::services::{
+    DnatCandidateService, build_node_port_bypass_flows, build_pod_dnat_table,
+    cluster_ips_of_service, dnat_exempt_addresses,
 };
-use operator_core::{fingerprint, host, labels, names};
+use operator_core::resources::group_member::pods::{MemberPod as MemberState, pod_ip_addresses};
+use operator_core::resources::group_sharing::{GroupKey, requires_node_agent};
+use operator_core::resources::host;
+use operator_core::resources::pod_selection::PodLabels;
 
 use super::caller::AuthenticatedPod;
 use super::change_notifier::{ChangeScope, ChangeSubscription};
@@ -40,8 +38,8 @@ use super::pod_environment::{
 use super::{EnrolmentError, EnrolmentState, network_policies};
 use crate::cache::cluster_cache::ClusterCache;
 use crate::cache::sharing;
-use crate::cache::validation_cache::ValidatedNamespace;
 use crate::context::Context;
+use crate::feed::services::{list_dnat_service_candidates, networks_matched_by_rules};
 use crate::group_pods;
 
 /// The member configuration and the groups of one pod.
@@ -265,50 +263,6 @@ pub(super) fn add_feed_settings(
 ) {
     response.revision = format!("{}.{}", response.revision, fingerprint::hash_hex(&settings));
     response.feed = Some(settings);
-}
-
-/// Returns the Services in `namespace` whose IPs a member may have to translate to pod IPs (DNAT)
-/// before encrypting.
-pub(super) fn list_dnat_service_candidates(
-    context: &Context,
-    namespace: &str,
-) -> Vec<DnatCandidateService> {
-    let cache = &context.cache;
-    let validated = context.validations.for_namespace(cache, namespace);
-    let all = validated.borrow_owner();
-    let services = cache.services.in_namespace(namespace);
-    let slices = cache.endpoint_slices.in_namespace(namespace);
-    let services: Vec<&Service> = services.iter().map(AsRef::as_ref).collect();
-    let slices: Vec<&EndpointSlice> = slices.iter().map(AsRef::as_ref).collect();
-    let pods = cache.pods.in_namespace(namespace);
-    let in_group: Vec<MemberPod<'_>> = pods
-        .iter()
-        .filter(|pod| runs_member(pod))
-        .map(|pod| MemberPod {
-            labels: pod.labels(),
-            addresses: pod_ip_addresses(pod),
-        })
-        .collect();
-    let members: Vec<&GroupMember> = all.members.iter().map(AsRef::as_ref).collect();
-    find_services_for_dnat(
-        &services,
-        &slices,
-        &in_group,
-        &members,
-        &networks_matched_by_rules(&validated),
-    )
-}
-
-/// Returns every network that the namespace's encryption rules can match.
-fn networks_matched_by_rules(validated: &ValidatedNamespace) -> Vec<IpNet> {
-    let mut networks = rule_networks(validated.borrow_dependent().catalog.associations());
-    let mut groups = validated.borrow_owner().groups.iter();
-    if groups.any(|group| group.spec.external_key_servers.is_some()) {
-        // Assume that any network may be encrypted. The group uses external key servers, whose
-        // policy the operator does not know.
-        networks.extend(ALL_NETWORKS);
-    }
-    networks
 }
 
 /// Returns whether the new configuration would omit one of the pod's current groups.

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
-use operator_core::group_member::pods::{is_finished, pod_ip_addresses, runs_member};
-use operator_core::network_policies::{
+use operator_core::pods::network_policies::{
     IpBlocks, NetworkPolicyPodInfo, compute_allowed_traffic, depends_on_namespace, has_ip_block,
 };
+use operator_core::resources::group_member::pods::{is_finished, pod_ip_addresses, runs_member};
 
 use super::caller::AuthenticatedPod;
 use super::change_notifier::{ChangeScope, ChangeSubscription};

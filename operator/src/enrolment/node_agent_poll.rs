@@ -13,10 +13,10 @@ use crds::node_member::{
 };
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{
+use operator_core::objects::labels;
+use operator_core::resources::group_member::pods::{
     is_finished_or_terminating, pod_ip_addresses, uses_node_agent,
 };
-use operator_core::labels;
 
 use super::change_notifier::ChangeScope;
 use super::{EnrolmentError, EnrolmentState, caller, log_and_count_request};

@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use operator_core::list_utils::sorted_unique;
-use operator_core::member::MemberEnvironment;
-use operator_core::node_context::{
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::pods::node_context::{
     dns_endpoints, first_host_of_each_pod_cidr, kubelet_probe_source_addresses, name_servers,
     node_source_addresses, pod_location_for_node, probe_ports, service_destinations,
 };
-use operator_core::services::{PodLocation, cluster_ips_of_service};
+use operator_core::pods::presets::MemberEnvironment;
+use operator_core::pods::services::{PodLocation, cluster_ips_of_service};
 
 use super::caller::AuthenticatedPod;
 use super::change_notifier::API_SERVER_SERVICE;

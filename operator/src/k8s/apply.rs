@@ -14,9 +14,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, Client, ResourceExt};
-use operator_core::fingerprint;
 use operator_core::key_server::ownership::{self, ConflictingObject};
-use operator_core::labels;
+use operator_core::objects::fingerprint;
+use operator_core::objects::labels;
 use runtime::lock;
 use serde::Serialize;
 

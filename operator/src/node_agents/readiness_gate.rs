@@ -7,10 +7,10 @@ use crds::node_member::{PodName, READINESS_GATE};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{
+use operator_core::resources::group_member::pods::{
     REASON_NODE_AGENT_UNAVAILABLE, is_finished_or_terminating, is_leaving,
 };
-use operator_core::group_member::status::REASON_POD_CUT_OFF;
+use operator_core::resources::group_member::status::REASON_POD_CUT_OFF;
 use serde_json::json;
 
 use super::{is_inbound_only, nodes_with_running_agent};

@@ -8,10 +8,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::runs_member;
-use operator_core::injection::{self, OperatorIdentity, ResourceIndex};
-use operator_core::labels;
-use operator_core::pod_selection::PodLabels;
+use operator_core::objects::labels;
+use operator_core::pods::injection::{self, OperatorIdentity, ResourceIndex};
+use operator_core::resources::group_member::pods::runs_member;
+use operator_core::resources::pod_selection::PodLabels;
 use runtime::{clock, lock};
 use serde_json::Value;
 

@@ -12,9 +12,9 @@ use k8s_openapi::api::admissionregistration::v1::{MutatingWebhook, MutatingWebho
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::has_sidecar;
-use operator_core::injection::WEBHOOK_CONFIGURATIONS;
-use operator_core::{labels, names};
+use operator_core::objects::{labels, names};
+use operator_core::pods::injection::WEBHOOK_CONFIGURATIONS;
+use operator_core::resources::group_member::pods::has_sidecar;
 use serde_json::json;
 
 use crate::backoff::Backoff;

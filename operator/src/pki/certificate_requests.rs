@@ -20,8 +20,8 @@ use k8s_openapi::api::certificates::v1::{
 };
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
-use operator_core::conditions::time_from_millis;
-use operator_core::group_member::certificate::{
+use operator_core::objects::conditions::time_from_millis;
+use operator_core::resources::group_member::certificate::{
     CertificateSubject, CsrAuthorizationInputs, CsrDenial, authorize_csr,
 };
 use runtime::lock;

@@ -17,7 +17,7 @@ use operator_core::key_server::certificates::{self, DesiredCertificate};
 use operator_core::key_server::inputs::{IkeCertificateSource, KeyServerInputs, MAX_REPLICAS};
 use operator_core::key_server::ownership::{self, ConflictingObject};
 use operator_core::key_server::pre_shared_keys;
-use operator_core::names;
+use operator_core::objects::names;
 use serde_json::json;
 use zeroize::Zeroizing;
 
@@ -289,7 +289,7 @@ impl SecretReconciler {
         let secret = secrets::build_sealing_key_secret(inputs, &key);
         let api: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
         let parameters = PostParams {
-            field_manager: Some(operator_core::labels::FIELD_MANAGER.to_owned()),
+            field_manager: Some(operator_core::objects::labels::FIELD_MANAGER.to_owned()),
             ..PostParams::default()
         };
         // Use `create`, which fails if another client has just created the Secret. The next

@@ -9,7 +9,8 @@ use e2e_cluster::files::read_text;
 use super::template::{TemplateOptions, manifest_to_template};
 use super::values;
 
-pub(super) const ADMISSION_POLICIES: &str = "operator/core/src/injection/admission_policies.yaml";
+pub(super) const ADMISSION_POLICIES: &str =
+    "operator/core/src/pods/injection/admission_policies.yaml";
 const VALUES_BEGIN_MARKER: &str =
     "<!-- values: begin, from the comments in values.yaml by `cargo xtask generate` -->\n";
 const VALUES_END_MARKER: &str = "<!-- values: end -->\n";

@@ -1,4 +1,4 @@
-{{- /* Generated from operator/core/src/injection/admission_policies.yaml by `cargo xtask generate`. Do not edit. */}}
+{{- /* Generated from operator/core/src/pods/injection/admission_policies.yaml by `cargo xtask generate`. Do not edit. */}}
 {{- if .Values.injection.policy.enabled }}
 # These policies catch two cases that the injection webhook cannot: a later webhook altered the sidecar, or the pod
 # bypassed injection. The API server evaluates them in-process.

@@ -230,7 +230,7 @@ mod tests {
         for (groups, rules) in [(1, 512), (100, 1)] {
             let all = crds::load("growth", &groups_manifest(groups, rules))
                 .expect("generated YAML is valid");
-            let validation = operator_core::namespace::validate_resources(
+            let validation = operator_core::resources::namespace::validate_resources(
                 &all.groups,
                 &all.security_associations,
                 &all.members,

@@ -77,7 +77,7 @@ pub struct GroupReplica {
     next_round: Option<Instant>,
 }
 
-/// The parts of the local group state that an operator update changed.
+/// The parts of the local group state that an update from the feed changed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReplicaChanges {
     /// Whether the whole group state must be treated as changed.

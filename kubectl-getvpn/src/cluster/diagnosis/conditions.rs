@@ -1,29 +1,33 @@
 //! Checks the status conditions of custom resources.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
-use operator_core::association::CONDITION_ACCEPTED;
-use operator_core::conditions::{
-    CONDITION_MIGRATED, CONDITION_PAUSED, CONDITION_READY, CONDITION_RECONCILING,
-    CONDITION_SECURITY_REDUCED,
-};
-use operator_core::group_member::pods::{REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY};
-use operator_core::group_member::policy_coverage::{
-    CONDITION_TRAFFIC_UNENCRYPTED, REASON_NO_PERMIT_RULE,
-};
-use operator_core::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
-use operator_core::group_member::status::{
-    CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
-    CONDITION_VERSION_CURRENT, REASON_POD_CUT_OFF,
-};
-use operator_core::host::{REASON_HOST_NOT_JOINED, REASON_HOST_UNREACHABLE};
 use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
     CONDITION_SIGNING_KEY_READY, REASON_KEY_SERVER_MISMATCH,
 };
+use operator_core::migration::plugin_policies::{REASON_IGNORED, REASON_NOT_ENFORCED};
 use operator_core::migration::{REASON_HELD_BACK, REASON_MIGRATING, REASON_REHEARSAL_PASSED};
-use operator_core::opt_out::{CONDITION_PLAINTEXT_SENT, REASON_NAMESPACE_NOT_ENCRYPTING};
-use operator_core::plugin_policies::{REASON_IGNORED, REASON_NOT_ENFORCED};
-use operator_core::pod_selection::CONDITION_GATEWAY;
+use operator_core::objects::conditions::{
+    CONDITION_MIGRATED, CONDITION_PAUSED, CONDITION_READY, CONDITION_RECONCILING,
+    CONDITION_SECURITY_REDUCED,
+};
+use operator_core::resources::association::CONDITION_ACCEPTED;
+use operator_core::resources::group_member::pods::{
+    REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY,
+};
+use operator_core::resources::group_member::policy_coverage::{
+    CONDITION_TRAFFIC_UNENCRYPTED, REASON_NO_PERMIT_RULE,
+};
+use operator_core::resources::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
+use operator_core::resources::group_member::status::{
+    CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
+    CONDITION_VERSION_CURRENT, REASON_POD_CUT_OFF,
+};
+use operator_core::resources::host::{REASON_HOST_NOT_JOINED, REASON_HOST_UNREACHABLE};
+use operator_core::resources::opt_out::{
+    CONDITION_PLAINTEXT_SENT, REASON_NAMESPACE_NOT_ENCRYPTING,
+};
+use operator_core::resources::pod_selection::CONDITION_GATEWAY;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -1,7 +1,7 @@
 //! Checks each member's status report for missing firewall rules, missing keys and dropped packets.
 
 use crds::member_report::Report;
-use operator_core::group_member::status::REASON_POD_CUT_OFF;
+use operator_core::resources::group_member::status::REASON_POD_CUT_OFF;
 use serde::Deserialize;
 
 use super::conditions::CUT_OFF_REMEDY;

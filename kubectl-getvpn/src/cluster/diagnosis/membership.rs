@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
-use operator_core::group_member::pods::{is_orphaned, uninjected_pod_names};
-use operator_core::labels;
-use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
-use operator_core::pod_selection::{SelectorIndex, injected_member_names};
+use operator_core::objects::labels;
+use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
+use operator_core::resources::group_member::pods::{is_orphaned, uninjected_pod_names};
+use operator_core::resources::pod_selection::{SelectorIndex, injected_member_names};
 
 use super::finding::{Finding, FindingRecorder};
 use super::snapshot::NamespaceSnapshot;

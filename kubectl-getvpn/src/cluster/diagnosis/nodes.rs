@@ -1,7 +1,7 @@
 //! Reports the nodes that are not ready and have members or key servers.
 
 use kube::ResourceExt;
-use operator_core::group_member::pods::{REASON_NODE_NOT_READY, is_finished};
+use operator_core::resources::group_member::pods::{REASON_NODE_NOT_READY, is_finished};
 
 use super::finding::{Finding, FindingRecorder};
 use super::snapshot::NamespaceSnapshot;

@@ -78,7 +78,8 @@ impl OperatorObjects {
 }
 
 fn is_ready(pod: &Pod) -> bool {
-    pod.metadata.deletion_timestamp.is_none() && operator_core::group_member::pods::is_ready(pod)
+    pod.metadata.deletion_timestamp.is_none()
+        && operator_core::resources::group_member::pods::is_ready(pod)
 }
 
 /// Returns whether a Lease has a holder and has not expired.

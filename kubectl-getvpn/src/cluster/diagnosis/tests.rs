@@ -1,4 +1,4 @@
-use operator_core::group_member::policy_coverage::REASON_NO_PERMIT_RULE;
+use operator_core::resources::group_member::policy_coverage::REASON_NO_PERMIT_RULE;
 use serde_json::json;
 
 use super::test_support::{parse, report, resource};

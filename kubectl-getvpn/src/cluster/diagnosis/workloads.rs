@@ -3,7 +3,7 @@
 
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
-use operator_core::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
+use operator_core::resources::group_member::selector::REASON_SELECTOR_MATCHES_NO_POD;
 
 use super::finding::{Finding, FindingRecorder};
 use super::resource::Resource;

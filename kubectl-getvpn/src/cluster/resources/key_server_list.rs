@@ -4,7 +4,7 @@
 use crds::admin::status::{PeerStatus, ServerStatus};
 use crds::v1alpha1::GetVpnGroup;
 use kube::ResourceExt;
-use operator_core::names;
+use operator_core::objects::names;
 use serde_json::{Value, json};
 
 use super::{list_groups, to_json};

@@ -6,7 +6,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::ListParams;
 use kube::{Api, Resource, ResourceExt};
-use operator_core::labels;
+use operator_core::objects::labels;
 
 use crate::cli::ClusterArguments;
 use crate::cli::completion::{CompletionCandidates, ObjectKind};

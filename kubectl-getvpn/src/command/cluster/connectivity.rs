@@ -9,11 +9,12 @@ use crds::services::{Endpoint, ServiceProtocol};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
-use operator_core::explain::Flow;
-use operator_core::group_member::pods::all_containers;
-use operator_core::group_sharing::GroupKey;
-use operator_core::services::build_pod_dnat_table;
-use operator_core::{host, labels};
+use operator_core::objects::labels;
+use operator_core::pods::services::build_pod_dnat_table;
+use operator_core::resources::group_member::pods::all_containers;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::host;
+use operator_core::traffic::explain::Flow;
 use serde_json::json;
 
 use super::ClusterSession;

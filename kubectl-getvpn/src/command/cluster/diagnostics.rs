@@ -11,8 +11,8 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, ResourceExt};
-use operator_core::labels::{ROLE_KEY_SERVER, ROLE_LABEL, ROLE_MEMBER};
-use operator_core::list_utils::sorted_unique;
+use operator_core::objects::labels::{ROLE_KEY_SERVER, ROLE_LABEL, ROLE_MEMBER};
+use operator_core::objects::list_utils::sorted_unique;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

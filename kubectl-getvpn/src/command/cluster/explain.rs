@@ -7,10 +7,10 @@ use std::process::ExitCode;
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt;
-use operator_core::group_member::pods::{group_members_for_pod, pod_ip_addresses};
-use operator_core::group_sharing::GroupKey;
-use operator_core::pod_selection::SelectorIndex;
-use operator_core::services::{PodLocation, build_pod_dnat_table, cluster_ips_of_service};
+use operator_core::pods::services::{PodLocation, build_pod_dnat_table, cluster_ips_of_service};
+use operator_core::resources::group_member::pods::{group_members_for_pod, pod_ip_addresses};
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::pod_selection::SelectorIndex;
 use serde::Serialize;
 
 use super::ClusterSession;
@@ -118,7 +118,7 @@ async fn resolve_address_and_pod(
     if let Some(host) = object_reference::resolve_host(&namespaced, text).await? {
         let rejected = || ClusterError::Usage(format!("the operator has not accepted `{text}`"));
         return Ok((
-            *operator_core::host::addresses(&host)
+            *operator_core::resources::host::addresses(&host)
                 .first()
                 .ok_or_else(rejected)?,
             None,

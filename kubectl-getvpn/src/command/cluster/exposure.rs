@@ -8,7 +8,7 @@ use crds::v1alpha1::{Edge, ExposureReason, ExposureStatus, FlowDirection, GroupM
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::list_utils::sorted_unique;
+use operator_core::objects::list_utils::sorted_unique;
 use serde_json::json;
 
 use super::ClusterSession;

@@ -7,9 +7,9 @@ use futures::{AsyncBufReadExt as _, StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{Api, LogParams};
-use operator_core::group_member::pods::uses_node_agent;
 use operator_core::key_server::build as key_server;
-use operator_core::labels;
+use operator_core::objects::labels;
+use operator_core::resources::group_member::pods::uses_node_agent;
 
 use super::ClusterSession;
 use crate::cli::LogsArgs;

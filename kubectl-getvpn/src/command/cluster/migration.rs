@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStatus};
 use kube::ResourceExt;
 use kube::api::ListParams;
-use operator_core::group_sharing::GroupKey;
-use operator_core::labels::RETRY_REQUESTED_AT_ANNOTATION;
 use operator_core::migration::{is_released, networks, pods};
+use operator_core::objects::labels::RETRY_REQUESTED_AT_ANNOTATION;
+use operator_core::resources::group_sharing::GroupKey;
 use runtime::clock;
 use serde_json::{Value, json};
 

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, NetworkPolicyMode, SecurityAssociation};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
-use operator_core::group_sharing::GroupKey;
-use operator_core::list_utils::sorted_unique;
-use operator_core::network_policies::{
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::pods::network_policies::{
     OperatorPods, VpnTrafficPolicyOptions, build_vpn_traffic_policy,
 };
-use operator_core::pod_selection::is_gateway;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::pod_selection::is_gateway;
 use serde_json::json;
 
 use super::ClusterSession;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use k8s_openapi::api::core::v1::{Container, Namespace, Pod, PodSpec};
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Resource, ResourceExt};
-use operator_core::labels::POD_SECURITY_ENFORCE_LABEL;
+use operator_core::objects::labels::POD_SECURITY_ENFORCE_LABEL;
 use serde::de::DeserializeOwned;
 
 use super::ClusterSession;

@@ -19,9 +19,9 @@ use crds::v1alpha1::{
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::runs_member;
-use operator_core::labels;
-use operator_core::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, NamespaceProtection};
+use operator_core::objects::labels;
+use operator_core::pods::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, NamespaceProtection};
+use operator_core::resources::group_member::pods::runs_member;
 use runtime::clock;
 use serde_json::{Value, json};
 

@@ -7,8 +7,8 @@ use crds::v1alpha1::GroupMember;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::group_sharing::references_local_group;
-use operator_core::labels;
+use operator_core::objects::labels;
+use operator_core::resources::group_sharing::references_local_group;
 use serde_json::Value;
 
 use super::ClusterSession;

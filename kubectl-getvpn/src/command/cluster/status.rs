@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
-use operator_core::group_sharing::GroupKey;
-use operator_core::list_utils::sorted_unique;
+use operator_core::objects::list_utils::sorted_unique;
+use operator_core::resources::group_sharing::GroupKey;
 use serde_json::{Value, json};
 
 use super::ClusterSession;

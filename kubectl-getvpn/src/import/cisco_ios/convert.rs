@@ -14,8 +14,8 @@ mod timing;
 
 use std::net::IpAddr;
 
-use operator_core::group::RejectionReason;
-use operator_core::{namespace, policy};
+use operator_core::resources::group::RejectionReason;
+use operator_core::resources::{namespace, policy};
 
 use super::ImportOutput;
 use super::device::{Device, GdoiGroupBlock, GroupIdentity, ServerLocalBlock};

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use operator_core::rule_expansion::{covers_ports, networks_overlap, ports_overlap};
+use operator_core::resources::rule_expansion::{covers_ports, networks_overlap, ports_overlap};
 
 use super::acl_entry::{AclEndpoint, AclEntry};
 use super::address;

@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 use crds::policy::{Action, Rule};
 use crds::v1alpha1::Flow;
 use ipnet::{IpNet, Ipv4Net};
-use operator_core::flow;
-use operator_core::rule_expansion::rule_covers;
+use operator_core::resources::flow;
+use operator_core::resources::rule_expansion::rule_covers;
 use proptest::prelude::*;
 
 use super::semantics::{arbitrary_entry, is_permitted, key_server_config, packet};

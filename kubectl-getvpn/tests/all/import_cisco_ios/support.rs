@@ -7,8 +7,8 @@ use crds::policy::{Action, GroupPolicy, Rule};
 use kubectl_getvpn::import::cisco_ios::{
     self, ImportNote, ImportOutput, IosConfigFile, MigrationAddresses, Router, Severity,
 };
-use operator_core::group::RejectionReason;
-use operator_core::{namespace, policy};
+use operator_core::resources::group::RejectionReason;
+use operator_core::resources::{namespace, policy};
 
 /// Sets of sample configurations that are imported together.
 pub(crate) const CASES: [&[&str]; 16] = [
@@ -86,7 +86,8 @@ pub(crate) fn encrypts(policy: &GroupPolicy, packet: &Rule) -> bool {
     let mut rules = associations
         .iter()
         .flat_map(|association| &association.rules);
-    let first = rules.find(|rule| operator_core::rule_expansion::rule_covers(rule, packet));
+    let first =
+        rules.find(|rule| operator_core::resources::rule_expansion::rule_covers(rule, packet));
     first.is_some_and(|rule| rule.action == Action::Permit)
 }
 

@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 use crds::feed::{FORMER_MEMBER_TIMEOUT, FeedState};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::group_member::pods::{is_finished, pod_ip_addresses, uses_host_network, workload_name};
-use crate::labels;
+use crate::objects::labels;
+use crate::resources::group_member::pods::{
+    is_finished, pod_ip_addresses, uses_host_network, workload_name,
+};
 
 /// Time for which a new owner is announced. A member that was disconnected starts its own timer
 /// late, so this is longer than the block.

@@ -22,7 +22,7 @@ use crds::v1alpha1::MigrationStep;
 
 use super::ClusterState;
 use super::former_members::FormerMembers;
-use crate::host::OFFLINE_TIMEOUT;
+use crate::resources::host::OFFLINE_TIMEOUT;
 use contact::Contact;
 pub use reports::PodState;
 

@@ -6,9 +6,9 @@ use crds::pod::key_server_identity;
 use crds::v1alpha1::{AuthenticationMode, AuthorizationMode, CertificateIssuer, GetVpnGroup};
 
 use super::inputs::{IkeCertificateSource, KeyServerInputs};
-use crate::group::{Rejection, RejectionReason};
-use crate::names;
-use crate::rejection::Rejectable as _;
+use crate::objects::names;
+use crate::resources::group::{Rejection, RejectionReason};
+use crate::resources::rejection::Rejectable as _;
 
 /// Wildcard that allows every image.
 pub const ANY_IMAGE: &str = "*";

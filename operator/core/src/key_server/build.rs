@@ -19,7 +19,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use serde::Serialize;
 
 use super::inputs::KeyServerInputs;
-use crate::names;
+use crate::objects::names;
 
 pub use container::CONTAINER_NAME as CONTAINER;
 pub use meta::{build_common_metadata, build_group_owner_reference, build_object_meta};

@@ -1,7 +1,7 @@
 //! Defines the certificates of a key server set and decides when to renew them.
 
 use crate::key_server::inputs::KeyServerInputs;
-use crate::names;
+use crate::objects::names;
 
 /// Maximum lifetime of an operator-issued certificate: one year.
 const MAX_LIFETIME_SECONDS: u64 = 365 * 24 * 3600;

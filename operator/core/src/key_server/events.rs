@@ -7,10 +7,10 @@ use super::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
     CONDITION_SIGNING_KEY_READY, was_bootstrapped,
 };
-use crate::conditions::{
+use crate::objects::conditions::{
     CONDITION_PAUSED, CONDITION_STALLED, REASON_MIGRATION_PAUSED, find_condition, find_transition,
 };
-use crate::events::{EventReason, PendingEvent};
+use crate::objects::events::{EventReason, PendingEvent};
 
 /// Returns the Events for the status change from `before` to `after`.
 pub fn build_status_change_events(
@@ -190,7 +190,7 @@ fn push_failure_events(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conditions::{ConditionUpdate, build_conditions, time_from_millis};
+    use crate::objects::conditions::{ConditionUpdate, build_conditions, time_from_millis};
 
     fn status(updates: &[ConditionUpdate]) -> GetVpnGroupStatus {
         let now = time_from_millis(0).expect("a time");

@@ -8,10 +8,10 @@ use crds::v1alpha1::{
     KeyServers,
 };
 
-use crate::group::{Rejection, RejectionReason, creation_order_key, name_or_empty};
-use crate::list_utils::sorted_unique;
-use crate::rejection::Rejectable as _;
-use crate::trace_export::TraceCollector;
+use crate::objects::list_utils::sorted_unique;
+use crate::objects::trace_export::TraceCollector;
+use crate::resources::group::{Rejection, RejectionReason, creation_order_key, name_or_empty};
+use crate::resources::rejection::Rejectable as _;
 
 /// Maximum number of key servers in a group.
 pub const MAX_REPLICAS: usize = 8;

@@ -10,8 +10,8 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::group_member::pods::is_ready;
-use crate::{labels, names};
+use crate::objects::{labels, names};
+use crate::resources::group_member::pods::is_ready;
 
 /// The observed state of a group's key servers.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -1,7 +1,7 @@
 //! Distinguishes operator-owned objects from unrelated objects with the same name.
 //!
-//! The operator labels all of its objects (see [`crate::labels::for_group`] and
-//! [`crate::labels::for_operator`]). An object that must be garbage-collected with a group also
+//! The operator labels all of its objects (see [`crate::objects::labels::for_group`] and
+//! [`crate::objects::labels::for_operator`]). An object that must be garbage-collected with a group also
 //! gets a controller reference. The operator owns an object in two cases:
 //!
 //! * The controller reference has the group's current UID. Labels are then ignored.
@@ -17,7 +17,7 @@ use std::fmt::Write as _;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
-use crate::{labels, names};
+use crate::objects::{labels, names};
 
 /// A name collision: an unrelated object already has the name of an object that the operator must
 /// create.

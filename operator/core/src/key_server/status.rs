@@ -15,12 +15,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::inputs::MAX_REPLICAS;
 use super::observed_state::{ObservedKeyServers, PodState};
-use crate::conditions::{
+use crate::objects::conditions::{
     CONDITION_READY, ConditionStatus, ConditionUpdate, build_conditions, time_from_millis,
     truncate_to_seconds,
 };
-use crate::policy::PolicySummary;
-use crate::{fingerprint, group_sharing, labels};
+use crate::objects::{fingerprint, labels};
+use crate::resources::group_sharing;
+use crate::resources::policy::PolicySummary;
 
 pub use availability::CONDITION_KEY_SERVERS_AVAILABLE;
 pub use group_conditions::{

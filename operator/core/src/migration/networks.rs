@@ -11,14 +11,14 @@ use super::{
     MigrationBlockers, MigrationPlanner, REASON_MIGRATING, format_problem_and_affected_objects,
     is_released,
 };
-use crate::conditions::{
+use crate::migration::plugin_policies::REASON_NOT_ENFORCED;
+use crate::objects::conditions::{
     CONDITION_MIGRATED, CONDITION_READY, ConditionStatus, ConditionUpdate, find_condition,
     is_condition_true,
 };
-use crate::group_member::status::CONDITION_REGISTERED;
-use crate::list_utils::sorted_unique;
-use crate::plugin_policies::REASON_NOT_ENFORCED;
-use crate::pod_selection::group_member_name;
+use crate::objects::list_utils::sorted_unique;
+use crate::resources::group_member::status::CONDITION_REGISTERED;
+use crate::resources::pod_selection::group_member_name;
 
 /// Returns the target migration step for the group's `direction`.
 pub fn target_step(group: &GetVpnGroup) -> MigrationStep {

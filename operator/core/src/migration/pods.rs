@@ -25,8 +25,8 @@ use super::{
     format_problem_and_affected_objects, is_released, networks,
 };
 use crate::feed::PodState;
-use crate::group_member::pods::is_active_and_has_ip;
-use crate::list_utils::sorted_unique;
+use crate::objects::list_utils::sorted_unique;
+use crate::resources::group_member::pods::is_active_and_has_ip;
 use problems::Findings;
 
 /// Maximum length of `waitingFor` and `failure`. The API server refuses a longer one.

@@ -8,10 +8,10 @@ use crds::Manifests;
 use crds::enrolment::WatchResponse;
 use crds::services::Services;
 use operator_core::key_server::inputs::{KeyServerDefaults, KeyServerInputs};
-use operator_core::member::MemberEnvironment;
-use operator_core::member_configuration::{
+use operator_core::pods::member_configuration::{
     KeyServerPod, Membership, PodIdentity, build_pod_config,
 };
+use operator_core::pods::presets::MemberEnvironment;
 use serde_json::{Value, json};
 
 /// Returns the configuration of pod `web-{pod}` as a member of `objects.members[member_index]`.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use crds::v1alpha1::{GroupMember, PodFlow};
-use operator_core::bypass_pods::{Labels, build_pod_queries, convert_bypass_pods_to_cidrs};
+use operator_core::pods::bypass_pods::{Labels, build_pod_queries, convert_bypass_pods_to_cidrs};
 use serde_json::{Value, json};
 
 use crate::support::{load, member};

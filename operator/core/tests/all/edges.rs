@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use crds::feed::{CountedFlow, Treatment};
 use crds::v1alpha1::{Edge, PeerKind};
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::edges::{Ledger, PeerDirectory};
-use operator_core::{namespace, policy};
+use operator_core::resources::{namespace, policy};
+use operator_core::traffic::edges::{Ledger, PeerDirectory};
 use serde_json::json;
 
 use crate::support::{association, group, load, member};

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use crds::policy::{Action, RekeyTransport};
-use operator_core::{group, namespace, policy};
+use operator_core::resources::{group, namespace, policy};
 
 /// Returns the example manifests: the top-level YAML files and the Kubernetes quickstart's group.
 /// The other files in subdirectories are for other tools.

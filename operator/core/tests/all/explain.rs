@@ -2,9 +2,9 @@
 
 use crate::support::{association, group, load};
 use crds::policy::GroupPolicy;
-use operator_core::explain::{Flow, PolicyMatch, find_matching_rule};
-use operator_core::group::validate_with_associations;
-use operator_core::policy::build;
+use operator_core::resources::group::validate_with_associations;
+use operator_core::resources::policy::build;
+use operator_core::traffic::explain::{Flow, PolicyMatch, find_matching_rule};
 
 fn policy() -> GroupPolicy {
     let text = [

@@ -2,7 +2,9 @@
 
 use crate::support::{association, group, load, permit};
 use crds::Manifests;
-use operator_core::group::{RejectionReason, ValidatedGroup, validate_with_associations};
+use operator_core::resources::group::{
+    RejectionReason, ValidatedGroup, validate_with_associations,
+};
 
 fn validate_group(manifests: &Manifests) -> ValidatedGroup<'_> {
     validate_with_associations(&manifests.groups[0], &manifests.security_associations)

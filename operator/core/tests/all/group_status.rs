@@ -7,15 +7,15 @@ use crds::admin::status::{RefusedPeer, RekeyCounts, ServerStatus};
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, KeyServersStatus, SigningKeyStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::conditions::{CONDITION_READY, find_condition, time_from_millis};
-use operator_core::group_member::pods::MemberPod;
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_SIGNING_KEY_READY,
     GroupStatusInputs, KeyServerSetInfo, MemberCounts, REASON_KEY_SERVER_MISMATCH, compute_status,
     is_signing_key_rotation_due, truncate_rekey_annotation,
 };
-use operator_core::policy::PolicySummary;
+use operator_core::objects::conditions::{CONDITION_READY, find_condition, time_from_millis};
+use operator_core::resources::group_member::pods::MemberPod;
+use operator_core::resources::policy::PolicySummary;
 use serde_json::{Value, json};
 
 #[test]
@@ -94,15 +94,15 @@ fn reports_security_reduction_from_gdoi() {
         let plain = "  transform: { encapsulation: ESP }\n  antiReplay: { mode: Counter }\n";
         let association = association("a", "voice", 1, &[&permit("all", "10.0.0.0/8")], plain);
         let objects = load(&(group("voice", 1, spec) + &association));
-        let validated = operator_core::group::validate_with_associations(
+        let validated = operator_core::resources::group::validate_with_associations(
             &objects.groups[0],
             &objects.security_associations,
         )
         .expect("served");
-        let policy = operator_core::policy::build(&validated).expect("built");
+        let policy = operator_core::resources::policy::build(&validated).expect("built");
         let observed = ObservedKeyServers::default();
         let status = compute_status(&GroupStatusInputs {
-            policy: Some(operator_core::policy::summarize(&policy)),
+            policy: Some(operator_core::resources::policy::summarize(&policy)),
             ..status_inputs(&objects.groups[0], &observed)
         });
         find_condition(&status.conditions, "SecurityReduced").map(|it| it.message.clone())

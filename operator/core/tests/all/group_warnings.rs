@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use crate::support::load;
-use operator_core::conditions::{find_condition, time_from_millis};
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{
     CONDITION_POLICY_ACCEPTED, GroupStatusInputs, KeyServerSetInfo, MemberCounts, compute_status,
 };
-use operator_core::policy::PolicySummary;
+use operator_core::objects::conditions::{find_condition, time_from_millis};
+use operator_core::resources::policy::PolicySummary;
 
 /// Returns the `PolicyAccepted` message for a group with `spec`, asserting that the condition is
 /// true.

@@ -1,8 +1,8 @@
 //! The addresses and the identity of a gateway or VM.
 
 use crds::v1alpha1::GroupMember;
-use operator_core::group_member::policy_coverage::build_uncovered_host_condition;
-use operator_core::{host, namespace, policy};
+use operator_core::resources::group_member::policy_coverage::build_uncovered_host_condition;
+use operator_core::resources::{host, namespace, policy};
 
 use crate::support::{association, group, load, member, permit};
 

@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 use crate::support::{association, group, load, member, permit};
 use crds::Manifests;
 use crds::v1alpha1::Resources;
-use operator_core::injection::{
+use operator_core::pods::injection::{
     InjectionDecision, InjectionTemplate, PatchOperation, ResourceIndex, TunDeviceSource,
     decide_injection,
 };

@@ -14,8 +14,8 @@ use operator_core::key_server::inputs::{
 use operator_core::key_server::ownership::{
     ConflictingObject, format_name_conflicts, is_owned_by_operator, merge_owner_references,
 };
-use operator_core::labels;
-use operator_core::trace_export::TraceCollector;
+use operator_core::objects::labels;
+use operator_core::objects::trace_export::TraceCollector;
 use serde_json::{Value, json};
 
 /// Returns the key server inputs for a group with `extra_spec` and the given operator settings.
@@ -260,7 +260,8 @@ fn older_guest_wins_authentication_conflict() {
     ];
     let mut objects = load(&text.concat());
     for (group, second) in objects.groups.iter_mut().zip([0, 9, 1, 5]) {
-        group.metadata.creation_timestamp = operator_core::conditions::time_from_millis(second);
+        group.metadata.creation_timestamp =
+            operator_core::objects::conditions::time_from_millis(second);
     }
     let (accepted, rejected) = find_groups_sharing_key_servers(&objects.groups[0], &objects.groups);
     let names: Vec<_> = accepted

@@ -3,11 +3,13 @@
 use crate::support::{load, member};
 use crds::v1alpha1::{Flow, GroupMember, Preset};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use operator_core::flow;
-use operator_core::group_member::selector::{
+use operator_core::pods::presets::{
+    MemberEnvironment, expand_preset, flows_allowed_before_registration,
+};
+use operator_core::resources::flow;
+use operator_core::resources::group_member::selector::{
     CONDITION_NO_MATCHING_PODS, build_no_matching_pods_condition,
 };
-use operator_core::member::{MemberEnvironment, expand_preset, flows_allowed_before_registration};
 
 fn member_with(more: &str) -> GroupMember {
     load(&member("phones", "voice", more)).members.remove(0)

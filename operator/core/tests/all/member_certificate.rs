@@ -2,12 +2,12 @@
 
 use crate::support::{group, load, member};
 use crds::v1alpha1::{GroupMember, GroupMemberStatus};
-use operator_core::conditions::{build_conditions, time_from_millis};
-use operator_core::group_member::certificate::{
+use operator_core::objects::conditions::{build_conditions, time_from_millis};
+use operator_core::resources::group_member::certificate::{
     CertificateSubject, CsrAuthorizationInputs, authorize_csr,
 };
-use operator_core::group_member::gateway::build_gateway_condition;
-use operator_core::pod_selection::is_gateway;
+use operator_core::resources::group_member::gateway::build_gateway_condition;
+use operator_core::resources::pod_selection::is_gateway;
 
 const EXTERNAL_CA_SPEC: &str = "  authentication: { mode: Certificate, certificate: { issuer: Secret, secretRef: { name: own } } }\n";
 const PRE_SHARED_KEY_SPEC: &str =

@@ -7,21 +7,21 @@ use crds::admin::status::{MemberActivity, MemberRow};
 use crds::enrolment::{GroupReport, MemberReport};
 use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::conditions::{CONDITION_READY, find_condition, time_from_millis};
-use operator_core::group_member::pods::{
+use operator_core::key_server::status::MemberCounts;
+use operator_core::objects::conditions::{CONDITION_READY, find_condition, time_from_millis};
+use operator_core::resources::group_member::pods::{
     MemberPod, belongs_to_group_member, count_uninjectable_pods, uninjected_pod_names,
 };
-use operator_core::group_member::policy_coverage::{
+use operator_core::resources::group_member::policy_coverage::{
     CONDITION_TRAFFIC_UNENCRYPTED, PodAddresses, build_unencrypted_traffic_condition,
 };
-use operator_core::group_member::status::{
+use operator_core::resources::group_member::status::{
     CONDITION_MULTICAST_UNAVAILABLE, CONDITION_POLICY_IN_SYNC, CONDITION_REGISTERED,
     MemberStatusInputs, compute_status, compute_status_with_conditions,
 };
-use operator_core::group_member::warnings::collect_member_warnings;
-use operator_core::key_server::status::MemberCounts;
-use operator_core::pod_selection::SelectorIndex;
-use operator_core::{group::validate_with_associations, policy::build};
+use operator_core::resources::group_member::warnings::collect_member_warnings;
+use operator_core::resources::pod_selection::SelectorIndex;
+use operator_core::resources::{group::validate_with_associations, policy::build};
 use serde_json::{Value, json};
 
 /// Returns the YAML for the group `voice` and a GroupMember that references it.

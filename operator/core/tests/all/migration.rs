@@ -18,13 +18,13 @@ use crds::v1alpha1::{
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::conditions::time_from_millis;
 use operator_core::feed::{
     ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
 };
-use operator_core::labels::RETRY_REQUESTED_AT_ANNOTATION;
 use operator_core::migration::{MigrationPlanner, build_migration_conditions, is_released, pods};
-use operator_core::opt_out::locked_namespaces;
+use operator_core::objects::conditions::time_from_millis;
+use operator_core::objects::labels::RETRY_REQUESTED_AT_ANNOTATION;
+use operator_core::resources::opt_out::locked_namespaces;
 use serde_json::json;
 
 use crate::support::{group, load, member};

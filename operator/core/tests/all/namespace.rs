@@ -1,7 +1,7 @@
 //! Tests the joint validation of GetVpnGroups, SecurityAssociations and GroupMembers.
 
 use crate::support::{association, group, load, member, permit};
-use operator_core::namespace::{self, ValidationReport};
+use operator_core::resources::namespace::{self, ValidationReport};
 
 const AUTHORIZED: &str = "  authentication: { mode: PreSharedKey, preSharedKeySecretRef: { name: psk } }\n  authorization: { mode: PreSharedKey, addresses: [10.1.0.0/16] }\n";
 

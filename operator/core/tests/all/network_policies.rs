@@ -8,7 +8,7 @@ use crds::member_config::network_policies::NetworkPolicies;
 use crds::services::ServiceProtocol;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use operator_core::network_policies::{
+use operator_core::pods::network_policies::{
     IpBlocks, Labels, NetworkPolicyPodInfo, OperatorPods, VpnTrafficPolicyOptions,
     build_vpn_traffic_policy, compute_allowed_traffic, depends_on_namespace,
 };

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use kube::core::Status;
-use operator_core::labels::Labels;
-use operator_core::plugin_policies::{NamespacePods, PluginPolicies, Scan};
+use operator_core::migration::plugin_policies::{NamespacePods, PluginPolicies, Scan};
+use operator_core::objects::labels::Labels;
 use serde_json::{Value, json};
 
 /// Scans a cluster that serves `resource` only in the second version of its API group. Each object

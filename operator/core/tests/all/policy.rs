@@ -6,9 +6,9 @@ use crds::policy::{
     Action, AntiReplay, Direction, Encapsulation, EspEncryption, GdoiSignatureHash, GroupPolicy,
     RekeyTransport, Rule, SignatureAlgorithm,
 };
-use operator_core::group::validate_with_associations;
-use operator_core::names::member_subject;
-use operator_core::policy::{
+use operator_core::objects::names::member_subject;
+use operator_core::resources::group::validate_with_associations;
+use operator_core::resources::policy::{
     REKEY_EXEMPTION_RULE_NAME, build, build_with_group_isolation, compute_revision_hash, summarize,
 };
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
-use operator_core::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
-use operator_core::namespace_protection::{
+use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
+use operator_core::pods::namespace_protection::{
     NamespaceProtection, build_disallow_namespace_patch, check_default_storage_class,
 };
 use serde_json::{Value, from_value, json};

@@ -11,13 +11,13 @@ use crds::feed::{FeedState, JoinRequest, Request, Response};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStep};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::admissions::{NamespaceAdmissions, has_encrypted};
-use operator_core::conditions::time_from_millis;
 use operator_core::feed::{
     AddressOwner, ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
 };
-use operator_core::group_member::pods::runs_member;
-use operator_core::injection::{ResourceIndex, build_label_repair_patch};
+use operator_core::objects::conditions::time_from_millis;
+use operator_core::pods::admissions::{NamespaceAdmissions, has_encrypted};
+use operator_core::pods::injection::{ResourceIndex, build_label_repair_patch};
+use operator_core::resources::group_member::pods::runs_member;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

@@ -12,18 +12,18 @@ use crds::services::{EndpointState, ServiceProtocol, Services};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use operator_core::admissions::NamespaceAdmissions;
 use operator_core::feed::{
     ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
 };
-use operator_core::group_member::pods::is_unready_only_for_member;
-use operator_core::injection::ResourceIndex;
-use operator_core::labels;
-use operator_core::member::MemberEnvironment;
-use operator_core::services::{
+use operator_core::objects::labels;
+use operator_core::pods::admissions::NamespaceAdmissions;
+use operator_core::pods::injection::ResourceIndex;
+use operator_core::pods::presets::MemberEnvironment;
+use operator_core::pods::services::{
     MemberPod, PodLocation, build_pod_dnat_table, build_streamed_services, dnat_exempt_addresses,
     find_services_for_dnat, rule_networks,
 };
+use operator_core::resources::group_member::pods::is_unready_only_for_member;
 use serde_json::{Value, json};
 
 fn address(text: &str) -> IpAddr {

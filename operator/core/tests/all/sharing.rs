@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use crds::Manifests;
 use crds::identity::IdentityKind;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus};
-use operator_core::group::RejectionReason;
-use operator_core::group_sharing::{allows_namespace, authorized_namespaces};
-use operator_core::injection::{MembershipConflict, ResourceIndex};
-use operator_core::labels::Labels;
-use operator_core::namespace::{validate_resources, validate_with_shared_groups};
-use operator_core::policy;
+use operator_core::objects::labels::Labels;
+use operator_core::pods::injection::{MembershipConflict, ResourceIndex};
+use operator_core::resources::group::RejectionReason;
+use operator_core::resources::group_sharing::{allows_namespace, authorized_namespaces};
+use operator_core::resources::namespace::{validate_resources, validate_with_shared_groups};
+use operator_core::resources::policy;
 
 use crate::support::{association, group, load, member, permit};
 

@@ -1,8 +1,8 @@
 //! Helpers that build YAML manifests for tests.
 
 use crds::Manifests;
-use operator_core::conditions::ConditionUpdate;
-use operator_core::injection::{InjectionInputs, build_injection_allowed_condition};
+use operator_core::objects::conditions::ConditionUpdate;
+use operator_core::pods::injection::{InjectionInputs, build_injection_allowed_condition};
 
 /// Parses the manifests in `text`. Panics if they are invalid.
 pub(crate) fn load(text: &str) -> Manifests {

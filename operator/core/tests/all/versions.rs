@@ -6,15 +6,17 @@ use crate::support::{group, injection_allowed, load, member};
 use crds::admin::status::{ServerRole, ServerStatus};
 use crds::enrolment::MemberReport;
 use crds::v1alpha1::{GetVpnGroupStatus, GroupMemberStatus};
-use operator_core::conditions::{find_condition, time_from_millis};
-use operator_core::group_member::pods::MemberPod;
-use operator_core::group_member::status::{self as member_status, CONDITION_SIDECAR_TOO_OLD};
 use operator_core::key_server::observed_state::{
     ObservedKeyServerPod, ObservedKeyServers, PodState,
 };
 use operator_core::key_server::status::{
     self as group_status, CONDITION_MEMBERS_NEWER_THAN_KEY_SERVERS, CONDITION_ORPHANED_PODS,
     GroupStatusInputs, KeyServerSetInfo, MemberCounts,
+};
+use operator_core::objects::conditions::{find_condition, time_from_millis};
+use operator_core::resources::group_member::pods::MemberPod;
+use operator_core::resources::group_member::status::{
+    self as member_status, CONDITION_SIDECAR_TOO_OLD,
 };
 
 fn server(ordinal: usize, version: &str) -> (usize, ServerStatus) {

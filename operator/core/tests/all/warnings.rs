@@ -3,15 +3,15 @@
 use crate::support::{association, group, load, member, permit};
 use crds::policy::{AntiReplay, Encapsulation, EspEncryption, GroupPolicy};
 use crds::v1alpha1::SecurityAssociationStatus;
-use operator_core::association::{AssociationOutcome, CONDITION_ACCEPTED, build_status};
-use operator_core::conditions::{find_condition, time_from_millis};
-use operator_core::group::validate_with_associations;
-use operator_core::group_member::policy_coverage::{
+use operator_core::objects::conditions::{find_condition, time_from_millis};
+use operator_core::pods::presets::{MemberEnvironment, flows_allowed_before_registration};
+use operator_core::resources::association::{AssociationOutcome, CONDITION_ACCEPTED, build_status};
+use operator_core::resources::group::validate_with_associations;
+use operator_core::resources::group_member::policy_coverage::{
     PodAddresses, UncoveredPod, find_uncovered_pods,
 };
-use operator_core::member::{MemberEnvironment, flows_allowed_before_registration};
-use operator_core::namespace;
-use operator_core::policy::{build, compute_revision_hash, summarize};
+use operator_core::resources::namespace;
+use operator_core::resources::policy::{build, compute_revision_hash, summarize};
 
 /// Returns the warnings for a group whose only SecurityAssociation has `rules`.
 fn warnings(rules: &[&str]) -> Vec<String> {

@@ -8,8 +8,8 @@ use clap::Parser;
 use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::feed::AddressOwner;
-use operator_core::group_member::pods::{MemberPod, all_containers, owning_workload};
-use operator_core::node_context::{name_servers, probe_ports};
+use operator_core::pods::node_context::{name_servers, probe_ports};
+use operator_core::resources::group_member::pods::{MemberPod, all_containers, owning_workload};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

@@ -15,7 +15,8 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{is_signing_key_rotation_due, truncate_rekey_annotation};
-use operator_core::{labels, names, policy};
+use operator_core::objects::{labels, names};
+use operator_core::resources::policy;
 
 use crate::cache::member_lists::RegisteredMembersByName;
 use crate::controllers::shared_state::{CachedGroupState, ControllerState};

@@ -15,7 +15,7 @@ use crate::k8s::kube_requests;
 /// An error from reconciling a group's key servers.
 pub(super) enum KeyServerSetError {
     /// The group's spec is invalid or violates the admission policy.
-    Rejected(operator_core::group::Rejection),
+    Rejected(operator_core::resources::group::Rejection),
     /// An operation, such as an API request, failed.
     Failed(Error),
 }

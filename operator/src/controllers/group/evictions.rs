@@ -8,7 +8,7 @@ use crds::admin::error::ErrorCode;
 use crds::admin::request::EvictRequest;
 use crds::admin::status::GroupStatus;
 use crds::v1alpha1::EvictedStatus;
-use operator_core::host;
+use operator_core::resources::host;
 
 use super::admin_sync::PrimaryKeyServerSession;
 use crate::cache::sharing;

@@ -8,7 +8,6 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::DeleteParams;
 use kube::{Api, Client, ResourceExt};
-use operator_core::fingerprint;
 use operator_core::key_server::build::{
     self, build_objects, with_existing_volume_claim_templates, with_replicas,
 };
@@ -20,7 +19,8 @@ use operator_core::key_server::rollout::{
 };
 use operator_core::key_server::status::was_bootstrapped;
 use operator_core::key_server::storage::{self, VolumeExpansionStep};
-use operator_core::names;
+use operator_core::objects::fingerprint;
+use operator_core::objects::names;
 use serde_json::json;
 
 use super::admission::{self, KeyServerSetError};

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember};
 use kube::ResourceExt;
-use operator_core::admissions::{NamespaceAdmissions, truncate_for_status};
-use operator_core::group_member::pods::{MemberPod, group_members_for_pod, is_orphaned};
-use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::status::MemberCounts;
+use operator_core::pods::admissions::{NamespaceAdmissions, truncate_for_status};
+use operator_core::resources::group_member::pods::{MemberPod, group_members_for_pod, is_orphaned};
+use operator_core::resources::group_sharing::GroupKey;
 
 use crate::cache::member_lists::RegisteredMembersByName;
 use crate::cache::sharing;

@@ -4,10 +4,10 @@
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::status::{GroupStatusInputs, compute_status_with_conditions};
 use operator_core::migration::{MigrationPlanner, networks};
-use operator_core::opt_out::next_encrypted_namespaces;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::opt_out::next_encrypted_namespaces;
 use runtime::lock;
 
 use crate::cache::member_lists::RegisteredMembersByName;

@@ -7,7 +7,7 @@ use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
 use crds::admin::request::{AdmitRequest, EvictRequest, EvictTogetherRequest};
 use crds::admin::status::MemberRow;
-use operator_core::group_sharing::namespace_of_member;
+use operator_core::resources::group_sharing::namespace_of_member;
 
 use super::admin_sync::PrimaryKeyServerSession;
 use crate::cache::member_lists::RegisteredMembersByName;

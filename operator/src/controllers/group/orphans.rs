@@ -10,9 +10,11 @@ use crds::admin::request::DepartedRequest;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
-use operator_core::group_member::orphans::find_orphaned_members;
-use operator_core::group_member::pods::{is_finished, is_former_member};
-use operator_core::group_sharing::{namespace_of_member, was_ever_shared_across_namespaces};
+use operator_core::resources::group_member::orphans::find_orphaned_members;
+use operator_core::resources::group_member::pods::{is_finished, is_former_member};
+use operator_core::resources::group_sharing::{
+    namespace_of_member, was_ever_shared_across_namespaces,
+};
 
 use super::admin_sync::PrimaryKeyServerSession;
 use crate::cache::member_lists::RegisteredMembersByName;

@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use crds::v1alpha1::GetVpnGroupStatus;
-use operator_core::conditions::{CONDITION_STALLED, find_condition};
+use operator_core::objects::conditions::{CONDITION_STALLED, find_condition};
 use runtime::health::Health;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;

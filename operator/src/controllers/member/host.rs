@@ -8,21 +8,21 @@ use crds::v1alpha1::{GroupMember, GroupMemberStatus};
 use ipnet::IpNet;
 use kube::ResourceExt;
 use kube::runtime::controller::Action;
-use operator_core::conditions::{CONDITION_SECURITY_REDUCED, ConditionUpdate};
 use operator_core::feed::PodState;
-use operator_core::group::Rejection;
-use operator_core::group_member::pods::pod_ip_addresses;
-use operator_core::group_member::policy_coverage::{
+use operator_core::objects::conditions::{CONDITION_SECURITY_REDUCED, ConditionUpdate};
+use operator_core::pods::node_context::pod_location_for_node;
+use operator_core::pods::services::cluster_ips_of_service;
+use operator_core::resources::group::Rejection;
+use operator_core::resources::group_member::pods::pod_ip_addresses;
+use operator_core::resources::group_member::policy_coverage::{
     PodAddresses, build_unencrypted_traffic_condition,
 };
-use operator_core::group_member::status::{
+use operator_core::resources::group_member::status::{
     CONDITION_INJECTION_ALLOWED, CONDITION_POLICY_IN_SYNC, CONDITION_VERSION_CURRENT,
     MemberStatusInputs, compute_status_with_conditions,
 };
-use operator_core::group_sharing::{GroupKey, is_cross_namespace};
-use operator_core::host::{self, HostObservation};
-use operator_core::node_context::pod_location_for_node;
-use operator_core::services::cluster_ips_of_service;
+use operator_core::resources::group_sharing::{GroupKey, is_cross_namespace};
+use operator_core::resources::host::{self, HostObservation};
 use runtime::{clock, lock};
 
 use super::migration::AcceptedMember;

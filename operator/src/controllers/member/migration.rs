@@ -14,17 +14,20 @@ use crds::v1alpha1::{
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
-use operator_core::admissions::has_encrypted;
-use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
 use operator_core::feed::is_node_ready;
-use operator_core::group_member::pods::{is_active_and_has_ip, pod_ip_addresses};
-use operator_core::group_member::status::CONDITION_INJECTION_ALLOWED;
-use operator_core::group_sharing::GroupKey;
+use operator_core::migration::plugin_policies::{
+    NamespacePods, PluginPolicies, REASON_NOT_ENFORCED,
+};
 use operator_core::migration::{self, MigrationPlanner, pods};
-use operator_core::node_context::pod_location_for_node;
-use operator_core::plugin_policies::{NamespacePods, PluginPolicies, REASON_NOT_ENFORCED};
-use operator_core::services::find_stale_endpoints;
-use operator_core::{host, labels};
+use operator_core::objects::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
+use operator_core::objects::labels;
+use operator_core::pods::admissions::has_encrypted;
+use operator_core::pods::node_context::pod_location_for_node;
+use operator_core::pods::services::find_stale_endpoints;
+use operator_core::resources::group_member::pods::{is_active_and_has_ip, pod_ip_addresses};
+use operator_core::resources::group_member::status::CONDITION_INJECTION_ALLOWED;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::host;
 use runtime::{clock, lock};
 
 use crate::cache::sharing;
@@ -332,6 +335,10 @@ impl AcceptedMember<'_> {
             .status
             .as_ref()
             .and_then(|it| it.exposure.as_ref());
-        operator_core::exposure::build_status(running.map(|it| (*it, report(it))), previous, &now())
+        operator_core::traffic::exposure::build_status(
+            running.map(|it| (*it, report(it))),
+            previous,
+            &now(),
+        )
     }
 }

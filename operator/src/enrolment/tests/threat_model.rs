@@ -70,7 +70,7 @@ pub(super) fn set_up_cluster() -> (FakeApiServer, String) {
         let created = server.put(&format!("{CORE_API_PATH}/pods/{name}"), object);
         created["metadata"]["uid"].clone()
     };
-    let key_server = json!(operator_core::labels::for_key_server_pods("news"));
+    let key_server = json!(operator_core::objects::labels::for_key_server_pods("news"));
     pod("news-ks-0", key_server, "Running");
     let member = |app: &str| json!({ "app": app, "getvpn.dev/role": "member" });
     for (name, app, phase) in [
@@ -194,7 +194,7 @@ pub(super) async fn start_state(server: &FakeApiServer) -> (EnrolmentState, Join
         changes: start_change_notifier(&context.cache, &mut tasks),
         context,
         identity: watch::channel(Arc::new(identity)).1,
-        feeds: crate::enrolment::FeedHandle::default(),
+        feeds: crate::feed::FeedHandle::default(),
         bypass_pods: BypassPodWatches::default(),
         pod_events: PodEventPublisher::default(),
         review_limiter: TokenReviewLimiter::default(),

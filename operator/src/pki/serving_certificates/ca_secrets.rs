@@ -8,7 +8,8 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, PostParams};
 use kube::{Api, ResourceExt};
-use operator_core::{labels, rbac};
+use operator_core::objects::labels;
+use operator_core::rbac;
 use zeroize::Zeroizing;
 
 use crate::ca::Ca;

@@ -2,7 +2,7 @@
 //! members' registrations with the key servers.
 
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};
-use operator_core::member::{MemberEnvironment, expand_all_presets};
+use operator_core::pods::presets::{MemberEnvironment, expand_all_presets};
 
 use super::Provisioner;
 use super::key_server::{ADMIN_PORT, RAFT_PORT};

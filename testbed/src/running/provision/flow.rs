@@ -3,7 +3,7 @@
 use crds::policy::{Action, Rule};
 use crds::v1alpha1::Flow;
 use ipnet::IpNet;
-use operator_core::flow::{parse_port_ranges, protocol_number};
+use operator_core::resources::flow::{parse_port_ranges, protocol_number};
 
 /// Builds `Deny` (do not encrypt) rules for both directions of `flow`.
 pub(super) fn flow_to_bypass_rules(flow: &Flow) -> Vec<Rule> {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crds::member_config::{AuthenticationConfig, GroupConfig, MemberConfig};
 use crds::v1alpha1::{AuthenticationMode, GroupMember, KeyServerSelection};
-use operator_core::member_configuration::{self, LocalGroupSettings};
+use operator_core::pods::member_configuration::{self, LocalGroupSettings};
 
 use super::Provisioner;
 use crate::error::LabError;
@@ -73,7 +73,8 @@ impl Provisioner<'_> {
         };
         let spread = registration.is_some_and(|it| it.selection == KeyServerSelection::Spread);
         if spread && spec.key_server_order.is_empty() && !ordered.is_empty() {
-            let first = operator_core::fingerprint::hash_u64(member) % ordered.len() as u64;
+            let first =
+                operator_core::objects::fingerprint::hash_u64(member) % ordered.len() as u64;
             ordered.rotate_left(usize::try_from(first).unwrap_or(0));
         }
         let key_servers = ordered

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use crds::v1alpha1::{MemberPlacement, SecurityAssociation};
-use operator_core::namespace_protection::{
+use operator_core::pods::namespace_protection::{
     NamespaceProtection, build_namespace_manifest, export_for_git,
     is_created_by_namespace_protection,
 };

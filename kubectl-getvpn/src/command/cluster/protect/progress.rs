@@ -7,17 +7,19 @@ use std::time::{Duration, Instant};
 use crds::text::to_single_line;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberPlacement};
 use kube::ResourceExt;
-use operator_core::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED};
-use operator_core::group_member::pods::{is_finished_or_terminating, is_leaving, runs_member};
-use operator_core::group_member::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
-use operator_core::group_sharing::GroupKey;
 use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
     CONDITION_SIGNING_KEY_READY, REASON_PROVISIONING,
 };
 use operator_core::migration::{REASON_REHEARSAL_FAILED, REASON_REHEARSAL_PASSED};
-use operator_core::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
-use operator_core::opt_out::is_locked;
+use operator_core::objects::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED};
+use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
+use operator_core::resources::group_member::pods::{
+    is_finished_or_terminating, is_leaving, runs_member,
+};
+use operator_core::resources::group_member::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
+use operator_core::resources::group_sharing::GroupKey;
+use operator_core::resources::opt_out::is_locked;
 use runtime::clock;
 use serde_json::{Value, json};
 

@@ -16,9 +16,9 @@ use futures::future::{try_join, try_join_all};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::runs_member;
-use operator_core::group_sharing::GroupKey;
-use operator_core::labels;
+use operator_core::objects::labels;
+use operator_core::resources::group_member::pods::runs_member;
+use operator_core::resources::group_sharing::GroupKey;
 use runtime::clock;
 use serde_json::json;
 

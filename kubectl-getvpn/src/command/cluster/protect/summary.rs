@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStep};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::group_member::pods::{is_finished, is_leaving, runs_member};
-use operator_core::group_sharing::GroupKey;
 use operator_core::migration::pods::target_step;
-use operator_core::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, GroupName};
+use operator_core::pods::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, GroupName};
+use operator_core::resources::group_member::pods::{is_finished, is_leaving, runs_member};
+use operator_core::resources::group_sharing::GroupKey;
 
 use super::nodes::{UnreadyNodes, node_name};
 use super::workloads::{is_stuck_without_network, reason_for_leaving_out};

@@ -11,16 +11,16 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{
-    is_finished_or_terminating, is_leaving, runs_member, uses_node_agent,
-};
-use operator_core::group_sharing::GroupKey;
-use operator_core::labels;
 use operator_core::migration::is_released;
-use operator_core::namespace_protection::{
+use operator_core::objects::labels;
+use operator_core::pods::namespace_protection::{
     CREATED_BY_LABEL, DEFAULT_GROUP_MEMBER_NAME, build_disallow_namespace_patch,
     is_created_by_namespace_protection, managed_namespace_names,
 };
+use operator_core::resources::group_member::pods::{
+    is_finished_or_terminating, is_leaving, runs_member, uses_node_agent,
+};
+use operator_core::resources::group_sharing::GroupKey;
 use runtime::clock;
 use serde_json::{Value, json};
 

@@ -8,13 +8,13 @@ use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{
+use operator_core::objects::labels;
+use operator_core::pods::injection::build_group_leave_patch;
+use operator_core::resources::group_member::pods::{
     is_finished, is_finished_or_terminating, owning_workload, pod_ip_addresses, runs_member,
     uses_host_network,
 };
-use operator_core::injection::build_group_leave_patch;
-use operator_core::labels;
-use operator_core::pod_selection::{PodLabels, is_injectable};
+use operator_core::resources::pod_selection::{PodLabels, is_injectable};
 use runtime::clock;
 use serde_json::{Value, json};
 

@@ -13,7 +13,7 @@ use crate::import::cisco_ios::rule::{self, AclRole};
 use crate::import::yaml::YamlNode;
 
 /// Number of ACL rules above which the importer aggregates adjacent prefixes.
-const RULE_AGGREGATION_THRESHOLD: usize = operator_core::group::MAX_PERMIT_RULES;
+const RULE_AGGREGATION_THRESHOLD: usize = operator_core::resources::group::MAX_PERMIT_RULES;
 /// Factor that converts the sequence number of an IOS `sa ipsec` block to a SecurityAssociation's
 /// `order` field.
 const SA_ORDER_MULTIPLIER: u32 = 100;
@@ -46,8 +46,8 @@ pub(super) fn build_associations(
                 "{} access list lines of `sa ipsec {}`, from line {first} on, are omitted, and their traffic is not encrypted: a group has at most {} permit rules and {} SAs, and each rule uses two SAs, or four if its source and destination differ; summarise prefixes",
                 omitted_lines.len(),
                 association.number,
-                operator_core::group::MAX_PERMIT_RULES,
-                operator_core::group::MAX_SECURITY_ASSOCIATIONS,
+                operator_core::resources::group::MAX_PERMIT_RULES,
+                operator_core::resources::group::MAX_SECURITY_ASSOCIATIONS,
             );
             notes.add_summary(device.source, message);
         }

@@ -143,7 +143,7 @@ fn build_key_servers_field(plan: &ImportedGroup<'_>, notes: &mut ImportNotes) ->
         }
     }
     if priorities.iter().any(|(_, priority)| *priority > 100) {
-        let distinct = operator_core::list_utils::sorted_unique(
+        let distinct = operator_core::objects::list_utils::sorted_unique(
             priorities.iter().map(|(_, priority)| *priority),
         );
         for (_, priority) in &mut priorities {

@@ -25,8 +25,8 @@ impl RuleBudget {
     /// Returns the capacity of a group that has no rules yet.
     pub(super) const fn for_empty_group() -> Self {
         Self {
-            permits: operator_core::group::MAX_PERMIT_RULES,
-            associations: operator_core::group::MAX_SECURITY_ASSOCIATIONS,
+            permits: operator_core::resources::group::MAX_PERMIT_RULES,
+            associations: operator_core::resources::group::MAX_SECURITY_ASSOCIATIONS,
             // Reserve one policy entry for the rule that exempts multicast rekeys from encryption.
             entries: crds::policy::MAX_ENTRIES - 1,
         }

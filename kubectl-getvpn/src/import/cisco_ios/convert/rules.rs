@@ -2,7 +2,7 @@
 //! a list of flows that are exempt from encryption.
 
 use ipnet::IpNet;
-use operator_core::flow::format_port_ranges;
+use operator_core::resources::flow::format_port_ranges;
 
 use super::name::NameAllocator;
 use crate::import::cisco_ios::note::{ImportNotes, Severity};

@@ -11,11 +11,11 @@ use crds::v1alpha1::MigrationStep::{Bidirectional, InboundOnly};
 use super::{MemberPodEntry, MembershipTopic};
 use crate::feed::former_members::FormerMember;
 use crate::feed::{AddressOwner, ClusterState};
-use crate::opt_out::UnencryptedNamespaces;
+use crate::resources::opt_out::UnencryptedNamespaces;
 
 #[derive(Debug, Default)]
 pub(super) struct Tenants {
-    /// See [`crate::opt_out::locked_namespaces`].
+    /// See [`crate::resources::opt_out::locked_namespaces`].
     pub(super) locked: BTreeSet<String>,
     /// The pods without a member that have opted out of the group or are in a locked namespace.
     outsiders: HashMap<IpAddr, Arc<AddressOwner>>,
@@ -23,7 +23,7 @@ pub(super) struct Tenants {
 }
 
 impl MembershipTopic {
-    /// Sets the result of [`crate::opt_out::locked_namespaces`] for the next [`Self::publish`].
+    /// Sets the result of [`crate::resources::opt_out::locked_namespaces`] for the next [`Self::publish`].
     pub fn set_locked_namespaces(&mut self, locked: BTreeSet<String>) {
         self.tenants.locked = locked;
     }

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta};
 use crate::key_server::certificates;
 use crate::key_server::inputs::KeyServerInputs;
-use crate::names;
+use crate::objects::names;
 
 /// Name of the file in the ConfigMap.
 pub const CONFIG_FILE_NAME: &str = "keyserver.yaml";

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::meta;
 use crate::key_server::inputs::KeyServerInputs;
-use crate::names;
+use crate::objects::names;
 
 /// Builds a PodDisruptionBudget that allows evicting one key server at a time. An unready key
 /// server adds no availability and can always be evicted.

@@ -3,8 +3,8 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, OwnerReference};
 
 use crate::key_server::inputs::KeyServerInputs;
-use crate::labels;
-use crate::network_policies::transport::build_label_selector;
+use crate::objects::labels;
+use crate::pods::network_policies::transport::build_label_selector;
 
 /// Returns the name, namespace, labels and owner reference for one of a group's objects.
 pub fn build_object_meta(inputs: &KeyServerInputs, name: String) -> ObjectMeta {

@@ -7,8 +7,8 @@ use k8s_openapi::api::networking::v1::{
 
 use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta};
 use crate::key_server::inputs::KeyServerInputs;
-use crate::network_policies::transport::{build_label_selector, build_policy_port};
-use crate::{labels, names};
+use crate::objects::{labels, names};
+use crate::pods::network_policies::transport::{build_label_selector, build_policy_port};
 
 /// Builds the key servers' NetworkPolicy.
 ///

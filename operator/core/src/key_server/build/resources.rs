@@ -6,7 +6,7 @@ use crds::v1alpha1::Resources;
 use k8s_openapi::api::core::v1::ResourceRequirements;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::labels::from_pairs;
+use crate::objects::labels::from_pairs;
 
 /// Builds the container's resource requests and limits. If `configured` is empty, requests a little
 /// CPU and memory so that the scheduler accounts for the pod.

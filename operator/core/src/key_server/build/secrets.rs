@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Secret;
 
 use super::meta;
 use crate::key_server::inputs::KeyServerInputs;
-use crate::names;
+use crate::objects::names;
 
 /// Secret entry for the TLS certificate.
 pub const TLS_CERTIFICATE_FILE: &str = "tls.crt";

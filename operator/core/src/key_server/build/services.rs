@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{ADMIN_PORT, METRICS_PORT, RAFT_PORT, meta, variant_name};
 use crate::key_server::inputs::KeyServerInputs;
-use crate::{labels, names};
+use crate::objects::{labels, names};
 
 /// Builds the headless Service that provides DNS names for the key servers. Sets
 /// `publishNotReadyAddresses`, because key servers must reach each other before they can become

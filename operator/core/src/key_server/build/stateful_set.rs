@@ -16,10 +16,10 @@ use serde_json::json;
 
 use super::resources::to_quantity_map;
 use super::{container, meta, variant_name, volumes};
-use crate::fingerprint;
 use crate::key_server::inputs::{IkeCertificateSource, KeyServerInputs};
-use crate::labels::from_pairs;
-use crate::{labels, names};
+use crate::objects::fingerprint;
+use crate::objects::labels::from_pairs;
+use crate::objects::{labels, names};
 
 /// The arbitrary non-root UID and GID that key servers run as.
 const NONROOT_UID: i64 = 65_532;

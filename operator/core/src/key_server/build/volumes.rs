@@ -13,7 +13,7 @@ use super::secrets::{
     TLS_CERTIFICATE_FILE, TLS_KEY_FILE,
 };
 use crate::key_server::inputs::{IkeCertificateSource, KeyServerInputs};
-use crate::names;
+use crate::objects::names;
 
 /// File mode of mounted Secrets: readable by the pod's `fsGroup`, but not world-readable.
 const SECRET_FILE_MODE: i32 = 0o440;

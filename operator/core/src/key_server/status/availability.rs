@@ -5,8 +5,8 @@ use crds::v1alpha1::WithoutQuorum;
 
 use super::status_inputs::{GroupStatusInputs, KeyServerSetInfo};
 use super::{REASON_PROVISIONING, was_bootstrapped};
-use crate::conditions::{ConditionStatus, ConditionUpdate};
 use crate::key_server::observed_state::PodProblem;
+use crate::objects::conditions::{ConditionStatus, ConditionUpdate};
 
 /// Condition type: the group has key servers with the quorum needed to rekey.
 pub const CONDITION_KEY_SERVERS_AVAILABLE: &str = "KeyServersAvailable";

@@ -6,17 +6,17 @@ use super::REASON_PROVISIONING;
 use super::availability::build_availability_condition;
 use super::keys::{build_keys_current_condition, build_signing_key_ready_condition};
 use super::status_inputs::GroupStatusInputs;
-use crate::conditions::CONDITION_SECURITY_REDUCED;
-use crate::conditions::{
+use crate::key_server::rollout::{RolloutStep, WaitReason};
+use crate::key_server::warnings::collect_group_warnings;
+use crate::objects::conditions::CONDITION_SECURITY_REDUCED;
+use crate::objects::conditions::{
     CONDITION_PAUSED, CONDITION_READY, CONDITION_RECONCILING, CONDITION_STALLED, ConditionStatus,
     ConditionUpdate,
 };
-use crate::key_server::rollout::{RolloutStep, WaitReason};
-use crate::key_server::warnings::collect_group_warnings;
-use crate::list_utils::{join, join_truncated};
-use crate::names;
-use crate::rejection::{Rejection, RejectionReason};
-use crate::versions::{ReportedVersion, describe_newer_members};
+use crate::objects::list_utils::{join, join_truncated};
+use crate::objects::names;
+use crate::objects::versions::{ReportedVersion, describe_newer_members};
+use crate::resources::rejection::{Rejection, RejectionReason};
 
 /// Condition type: all of the group's SecurityAssociations were accepted into its policy.
 pub const CONDITION_POLICY_ACCEPTED: &str = "PolicyAccepted";

@@ -3,7 +3,7 @@
 
 use super::REASON_PROVISIONING;
 use super::status_inputs::GroupStatusInputs;
-use crate::conditions::{ConditionStatus, ConditionUpdate};
+use crate::objects::conditions::{ConditionStatus, ConditionUpdate};
 
 /// Condition type: the rekey signing key is available.
 pub const CONDITION_SIGNING_KEY_READY: &str = "SigningKeyReady";

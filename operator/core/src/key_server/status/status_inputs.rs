@@ -7,11 +7,11 @@ use crds::enrolment::MemberReport;
 use crds::v1alpha1::{Admission, EvictedStatus, GetVpnGroup, GetVpnGroupStatus, MemberSelector};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::group_member::pods::MemberPod;
 use crate::key_server::observed_state::ObservedKeyServers;
 use crate::key_server::rollout::RolloutStep;
-use crate::policy::PolicySummary;
-use crate::rejection::Rejection;
+use crate::resources::group_member::pods::MemberPod;
+use crate::resources::policy::PolicySummary;
+use crate::resources::rejection::Rejection;
 
 /// The inputs for computing a GetVpnGroup's status.
 #[derive(Clone, Debug)]

@@ -10,9 +10,10 @@ use crds::v1alpha1::OpenConnections;
 
 use super::{MemberMigrationInputs, OwnPods};
 use crate::feed::PodState;
-use crate::list_utils::join_truncated;
 use crate::migration::format_problem_and_affected_objects;
-use crate::{network_policies, opt_out};
+use crate::objects::list_utils::join_truncated;
+use crate::pods::network_policies;
+use crate::resources::opt_out;
 
 /// Number of seconds without a probe response after which a peer counts as failed.
 const PROBE_TIMEOUT_SECONDS: u32 = 8;

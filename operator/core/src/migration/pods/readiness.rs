@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 
 use super::MemberMigrationInputs;
-use crate::group_member::pods::is_finished_or_terminating;
-use crate::list_utils::sorted_unique;
 use crate::migration::format_problem_and_affected_objects;
+use crate::objects::list_utils::sorted_unique;
+use crate::resources::group_member::pods::is_finished_or_terminating;
 
 /// Time for which a pod that has failed before must have been ready to count as stable.
 const STABLE_SECONDS: i64 = 600;

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::MemberMigrationInputs;
 use crate::feed::PodState;
-use crate::host::OFFLINE_TIMEOUT;
+use crate::resources::host::OFFLINE_TIMEOUT;
 
 /// Maximum time for which a silent member on a ready node delays turning encryption off.
 const MAX_SILENCE: Duration = Duration::from_secs(30);

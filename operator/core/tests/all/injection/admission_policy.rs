@@ -2,10 +2,10 @@
 
 use crds::v1alpha1::GroupMember;
 use kube::core::cel::{KubeCelExt, cel};
-use operator_core::injection::{
+use operator_core::pods::injection::{
     ADMISSION_POLICIES, InjectionDecision, detect_removed_namespace_label, find_sidecar_defect,
 };
-use operator_core::pod_selection::build_status_pod_selectors;
+use operator_core::resources::pod_selection::build_status_pod_selectors;
 use serde_json::{Value, json};
 
 use super::{

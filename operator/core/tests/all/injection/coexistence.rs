@@ -1,6 +1,6 @@
 //! Tests injection next to service meshes, `kubectl debug` and the application's own ports.
 
-use operator_core::injection::{InjectionDecision, InjectionFailureReason};
+use operator_core::pods::injection::{InjectionDecision, InjectionFailureReason};
 use serde_json::{Value, json};
 
 use super::{

@@ -1,10 +1,10 @@
 //! Tests which pods are injected, and the messages for pods that are not.
 
-use operator_core::injection::{
+use operator_core::objects::trace_export::TraceCollector;
+use operator_core::pods::injection::{
     InjectionDecision, InjectionFailureReason, OperatorIdentity, TunDeviceSource,
     build_group_join_patch, build_group_leave_patch, find_sidecar_defect,
 };
-use operator_core::trace_export::TraceCollector;
 use serde_json::{Value, json};
 
 use super::{
@@ -241,7 +241,7 @@ fn rejects_pod_that_references_gateway_group_member() {
 
 #[test]
 fn passes_operator_identity_to_sidecar() {
-    let template = operator_core::injection::InjectionTemplate {
+    let template = operator_core::pods::injection::InjectionTemplate {
         operator: Some(OperatorIdentity {
             ca_bundle: String::new(),
             name: "getvpn-enrolment.getvpn-system.svc".to_owned(),
@@ -355,7 +355,7 @@ fn the_device_can_come_from_a_plugin_or_from_the_runtime() {
         ),
         (TunDeviceSource::Runtime, Value::Null),
     ] {
-        let template = operator_core::injection::InjectionTemplate { tun, ..template() };
+        let template = operator_core::pods::injection::InjectionTemplate { tun, ..template() };
         let pod = apply_patch(&phone(), &expect_patch(decide_pod(&phone(), &template)));
         let container = &pod["spec"]["initContainers"][0];
         assert_eq!(container["resources"]["limits"]["example.com/tun"], limit);
@@ -368,7 +368,7 @@ fn the_device_can_come_from_a_plugin_or_from_the_runtime() {
 
 #[test]
 fn configures_trace_collector_and_pod_attributes() {
-    let template = operator_core::injection::InjectionTemplate {
+    let template = operator_core::pods::injection::InjectionTemplate {
         traces: Some(TraceCollector {
             endpoint: "https://collector:4318".to_owned(),
             ca_config_map: Some("trusted".to_owned()),
@@ -484,7 +484,7 @@ fn node_placement_keeps_containers_and_requires_node_agent() {
     let repair = expect_patch(decide_pod_with(&altered, &template(), &objects));
     assert_eq!(apply_patch(&altered, &repair), after);
 
-    let without_agents = operator_core::injection::InjectionTemplate {
+    let without_agents = operator_core::pods::injection::InjectionTemplate {
         node_agents: false,
         ..template()
     };

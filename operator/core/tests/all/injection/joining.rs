@@ -1,8 +1,8 @@
 //! Tests GroupMembers that start to select a pod whose sidecar is already running.
 
 use crds::v1alpha1::GroupMember;
-use operator_core::conditions::time_from_millis;
-use operator_core::injection::resolve_memberships;
+use operator_core::objects::conditions::time_from_millis;
+use operator_core::pods::injection::resolve_memberships;
 use serde_json::json;
 
 use super::{apply_patch, catalog, decide_pod, expect_patch, objects, phone, template};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use operator_core::injection::InjectionDecision;
-use operator_core::labels;
+use operator_core::objects::labels;
+use operator_core::pods::injection::InjectionDecision;
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 

@@ -4,8 +4,8 @@
 use crds::member_config::{MemberConfig, NatTraversal};
 use crds::services::Service;
 use crds::v1alpha1::{GetVpnGroupStatus, KeyServersStatus};
-use operator_core::group::validate_with_associations;
-use operator_core::policy::build;
+use operator_core::resources::group::validate_with_associations;
+use operator_core::resources::policy::build;
 use serde_json::{Value, json};
 
 use super::fixture::{ConfigFixture, address, default_fixture};

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use crds::Manifests;
 use crds::enrolment::WatchResponse;
 use crds::services::Services;
-use operator_core::member::MemberEnvironment;
-use operator_core::member_configuration::{
+use operator_core::pods::member_configuration::{
     ConfigNotReadyError, KeyServerPod, Membership, PodIdentity, build_pod_config,
 };
+use operator_core::pods::presets::MemberEnvironment;
 use serde_json::Value;
 
 use crate::support::{group, load, member};

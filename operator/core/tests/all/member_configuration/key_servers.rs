@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use operator_core::member_configuration::{ConfigNotReadyError, KeyServerPod};
+use operator_core::pods::member_configuration::{ConfigNotReadyError, KeyServerPod};
 use serde_json::json;
 
 use super::fixture::{ConfigFixture, address, default_fixture};

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use operator_core::node_context::{
+use operator_core::pods::node_context::{
     kubelet_probe_source_addresses, name_servers, parse_next_hops, pod_location_for_node,
     probe_ports, service_destinations,
 };

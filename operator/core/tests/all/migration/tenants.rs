@@ -1,7 +1,7 @@
 //! Tests rehearsals, and what one namespace can do to the migration of another.
 
 use crds::v1alpha1::{OptOut, OptOutMode, Rehearsal};
-use operator_core::opt_out::next_encrypted_namespaces;
+use operator_core::resources::opt_out::next_encrypted_namespaces;
 
 use super::*;
 

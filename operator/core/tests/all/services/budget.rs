@@ -1,7 +1,7 @@
 //! Tests that one large Service affects only itself.
 
 use crds::feed::{FeedState, Frontend};
-use operator_core::services::ServiceCatalog;
+use operator_core::pods::services::ServiceCatalog;
 
 use super::*;
 

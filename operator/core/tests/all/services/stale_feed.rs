@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crds::feed::{FeedState, Frontend, PortMapping};
-use operator_core::services::ServiceCatalog;
+use operator_core::pods::services::ServiceCatalog;
 
 use super::*;
 

@@ -17,7 +17,7 @@ fn client_with_claim(size: &'static str) -> Client {
         }
         let storage = json!({ "storage": size });
         let claim = json!({
-            "metadata": { "labels": operator_core::labels::for_key_server_pods("wan") },
+            "metadata": { "labels": operator_core::objects::labels::for_key_server_pods("wan") },
             "spec": { "resources": { "requests": storage } },
             "status": { "capacity": storage },
         });

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use operator_core::feed::has_lost_sandbox;
-use operator_core::group_member::pods::{pod_ip_addresses, uses_node_agent};
+use operator_core::resources::group_member::pods::{pod_ip_addresses, uses_node_agent};
 use runtime::clock;
 use serde_json::json;
 

@@ -7,11 +7,11 @@ use k8s_openapi::api::authorization::v1::{
 };
 use kube::Api;
 use kube::api::PostParams;
-use operator_core::group_member::pods::uses_node_agent;
-use operator_core::group_sharing::GroupKey;
-use operator_core::namespace_protection::{
+use operator_core::pods::namespace_protection::{
     build_disallow_namespace_patch, is_created_by_namespace_protection,
 };
+use operator_core::resources::group_member::pods::uses_node_agent;
+use operator_core::resources::group_sharing::GroupKey;
 
 use super::Target;
 use crate::cluster::error::{ClusterError, is_forbidden};

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use operator_core::group_member::pods::{is_finished_or_terminating, runs_member, uses_node_agent};
+use operator_core::resources::group_member::pods::{
+    is_finished_or_terminating, runs_member, uses_node_agent,
+};
 
 use crate::cluster::connection::Connection;
 use crate::cluster::member::release_sidecar;

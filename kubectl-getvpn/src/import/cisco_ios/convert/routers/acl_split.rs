@@ -7,7 +7,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use operator_core::group::MAX_PERMIT_RULES;
+use operator_core::resources::group::MAX_PERMIT_RULES;
 
 use crate::import::cisco_ios::address;
 use crate::import::cisco_ios::convert::{ImportedGroup, rule_batches};

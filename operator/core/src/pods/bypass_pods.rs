@@ -1,0 +1,93 @@
+//! Resolves a GroupMember's `bypassPods` field. The field selects peer pods whose traffic is exempt
+//! from encryption.
+//!
+//! The label selectors are resolved to pod addresses. The addresses then become `bypass` entries in
+//! the member's configuration.
+
+use std::net::IpAddr;
+
+use crds::v1alpha1::{Cidr, Flow, GroupMember, PodFlow};
+use ipnet::IpNet;
+use kube::core::SelectorExt;
+
+use crate::objects::labels;
+pub use crate::objects::labels::Labels;
+
+/// Maximum number of CIDRs that one `bypassPods` entry can resolve to. Each CIDR needs a kernel
+/// rule in the member pod.
+pub const MAX_NETWORKS_PER_FLOW: usize = 256;
+
+/// An API server query for pods in one namespace.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PodQuery {
+    pub namespace: String,
+    /// The label selector. An empty selector matches all pods in the namespace.
+    pub selector: String,
+}
+
+/// Builds the API queries that find the pods selected by one `bypassPods` entry.
+///
+/// `own_namespace` is the GroupMember's namespace. `namespaces` lists all namespaces with their
+/// labels.
+pub fn build_pod_queries<'a>(
+    flow: &PodFlow,
+    own_namespace: &str,
+    namespaces: impl IntoIterator<Item = (&'a str, &'a Labels)>,
+) -> Vec<PodQuery> {
+    let selector = flow
+        .pod_selector
+        .as_ref()
+        .map(|selector| labels::to_kube_selector(selector).to_string())
+        .unwrap_or_default();
+    let query = |namespace: &str| PodQuery {
+        namespace: namespace.to_owned(),
+        selector: selector.clone(),
+    };
+    match &flow.namespace_selector {
+        None => vec![query(own_namespace)],
+        Some(namespace_selector) => namespaces
+            .into_iter()
+            .filter(|(_, labels)| labels::to_kube_selector(namespace_selector).matches(labels))
+            .map(|(name, _)| query(name))
+            .collect(),
+    }
+}
+
+/// Converts a `bypassPods` entry to a `Flow` that matches any address. The protocol and ports are
+/// preserved.
+pub fn to_wildcard_flow(flow: &PodFlow) -> Flow {
+    Flow {
+        name: flow.name.clone(),
+        action: None,
+        protocol: flow.protocol,
+        protocol_number: None,
+        source: None,
+        destination: None,
+        source_ports: flow.source_ports.clone(),
+        destination_ports: flow.destination_ports.clone(),
+    }
+}
+
+/// Returns a copy of `member` with its `bypassPods` entries moved to the end of `bypass`. Each pod
+/// selector is replaced by CIDRs that cover the selected pods.
+///
+/// `peers[i]` holds the addresses for `bypassPods[i]`. Entries without addresses are skipped.
+pub fn convert_bypass_pods_to_cidrs(member: &GroupMember, peers: &[Vec<IpAddr>]) -> GroupMember {
+    let mut member = member.clone();
+    let flows = std::mem::take(&mut member.spec.bypass_pods);
+    let resolved = flows.iter().zip(peers).flat_map(|(flow, peers)| {
+        let mut networks = IpNet::aggregate(&peers.iter().copied().map(IpNet::from).collect());
+        networks.sort_unstable();
+        networks.truncate(MAX_NETWORKS_PER_FLOW);
+        let networks = networks.into_iter().enumerate();
+        networks.map(|(index, network)| Flow {
+            // Append a dot and an index to make the name unique. User-defined names cannot contain
+            // a dot.
+            name: format!("{}.{index}", flow.name),
+            destination: Some(Cidr(network.to_string())),
+            ..to_wildcard_flow(flow)
+        })
+    });
+    member.spec.bypass.extend(resolved);
+    member
+}

@@ -1,0 +1,404 @@
+//! Derives the state of member pods from their Pod objects.
+
+use std::net::IpAddr;
+
+use crds::node_member::{ANNOTATION, PodName, READINESS_GATE, WAIT_CONTAINER};
+use crds::pod::{CONTAINER, NO_TUN_DEVICE};
+use crds::v1alpha1::GroupMember;
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+
+use crate::objects::labels;
+use crate::resources::pod_selection::{
+    PodLabels, SelectorIndex, injected_member_names, is_gateway,
+};
+
+/// Grace period in seconds during which a new pod may be without keys.
+const STARTUP_GRACE_SECONDS: i64 = 60;
+
+/// Status reason: the agent on a pod's node is down. Reported for both the pod and its GroupMember.
+pub const REASON_NODE_AGENT_UNAVAILABLE: &str = "NodeAgentUnavailable";
+/// Status reason: a pod's node is not ready.
+pub const REASON_NODE_NOT_READY: &str = "NodeNotReady";
+
+/// The state of a member pod. Either a sidecar or the node agent encrypts the pod's traffic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberPod {
+    pub name: String,
+    /// The pod's `metadata.uid`.
+    pub uid: String,
+    /// The pod's primary IP address, or `None` until one is assigned.
+    pub address: Option<IpAddr>,
+    /// The pod's node, or `None` until the pod is scheduled.
+    pub node: Option<String>,
+    /// The pod's creation time.
+    pub created: Option<Time>,
+    /// Whether the pod runs to completion, like the pod of a Job.
+    pub runs_to_completion: bool,
+    /// Whether the member is ready, meaning that it has keys and can receive traffic.
+    pub ready: bool,
+    /// Whether the pod uses the node agent instead of a sidecar.
+    pub on_node: bool,
+    /// The sidecar's image, or `None` if the pod has no sidecar container.
+    pub sidecar_image: Option<String>,
+    /// The sidecar container's `state.waiting.reason`, which explains why the sidecar is not
+    /// running.
+    pub waiting_reason: Option<String>,
+    /// Whether the sidecar exited because there is no TUN device.
+    pub no_tun_device: bool,
+}
+
+/// Returns whether a sidecar or the node agent runs a member for the pod.
+pub fn runs_member(pod: &Pod) -> bool {
+    (uses_node_agent(pod) || has_sidecar(pod)) && !uses_host_network(pod)
+}
+
+/// Returns whether the pod has opted out and still has its member. A sidecar cannot leave.
+pub fn is_leaving(pod: &Pod) -> bool {
+    uses_node_agent(pod) && labels::has_opted_out(&pod.metadata)
+}
+
+pub fn uses_host_network(pod: &Pod) -> bool {
+    pod.spec
+        .as_ref()
+        .is_some_and(|it| it.host_network == Some(true))
+}
+
+/// Returns the GroupMembers that `pod` was injected for, and those that select it now. The result
+/// is empty if the pod runs no member.
+pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<&'a GroupMember> {
+    if !runs_member(pod) {
+        return Vec::new();
+    }
+    let mut matched = find_members_selecting_pod(&pod.metadata, members);
+    let injected_for = injected_member_names(&pod.metadata).into_iter();
+    let injected_for = injected_for.filter_map(|name| members.get(&name));
+    matched.extend(injected_for.filter(|it| !is_gateway(it)));
+    matched.sort_by_key(|member| member.metadata.name.as_deref());
+    matched.dedup_by_key(|member| member.metadata.name.as_deref());
+    matched
+}
+
+/// Returns whether `pod` belongs to the named GroupMember. See [`group_members_for_pod`].
+pub fn belongs_to_group_member(pod: &Pod, member: &str, members: &SelectorIndex<'_>) -> bool {
+    group_members_for_pod(pod, members)
+        .iter()
+        .any(|candidate| candidate.metadata.name.as_deref() == Some(member))
+}
+
+/// Returns whether all GroupMembers of a member pod have been deleted. Such a pod stays in the
+/// group until the pod restarts.
+pub fn is_orphaned(pod: &Pod, members: &SelectorIndex<'_>) -> bool {
+    runs_member(pod)
+        && !is_finished_or_terminating(pod)
+        && group_members_for_pod(pod, members).is_empty()
+}
+
+/// Returns whether the pod uses the node agent instead of a sidecar.
+pub fn uses_node_agent(pod: &Pod) -> bool {
+    labels::annotation(&pod.metadata, ANNOTATION).is_some()
+}
+
+/// Returns whether the pod has a sidecar with the `NET_ADMIN` capability, which encryption
+/// requires.
+pub fn has_sidecar(pod: &Pod) -> bool {
+    let sidecars = all_containers(pod).filter(|container| container.name == CONTAINER);
+    let added = sidecars.filter_map(|it| {
+        it.security_context
+            .as_ref()?
+            .capabilities
+            .as_ref()?
+            .add
+            .as_ref()
+    });
+    added.flatten().any(|capability| capability == "NET_ADMIN")
+}
+
+/// Returns whether the injected init container is still waiting for the pod's encryption to be
+/// ready.
+fn is_init_container_waiting(pod: &Pod) -> bool {
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|it| &it.init_container_statuses)
+        .flatten();
+    // Use `ready` to test for completion. Kubernetes marks an init container ready once it has
+    // succeeded.
+    let mut waiting = statuses.filter(|status| status.name == WAIT_CONTAINER);
+    waiting.any(|status| !status.ready)
+}
+
+/// Returns whether the pod's phase is `Succeeded` or `Failed`. A pod that is only being deleted may
+/// still be running.
+pub fn is_finished(pod: &Pod) -> bool {
+    let status = pod.status.as_ref();
+    let phase = status.and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
+/// Returns whether a pod has finished or is being deleted.
+pub fn is_finished_or_terminating(pod: &Pod) -> bool {
+    is_finished(pod) || pod.metadata.deletion_timestamp.is_some()
+}
+
+/// Returns whether a pod has an address, and is neither terminating nor finished.
+pub fn is_active_and_has_ip(pod: &Pod) -> bool {
+    !is_finished_or_terminating(pod) && !pod_ip_addresses(pod).is_empty()
+}
+
+/// Returns the kind and the name of the workload that owns a pod.
+pub fn owning_workload(pod: &Pod) -> Option<(&str, &str)> {
+    let owners = pod.metadata.owner_references.as_ref()?;
+    let owner = owners.iter().find(|it| it.controller == Some(true))?;
+    // Derive the Deployment name from the ReplicaSet name, which is
+    // `<deployment>-<pod-template-hash>`.
+    let hash =
+        labels::get(&pod.metadata, "pod-template-hash").filter(|_| owner.kind == "ReplicaSet");
+    Some(
+        match hash.and_then(|it| owner.name.strip_suffix(it)?.strip_suffix('-')) {
+            Some(name) => ("Deployment", name),
+            None => (&owner.kind, &owner.name),
+        },
+    )
+}
+
+/// Returns the name under which a pod's traffic is summed.
+pub fn workload_name(pod: &Pod) -> &str {
+    match owning_workload(pod) {
+        // A CronJob appends the minutes since 1970 to the names of its Jobs.
+        Some(("Job", name)) => name
+            .rsplit_once('-')
+            .filter(|(_, it)| it.len() == 8 && it.parse::<u32>().is_ok())
+            .map_or(name, |it| it.0),
+        Some(("Node", _)) | None => pod.metadata.name.as_deref().unwrap_or_default(),
+        Some((_, name)) => name,
+    }
+}
+
+/// Returns whether the pod's `Ready` condition is true.
+pub fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+}
+
+/// Returns whether the pod's member is all that keeps the pod from being ready.
+pub fn is_unready_only_for_member(pod: &Pod) -> bool {
+    let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else {
+        return false;
+    };
+    let containers = [&status.init_container_statuses, &status.container_statuses];
+    let containers = containers.into_iter().flatten().flatten();
+    let containers = containers.filter(|it| !it.ready).map(|it| &it.name);
+    let gates = spec.readiness_gates.iter().flatten();
+    let gates = gates.map(|it| &it.condition_type).filter(|gate| {
+        let mut conditions = status.conditions.iter().flatten();
+        !conditions.any(|it| it.type_ == **gate && it.status == "True")
+    });
+    let unready = Vec::from_iter(containers.chain(gates));
+    !is_finished_or_terminating(pod)
+        && status.phase.as_deref() == Some("Running")
+        && matches!(unready[..], [name] if name == CONTAINER || name == READINESS_GATE)
+}
+
+/// Returns whether the node's `Ready` condition is false or unknown.
+pub fn is_node_unready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
+    conditions.any(|it| it.type_ == "Ready" && it.status != "True")
+}
+
+/// Returns the pod's IP addresses, with the primary address first.
+pub fn pod_ip_addresses(pod: &Pod) -> Vec<IpAddr> {
+    let mut found: Vec<IpAddr> = Vec::new();
+    if let Some(status) = &pod.status {
+        let pod_ips = status.pod_ips.iter().flatten().map(|address| &address.ip);
+        for address in status.pod_ip.iter().chain(pod_ips) {
+            if let Ok(address) = address.parse()
+                && !found.contains(&address)
+            {
+                found.push(address);
+            }
+        }
+    }
+    found
+}
+
+/// Returns the pod's init containers, followed by its regular containers.
+pub fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    let spec = pod.spec.iter();
+    spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers))
+}
+
+/// Returns whether the pod is no longer a member, because it has finished or has opted out while
+/// running.
+pub fn is_former_member(pod: &Pod) -> bool {
+    (!runs_member(pod) && labels::has_opted_out(&pod.metadata)) || is_finished(pod)
+}
+
+/// Returns whether the pod's restart policy lets it run to completion.
+fn runs_to_completion(spec: &PodSpec) -> bool {
+    let policy = spec.restart_policy.as_deref();
+    matches!(policy, Some("Never" | "OnFailure"))
+}
+
+/// Returns whether all main containers of a run-to-completion pod have exited, leaving only
+/// sidecars to stop.
+fn have_main_containers_finished(pod: &Pod) -> bool {
+    if !pod.spec.as_ref().is_some_and(runs_to_completion) {
+        return false;
+    }
+    let containers = pod.status.as_ref();
+    let containers = containers.and_then(|status| status.container_statuses.as_ref());
+    let is_terminated = |container: &ContainerStatus| {
+        let state = container.state.as_ref();
+        state.is_some_and(|state| state.terminated.is_some())
+    };
+    containers.is_some_and(|all| !all.is_empty() && all.iter().all(is_terminated))
+}
+
+/// Counts the pods that the named GroupMember selects but that cannot have a sidecar.
+pub fn count_uninjectable_pods<'a>(
+    pods: impl IntoIterator<Item = &'a Pod>,
+    member: &str,
+    members: &SelectorIndex<'_>,
+) -> usize {
+    let marked = |pod: &Pod| labels::role(&pod.metadata) == Some(labels::ROLE_UNINJECTABLE);
+    pods.into_iter()
+        .filter(|pod| {
+            marked(pod)
+                && member_selects_pod(member, members, &pod.metadata)
+                && MemberPod::new(pod).is_some()
+        })
+        .count()
+}
+
+/// Lists the pods that the named GroupMember selects among `pods`, which run no member. The names
+/// are sorted.
+///
+/// Such pods send unencrypted traffic. They predate either the GroupMember or the namespace's
+/// injection label.
+pub fn uninjected_pod_names<'a>(
+    pods: impl IntoIterator<Item = &'a ObjectMeta>,
+    member: &str,
+    members: &SelectorIndex<'_>,
+) -> Vec<String> {
+    let mut names: Vec<String> = pods
+        .into_iter()
+        .filter(|pod| pod.deletion_timestamp.is_none())
+        .filter(|pod| member_selects_pod(member, members, pod))
+        .filter_map(|pod| pod.name.clone())
+        .collect();
+    names.sort_unstable();
+    names.dedup();
+    names
+}
+
+/// Returns whether the GroupMember named `member` selects `pod`.
+fn member_selects_pod(member: &str, members: &SelectorIndex<'_>, pod: &ObjectMeta) -> bool {
+    let matched = find_members_selecting_pod(pod, members);
+    let mut names = matched
+        .iter()
+        .map(|candidate| candidate.metadata.name.as_deref());
+    names.any(|name| name == Some(member))
+}
+
+/// Returns the GroupMembers that select `pod`.
+fn find_members_selecting_pod<'a>(
+    pod: &ObjectMeta,
+    members: &SelectorIndex<'a>,
+) -> Vec<&'a GroupMember> {
+    members
+        .members_for_pod(PodLabels::from_metadata(pod))
+        .unwrap_or_default()
+}
+
+impl MemberPod {
+    /// Extracts the member state from `pod`. Returns `None` if the pod has finished or is shutting
+    /// down.
+    pub fn new(pod: &Pod) -> Option<Self> {
+        if is_finished_or_terminating(pod) || have_main_containers_finished(pod) {
+            return None;
+        }
+        let status = pod.status.as_ref();
+        let spec = pod.spec.as_ref()?;
+        let sidecar_image = all_containers(pod)
+            .filter(|container| container.name == CONTAINER)
+            .find_map(|container| container.image.clone());
+        let container: Option<&ContainerStatus> = status.and_then(|status| {
+            let init = status.init_container_statuses.iter().flatten();
+            let main = status.container_statuses.iter().flatten();
+            init.chain(main).find(|status| status.name == CONTAINER)
+        });
+        let waiting = container
+            .and_then(|container| container.state.as_ref())
+            .and_then(|state| state.waiting.as_ref())
+            .and_then(|waiting| waiting.reason.clone());
+        let on_node = uses_node_agent(pod);
+        let address = status
+            .and_then(|status| status.pod_ip.as_deref())
+            .and_then(|address| address.parse().ok());
+        let ready = if on_node {
+            address.is_some() && !is_init_container_waiting(pod)
+        } else {
+            container.is_some_and(|container| container.ready)
+        };
+        Some(Self {
+            name: pod.metadata.name.clone()?,
+            uid: pod.metadata.uid.clone().unwrap_or_default(),
+            address,
+            node: spec.node_name.clone(),
+            created: pod.metadata.creation_timestamp.clone(),
+            runs_to_completion: runs_to_completion(spec),
+            ready,
+            on_node,
+            sidecar_image,
+            waiting_reason: waiting,
+            no_tun_device: !ready && container.is_some_and(exited_without_tun_device),
+        })
+    }
+
+    pub fn pod_name(&self, namespace: &str) -> PodName {
+        PodName {
+            namespace: namespace.to_owned(),
+            name: self.name.clone(),
+            uid: self.uid.clone(),
+        }
+    }
+
+    /// Returns whether the pod is ready (has keys) and is registered with a key server.
+    ///
+    /// `listed` is whether the key servers list the pod as a member, or `None` if that is unknown.
+    pub fn is_registered(&self, listed: Option<bool>) -> bool {
+        self.ready && listed.unwrap_or(true)
+    }
+
+    /// Marks the pod as not ready because no agent is running on the pod's node.
+    pub fn mark_agent_unavailable(&mut self) {
+        self.ready = false;
+        self.waiting_reason = Some(REASON_NODE_AGENT_UNAVAILABLE.to_owned());
+    }
+
+    /// Marks the pod as not ready because its node is not, so that its status may be stale.
+    pub fn mark_node_unready(&mut self) {
+        self.ready = false;
+        self.waiting_reason = Some(REASON_NODE_NOT_READY.to_owned());
+    }
+
+    /// Returns whether the pod is within its startup grace period. Such a pod is not yet expected
+    /// to be registered with a key server.
+    pub fn is_in_startup_grace_period(&self, now: &Time) -> bool {
+        let created = self.created.as_ref().map(|created| created.0.as_second());
+        created.is_some_and(|created| {
+            now.0.as_second().saturating_sub(created) < STARTUP_GRACE_SECONDS
+        })
+    }
+}
+
+/// Returns whether the container's termination message reports a missing TUN device.
+fn exited_without_tun_device(container: &ContainerStatus) -> bool {
+    let states = [&container.state, &container.last_state];
+    states
+        .into_iter()
+        .flatten()
+        .filter_map(|state| state.terminated.as_ref()?.message.as_deref())
+        .any(|message| message.contains(NO_TUN_DEVICE))
+}

@@ -1,0 +1,5 @@
+//! Reports which traffic is encrypted, and why.
+
+pub mod edges;
+pub mod explain;
+pub mod exposure;
