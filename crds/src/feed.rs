@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::enrolment::{MemberReport, RejectionBody, WatchResponse};
 use crate::node_member::PodName;
+use crate::pair_keys::PublicKey;
 
 pub use crate::enrolment::{SubscribedGroup, SubscriptionSettings};
 pub use publisher::Publisher;
@@ -97,6 +98,22 @@ pub enum Response {
     },
 }
 
+impl Response {
+    /// Adds the keys of `known` that a snapshot lacks. A new leader learns a member's key only when
+    /// that member reconnects.
+    #[must_use]
+    pub fn with_known_keys(mut self, known: Option<&FeedState>) -> Self {
+        if let (Self::Snapshot(state), Some(known)) = (&mut self, known) {
+            for (network, key) in &known.keys {
+                if state.lists(network) {
+                    state.keys.entry(*network).or_insert(*key);
+                }
+            }
+        }
+        self
+    }
+}
+
 /// A message from a subscriber.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -136,6 +153,8 @@ pub struct ConfigurationWatch {
     pub revision: String,
     /// State of the member.
     pub report: MemberReport,
+    /// As [`crate::pair_keys::SUPPORTS_PAIR_KEYS`].
+    pub supports_pair_keys: bool,
 }
 
 /// A request to subscribe a pod to its group's updates.
@@ -152,4 +171,7 @@ pub struct JoinRequest {
     /// If false, the operator sends [`Response::Admitted`] to report which members still lack the
     /// addresses.
     pub confirmed: bool,
+    /// The key from which other members derive their pair keys with this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<PublicKey>,
 }

@@ -35,6 +35,7 @@ pub mod key_server_config;
 pub mod member_config;
 pub mod member_report;
 pub mod node_member;
+pub mod pair_keys;
 pub mod pod;
 pub mod policy;
 pub mod services;

@@ -239,6 +239,8 @@ pub enum EspEncryption {
     Aes256CbcSha1,
     /// AES-128-CBC with HMAC-SHA-1.
     Aes128CbcSha1,
+    /// AES-256-GCM with keys that each pair of members derives from the traffic key.
+    Aes256GcmPairs,
 }
 
 /// Anti-replay mode of a security association.
@@ -308,6 +310,13 @@ pub enum Action {
 }
 
 impl GroupPolicy {
+    /// Returns the security associations that use pair keys.
+    pub fn pair_associations(&self) -> impl Iterator<Item = &SecurityAssociationPolicy> {
+        self.security_associations
+            .iter()
+            .filter(|it| it.encryption == EspEncryption::Aes256GcmPairs)
+    }
+
     /// Iterates over the rules of all security associations, in list order.
     pub fn rules(&self) -> impl Iterator<Item = &Rule> {
         self.security_associations.iter().flat_map(|it| &it.rules)
@@ -343,7 +352,7 @@ impl EspEncryption {
     /// the encryption key followed by the HMAC key.
     pub const fn keying_material_bytes(self) -> usize {
         match self {
-            Self::Aes256Gcm | Self::ChaCha20Poly1305 => 36,
+            Self::Aes256Gcm | Self::Aes256GcmPairs | Self::ChaCha20Poly1305 => 36,
             Self::Aes128Gcm => 20,
             Self::Aes256CbcSha256 => 32 + 32,
             Self::Aes128CbcSha256 => 16 + 32,
@@ -362,7 +371,9 @@ impl EspEncryption {
     /// no Sender-IDs (per-sender IV prefixes) to keep their IVs unique.
     pub const fn is_cbc(self) -> bool {
         match self {
-            Self::Aes256Gcm | Self::Aes128Gcm | Self::ChaCha20Poly1305 => false,
+            Self::Aes256Gcm | Self::Aes256GcmPairs | Self::Aes128Gcm | Self::ChaCha20Poly1305 => {
+                false
+            }
             Self::Aes256CbcSha256
             | Self::Aes128CbcSha256
             | Self::Aes256CbcSha1

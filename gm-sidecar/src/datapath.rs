@@ -35,6 +35,7 @@ pub use handle::{
     CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics, SenderStatistics,
 };
 pub use shared_state::MulticastReplication;
+pub(crate) use shared_state::PeerHandle;
 pub(crate) use sys::{join_source_specific_multicast, send_ike, set_nice};
 
 pub use gm_core::DataPlane;

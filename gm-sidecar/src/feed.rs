@@ -4,6 +4,7 @@ mod connections;
 mod hosts;
 mod journal;
 mod monitor;
+mod pair_keys;
 mod probes;
 mod roster_reader;
 mod silent_endpoints;
@@ -20,8 +21,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use crds::feed::{FeedState, MigrationStep, Response, SubscriptionSettings};
+use crds::member_config::network_policies::NetworkPolicies;
 use crds::services::ServiceProtocol;
-use gm_core::feed::{DnatTable, GroupReplica, Peer, ReplicaChanges};
+use gm_core::feed::{DnatTable, GroupReplica, KeyRing, Peer, ReplicaChanges};
 use gm_core::member::TrafficPlan;
 use ipnet::IpNet;
 use runtime::health::Health;
@@ -30,7 +32,7 @@ use tokio::sync::Notify;
 
 use crate::await_or_pending;
 use crate::config::Config;
-use crate::datapath::TunWriter;
+use crate::datapath::{Handle, PeerHandle, TunWriter};
 use crate::kernel::Kernel;
 use crate::nftables::{Elements, PodRules};
 use connections::OpenConnections;
@@ -80,6 +82,9 @@ struct State {
     steps: BTreeMap<IpAddr, MigrationStep>,
     /// [`FeedState::hosts`] of all groups, without this member.
     hosts: BTreeMap<IpNet, IpAddr>,
+    keys: KeyRing,
+    /// As configured. The kernel gets them without the addresses that have a new owner.
+    network_policies: Option<NetworkPolicies>,
     translations: DnatTable,
     rules: PodRules,
     elements: Elements,
@@ -99,6 +104,7 @@ struct Running {
     kernel: Kernel,
     health: Health,
     tun: TunWriter,
+    peers: PeerHandle,
     roster: RosterReader,
 }
 
@@ -205,7 +211,11 @@ impl Feed {
             return Ok(());
         };
         let revision = self.lock_state().connections.revision;
+        let keys = self.lock_state().keys.revision();
         let mut is_applied = kernel.reconciled().await;
+        if is_applied {
+            self.lock_state().install_keys(keys)?;
+        }
         if is_applied && self.lock_state().adapt_connections(revision) {
             self.changed.notify_waiters();
             is_applied = kernel.reconciled().await;
@@ -231,7 +241,13 @@ impl Feed {
     }
 
     /// Starts passing changes to `kernel`, whose reconciler must not run yet.
-    pub(crate) fn start(&self, config: &Config, kernel: Kernel, health: Health, tun: TunWriter) {
+    pub(crate) fn start(
+        &self,
+        config: &Config,
+        kernel: Kernel,
+        health: Health,
+        data_path: &Handle,
+    ) {
         self.update(|state| {
             let (mut roster, mut changes) = (
                 RosterReader::new(&config.name),
@@ -255,10 +271,14 @@ impl Feed {
                 state.elements.resets = Arc::new(roster.read_resets().unwrap_or_default());
             }
             state.configured_services = FeedState::from(&config.services);
+            // In a handover, the data path must have the keys when it takes over.
+            state.keys.update(&state.replicas, &changes);
+            state.keys.install(state.keys.revision());
             state.running = Some(Running {
                 kernel,
                 health,
-                tun,
+                tun: data_path.tun_writer(),
+                peers: data_path.peer_handle(),
                 roster,
             });
             changes
@@ -405,8 +425,8 @@ impl State {
         let mut changes = ReplicaChanges::default();
         for (id, replica) in &mut self.replicas {
             let expired = replica.remove_expired_members(now);
+            changes.peers.extend(expired.peers);
             if self.roster_groups.contains(id) {
-                changes.peers.extend(expired.peers);
                 changes.vacated.extend(expired.vacated);
                 if self.can_send_control_datagrams {
                     probes::send_address_announcements(&replica.poll_hello_recipients(now));
@@ -439,6 +459,7 @@ impl State {
             false => self.own_step(active.into_iter()),
         };
         let was_stale = self.rules.hosts.is_stale;
+        self.derive_keys(changes);
         self.derive_hosts();
         let has_new_frontend =
             self.derive_services(changes, was_stale != self.rules.hosts.is_stale);

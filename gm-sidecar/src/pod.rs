@@ -289,6 +289,7 @@ pub(crate) async fn run(
         uid_on_node: pod_env.on_node.as_ref().map(|it| it.pod.uid.clone()),
         is_joining: is_inbound_only || has_grace_period,
     });
+    feed.set_private_key(state::load_or_generate_pair_key(&pod_env.state_dir)?);
     let mut enrolment = Enrolment::new(pod_env.clone(), operator, feed.clone(), latest.clone())?;
     let mut open_until = has_grace_period.then(|| runtime::clock::now() + PLAINTEXT_GRACE_PERIOD);
     let mut tasks = tokio::task::JoinSet::new();

@@ -19,6 +19,7 @@ pub mod hosts;
 pub mod installation;
 mod json_path;
 pub mod key_servers;
+pub mod keying;
 pub mod member;
 pub mod object_reference;
 pub mod port_forward;

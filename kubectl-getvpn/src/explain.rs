@@ -196,7 +196,8 @@ fn describe_packet_verdict(
                 continue;
             }
             let caveat = describe_plaintext_exception(policy, member.copied(), rule, query);
-            let outcome = format!("{}{caveat}", PolicyMatch::Rule { association, rule });
+            let keys = describe_pair_keys(policies, rule, query);
+            let outcome = format!("{}{keys}{caveat}", PolicyMatch::Rule { association, rule });
             match rule_match {
                 RuleMatch::Conditional(condition) => {
                     output += &format_conditional_outcome(&condition, &outcome)
@@ -206,6 +207,29 @@ fn describe_packet_verdict(
         }
     }
     output + &describe_no_match(policies, query)
+}
+
+/// A rule with pair keys wins over any other rule that encrypts.
+fn describe_pair_keys(
+    policies: &[&GroupPolicy],
+    matched: &Rule,
+    query: &PacketQuery,
+) -> &'static str {
+    let associations = policies.iter().flat_map(|it| it.pair_associations());
+    let rules = Vec::from_iter(
+        associations
+            .flat_map(|it| &it.rules)
+            .filter(|it| it.action == Action::Permit),
+    );
+    if rules.iter().any(|it| std::ptr::eq(*it, matched)) {
+        " with pair keys"
+    } else if matched.action == Action::Permit
+        && rules.iter().any(|it| query.match_rule(it) != RuleMatch::No)
+    {
+        " (a later rule's pair keys take precedence between members)"
+    } else {
+        ""
+    }
 }
 
 fn format_conditional_outcome(condition: &str, outcome: &str) -> String {

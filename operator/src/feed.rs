@@ -25,6 +25,7 @@ use tokio::sync::{broadcast, mpsc};
 use crate::cache::sharing;
 use crate::context::Context;
 use crate::k8s::watch_store::{build_change_filter, wait_for_change};
+use crate::pair_keys;
 use namespaces::NamespaceStateBuilder;
 
 /// Minimum interval between batches of pod and Service updates. The first change after an idle
@@ -273,6 +274,9 @@ impl FeedServer {
         topics.retain(|name, topic| {
             let group = find_group(&self.context, name);
             if let Some(group) = &group {
+                if pair_keys::are_requested(&self.context, GroupKey::from_group(group)) {
+                    topic.enable_pair_keys();
+                }
                 topic.set_locked_namespaces(locked_namespaces(group));
                 topic.publish(&self.cluster, &sharing::group_namespaces(cache, group), now);
             }
@@ -288,6 +292,9 @@ impl FeedServer {
     /// when it reconnects.
     fn flush_pending_updates(&mut self, now: Instant) {
         for topic in lock(&self.context.topics).values_mut() {
+            for claim in topic.take_refused_claims() {
+                pair_keys::report_refused_claim(&self.context, claim);
+            }
             for pod in topic.take_pods_with_changed_flows() {
                 self.context.reports.notify_subscribers(pod);
             }

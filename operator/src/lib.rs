@@ -27,6 +27,7 @@ pub mod lease;
 pub mod messages;
 pub mod metrics;
 mod node_agents;
+mod pair_keys;
 pub mod pki;
 pub mod status;
 pub mod supervisor;

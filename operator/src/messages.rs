@@ -72,6 +72,15 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    ADDRESS_CONTESTED {
+        code: "AddressContested",
+        severity: Warning,
+        text: "a member claims an address that belongs to another member, so it gets no pair keys",
+        advice: "Delete the pod that no longer has the address. If both run, one node reports a \
+                 false address. Two gateways of one network need the same `pair.key`.",
+        cisco: "",
+        kubernetes: "",
+    }
     BUDGET_EXCEEDED {
         code: "BudgetExceeded",
         severity: Warning,

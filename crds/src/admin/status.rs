@@ -27,6 +27,9 @@ pub struct ServerStatus {
     pub name: String,
     /// Version of the key server binary.
     pub version: String,
+    /// Whether this key server can store and serve a policy with pair keys.
+    #[serde(default)]
+    pub supports_pair_keys: bool,
     /// ID of the Raft cluster. Absent until this key server joins a cluster. The ID changes if the
     /// key servers lose their state and bootstrap a new cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]

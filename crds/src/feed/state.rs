@@ -8,7 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::host::single_address;
 use crate::is_default;
+use crate::pair_keys::PeerKey;
 use crate::services::{EndpointState, ServiceProtocol, Services};
 
 /// The member addresses and Services that the operator streams to a group. Names and labels of pods
@@ -23,6 +25,10 @@ pub struct FeedState {
     /// in `members`, whose step applies to all of it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<IpNet, IpAddr>,
+    /// The public keys for `members` and `hosts`, if the group uses pair keys. An update can replace
+    /// a key, but removes it only together with its address.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub keys: BTreeMap<IpNet, PeerKey>,
     /// Progress of the members that are turning encryption on or off, by member address. A member
     /// that is not listed encrypts in both directions (`Bidirectional`).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -248,6 +254,7 @@ impl Update {
     /// argument in place of `new.ports`.
     pub fn diff_with_ports(old: &FeedState, new: &FeedState, mut ports: PortMap<'_>) -> Self {
         let (mut remove, mut add) = (old.difference(new), new.difference(old));
+        add.keys = map_difference(&new.keys, &old.keys);
         for (key, before) in &old.ports {
             let after = ports.remove(key.as_str()).unwrap_or_default();
             if *after != *before {
@@ -280,11 +287,23 @@ impl Update {
 }
 
 impl FeedState {
+    pub(super) fn lists(&self, network: &IpNet) -> bool {
+        self.hosts.contains_key(network)
+            || single_address(network).is_some_and(|it| self.members.contains(&it))
+    }
+
     /// Applies an update.
     pub fn apply(&mut self, Update { remove, add }: &Update) {
         self.is_stale |= add.is_stale;
         apply_set_diff(&mut self.members, &remove.members, &add.members);
         apply_map_diff(&mut self.hosts, &remove.hosts, &add.hosts);
+        self.keys.extend(&add.keys);
+        let removed = remove.members.iter().copied().map(IpNet::from);
+        for network in removed.chain(remove.hosts.keys().copied()) {
+            if !self.lists(&network) {
+                self.keys.remove(&network);
+            }
+        }
         apply_map_diff(&mut self.steps, &remove.steps, &add.steps);
         apply_map_diff(&mut self.held_back, &remove.held_back, &add.held_back);
         apply_map_diff(

@@ -40,6 +40,9 @@ pub struct CountedFlow {
     /// The name of the entry in the member's `bypass` that exempts the flow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bypass: Option<String>,
+    /// Whether the member encrypted the flow with pair keys.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub pair_keys: bool,
 }
 
 impl CountedFlow {
@@ -52,6 +55,7 @@ impl CountedFlow {
             protocol: 0,
             port: 0,
             bypass: None,
+            pair_keys: false,
         }
     }
 }

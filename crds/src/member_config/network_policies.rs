@@ -5,12 +5,14 @@
 //! that select its pod, before encryption and after decryption. The operator resolves the policies'
 //! peers to addresses.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Ports;
+use crate::pair_keys::Owner;
 use crate::services::ServiceProtocol;
 
 /// Allow rules for new connections. Packets of established connections always pass.
@@ -36,6 +38,28 @@ pub enum FlowDirection {
 }
 
 impl NetworkPolicies {
+    /// Returns the rules of both directions.
+    pub fn rules_mut(&mut self) -> impl Iterator<Item = &mut Allowed> {
+        self.ingress.iter_mut().chain(&mut self.egress).flatten()
+    }
+
+    /// Excludes each address from a rule unless `has_owner` finds that one of the selected pods
+    /// still has it.
+    #[must_use]
+    pub fn without_reused_addresses(
+        mut self,
+        has_owner: impl Fn(IpAddr, &[Owner]) -> bool,
+    ) -> Self {
+        for rule in self.rules_mut() {
+            let reused = std::mem::take(&mut rule.owners)
+                .into_iter()
+                .filter(|(address, selected)| !has_owner(*address, selected));
+            rule.except
+                .extend(reused.map(|(address, _)| IpNet::from(address)));
+        }
+        self
+    }
+
     /// Returns whether the rules allow a new connection with `peer`. `protocol` is an IP protocol
     /// number, and `port` is the server's port.
     pub fn allows(&self, direction: FlowDirection, peer: IpAddr, protocol: u8, port: u16) -> bool {
@@ -70,6 +94,9 @@ pub struct Allowed {
     /// Allowed destination ports; empty allows every port and protocol.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<AllowedPorts>,
+    /// The selected pods that have each address. The operator sets it for pair keys.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub owners: BTreeMap<IpAddr, Vec<Owner>>,
 }
 
 /// Allowed ports for one transport protocol.

@@ -65,6 +65,9 @@ pub struct Edge {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 400))]
     pub exception: Option<String>,
+    /// Whether the member encrypted the traffic with pair keys.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub pair_keys: bool,
     /// The size of the IP packets in both directions, before encryption.
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub bytes: i64,

@@ -44,6 +44,9 @@ pub use crate::policy::Action;
 )]
 #[serde(rename_all = "camelCase")]
 #[x_kube(validation = super::common_fields::forbid_cross_namespace_group_ref())]
+#[x_kube(validation = Rule::new("!has(self.transform.keying) || self.transform.keying != 'Pairs' || self.rules.all(rule, rule.action != 'Permit' || has(rule.between))")
+    .message("`keying` 'Pairs' needs `between: Members` in every Permit rule; move rules for networks and multicast to another SecurityAssociation")
+    .field_path(".rules"))]
 pub struct SecurityAssociationSpec {
     /// The group that these rules belong to. It cannot be changed.
     #[x_kube(validation = IMMUTABLE_RULE)]
@@ -81,6 +84,9 @@ pub struct SecurityAssociationSpec {
 /// ESP cipher and encapsulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new("!has(self.keying) || self.keying != 'Pairs' || self.encryption == 'AES256GCM'")
+    .message("must be 'AES256GCM' if `keying` is 'Pairs'")
+    .field_path(".encryption"))]
 pub struct Transform {
     /// Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as
     /// `AES256CBC-SHA256`, is available for routers. CBC requires the group's
@@ -92,6 +98,21 @@ pub struct Transform {
     /// receivers spread packets across queues. `ESP`: native ESP (IP protocol 50).
     #[serde(default)]
     pub encapsulation: Encapsulation,
+    /// `Group`, the default: all members share the keys. `Pairs`: each pair of members derives its
+    /// own, so a member can read and send only its own traffic. `Pairs` needs `AES256GCM`, and
+    /// `between: Members` in every Permit rule.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub keying: Keying,
+}
+
+/// Which members share a key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum Keying {
+    /// All members of the group.
+    #[default]
+    Group,
+    /// Only the two that exchange a packet.
+    Pairs,
 }
 
 default_is_empty_object!(Transform, AntiReplay, SecurityAssociationStatus);

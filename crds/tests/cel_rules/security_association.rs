@@ -195,6 +195,37 @@ fn only_ciphers_that_authenticate_are_accepted() {
 }
 
 #[test]
+fn pair_keys_need_aes_256_gcm_between_members() {
+    let between_members = json!([{ "name": "all", "action": "Permit", "between": "Members" }]);
+    let rules = || ("/spec/rules", between_members.clone());
+    let pairs = |cipher: &str| {
+        (
+            "/spec/transform",
+            json!({ "keying": "Pairs", "encryption": cipher }),
+        )
+    };
+    let base = security_association();
+    run(vec![
+        case(
+            "pair keys need AES256GCM",
+            &base,
+            &[rules(), pairs("AES256GCM")],
+            &[rules(), pairs("AES128GCM")],
+            &["spec.transform.encryption: must be 'AES256GCM' if `keying` is 'Pairs'"],
+        ),
+        case(
+            "pair keys need the roster",
+            &base,
+            &[rules(), pairs("AES256GCM")],
+            &[pairs("AES256GCM")],
+            &[
+                "spec.rules: `keying` 'Pairs' needs `between: Members` in every Permit rule; move rules for networks and multicast to another SecurityAssociation",
+            ],
+        ),
+    ]);
+}
+
+#[test]
 fn anti_replay_window_must_match_mode() {
     let base = security_association();
     run(vec![

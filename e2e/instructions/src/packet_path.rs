@@ -11,14 +11,15 @@ use gm_core::data_plane::{
 };
 use gm_core::drop_reason::DropCounters;
 use gm_core::esp::aead::ICV_LEN;
-use gm_core::esp::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
+use gm_core::esp::pair_keys::PrivateKey;
+use gm_core::esp::{AeadProvider, AuthenticationFailed, CipherFactory, KeyFingerprint, PacketAead};
 use gm_core::esp::{Algorithm, Encapsulation, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
 use gm_core::ip::flow::{Flow, address_to_u128};
 use gm_core::ip::virtio::{GsoType, VirtioHeader};
 use gm_core::sad::{
     CounterRegistry, Inbound, InstalledDataPlane, Outbound, OutboundOutcome, OuterHeader,
-    PacketSink, ReplayTable, Route, SendOutcome,
+    PacketSink, PeerTable, ReplayTable, Route, SendOutcome,
 };
 use gm_core::spd::{AccessList, Action, AddressRange, Rule, Selector};
 
@@ -50,6 +51,10 @@ impl AeadProvider for NoCipher {
         Box::new(Self)
     }
 
+    fn pair_cipher_factory(&self) -> CipherFactory {
+        |key| Self.new_cipher(key)
+    }
+
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint {
         let mut fingerprint = [0; 16];
         fingerprint.copy_from_slice(&key.key()[..16]);
@@ -65,11 +70,14 @@ pub struct Features {
     /// The number of additional SAs in the group.
     pub other_associations: u8,
     pub anti_replay: AntiReplaySettings,
+    /// The size of the roster for pair keys, or 0 for group keys.
+    pub peers: u32,
 }
 
 /// All features enabled: 100 rules, seven SAs, time-based anti-replay and a replay bitmap per
 /// sender.
 pub const ALL_FEATURES: Features = Features {
+    peers: 0,
     rules: 100,
     other_associations: 6,
     anti_replay: AntiReplaySettings::time_and_counter_based(Duration::from_secs(5)),
@@ -77,6 +85,7 @@ pub const ALL_FEATURES: Features = Features {
 
 /// The baseline configuration: one rule, one SA and no anti-replay.
 pub const BASELINE: Features = Features {
+    peers: 0,
     rules: 0,
     other_associations: 0,
     anti_replay: AntiReplaySettings::NONE,
@@ -111,13 +120,18 @@ fn rules(non_matching: u32) -> Vec<Rule> {
 
 fn build_data_plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
     let hour = Duration::from_secs(3600);
+    let algorithm = if features.peers > 0 {
+        Algorithm::Aes256GcmPairs
+    } else {
+        Algorithm::Aes256Gcm
+    };
     let association = |spi: u32, key: u8, number: u16| {
         Arc::new(SecurityAssociation {
             spi: Spi(spi),
             group: 0,
             association: number,
             family: Family::V4,
-            key: KeyMaterial::new(Algorithm::Aes256Gcm, &[key; 36]).expect("36 bytes"),
+            key: KeyMaterial::new(algorithm, &[key; 36]).expect("36 bytes"),
             sender_id_bits: 24,
             sender_ids: vec![SenderId(sender)],
             byte_limit: None,
@@ -143,6 +157,7 @@ fn build_data_plane(features: &Features, sender: u32, now: Instant) -> DataPlane
             .map(|at| association(0x5000 + u32::from(at), at + 2, u16::from(at) + 2))
             .chain([association(0x4001, 1, 1)])
             .collect(),
+        pair_associations: Vec::from_iter((features.peers > 0).then_some((0, 1))),
         ..DataPlane::default()
     }
 }
@@ -270,6 +285,17 @@ pub fn seal_and_open_workload(
     let [sender, receiver] = [1, 2].map(|id| install(features, id, now, provider));
     let mut outbound = Outbound::new(Arc::new(DropCounters::default()), 1);
     let mut inbound = Inbound::new(16);
+    if features.peers > 0 {
+        let mut peers = PeerTable::new(PrivateKey::new(&[1; 32]).expect("a scalar"));
+        for address in (2..features.peers)
+            .map(Ipv4Addr::from)
+            .chain([SOURCE, DESTINATION])
+        {
+            peers.set(1, IpAddr::V4(address).into(), peers.own_key());
+        }
+        outbound.update_peers(&sender, &peers);
+        inbound.update_peers(&receiver, &peers);
+    }
     let template = build_tun_frame(gso);
     let mut buffer = template.clone();
     let mut wire = RecordingCarrier {
@@ -386,6 +412,13 @@ pub fn cases() -> Vec<Case> {
         packet("seal-64-bare", || bench_seal_64_bytes(BASELINE)),
         packet("seal-and-open-64-all-features", || {
             Box::new(seal_and_open_workload(ALL_FEATURES, false, &NoCipher))
+        }),
+        packet("seal-and-open-64-pair-keys-5000-peers", || {
+            let features = Features {
+                peers: 5000,
+                ..ALL_FEATURES
+            };
+            Box::new(seal_and_open_workload(features, false, &NoCipher))
         }),
         packet("seal-64-of-known-flow-10-rules", || {
             bench_seal_64_bytes(with_rules(10))

@@ -6,7 +6,7 @@ use std::cell::Cell;
 
 use gm_core::esp::KeyMaterial;
 use gm_core::esp::aead::ICV_LEN;
-use gm_core::esp::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
+use gm_core::esp::{AeadProvider, AuthenticationFailed, CipherFactory, KeyFingerprint, PacketAead};
 use instructions::packet_path::{ALL_FEATURES, NoCipher, seal_and_open_workload, seal_workload};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
@@ -53,6 +53,10 @@ impl AeadProvider for RingProvider {
     fn new_cipher(&self, key: &KeyMaterial) -> Box<dyn PacketAead> {
         let key = UnboundKey::new(&AES_256_GCM, key.key()).expect("32 bytes");
         Box::new(RingKey(LessSafeKey::new(key)))
+    }
+
+    fn pair_cipher_factory(&self) -> CipherFactory {
+        |key| Self.new_cipher(key)
     }
 
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint {

@@ -107,8 +107,9 @@ fn random_cipher(rng: &mut Rng, scenario: Scenario) -> EspEncryption {
         EspEncryption::Aes256Gcm,
         EspEncryption::Aes128Gcm,
         EspEncryption::ChaCha20Poly1305,
+        EspEncryption::Aes256GcmPairs,
     ];
-    ciphers[rng.below(if scenario.gdoi { 2 } else { 3 })]
+    ciphers[rng.below(if scenario.gdoi { 2 } else { 4 })]
 }
 
 pub(super) fn second_group_policy(first: &GroupPolicy) -> GroupPolicy {

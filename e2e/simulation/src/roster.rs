@@ -308,6 +308,7 @@ impl RosterSimulation {
                 pod.stream.requests.push_back(Request::Ack);
                 if !std::mem::replace(&mut pod.has_joined, true) {
                     pod.stream.requests.push_back(Request::Join(JoinRequest {
+                        public_key: None,
                         pod: pod.listed.uid.clone(),
                         addresses: vec![pod.address],
                         confirmed: pod.replica.is_known_to_all_members(),

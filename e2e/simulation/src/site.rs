@@ -2,6 +2,7 @@
 //! packet filtering.
 
 use crds::member_config::{FailureMode, MemberDirection};
+use gm_core::esp::pair_keys::PrivateKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use gm_core::member::{
 };
 use gm_core::sad::{
     CounterRegistry, Inbound, InstalledDataPlane, Outbound, OutboundOutcome, OuterHeader,
-    PacketSink, QueueCount, Route, SendOutcome,
+    PacketSink, PeerTable, QueueCount, Route, SendOutcome,
 };
 use gm_core::spd::Selector;
 use gm_sidecar::datapath::CipherProvider;
@@ -100,6 +101,8 @@ pub(super) struct Site {
     /// The SPI and activation time of each key that is ever used for sending.
     activations: Vec<(u32, Instant)>,
     registry: CounterRegistry,
+    /// Empty until the first SA with pair keys.
+    peers: PeerTable,
     outbound: Outbound,
     inbound: Inbound,
     generation: u64,
@@ -150,6 +153,7 @@ impl Site {
             plan: TrafficPlan::for_unregistered_member(mode == FailureMode::FailClosed, Vec::new()),
             installed: InstalledDataPlane::empty(LINK_MTU),
             activations: Vec::new(),
+            peers: PeerTable::default(),
             registry: CounterRegistry::default(),
             outbound: Outbound::new(Arc::default(), 1),
             inbound: Inbound::new(MAX_REPLAY_WINDOWS),
@@ -234,6 +238,11 @@ impl Site {
             &self.provider,
         );
         self.installed = installed.expect("the member builds a consistent data plane");
+        if self.peers.own_key().is_none() && !plane.pair_associations.is_empty() {
+            self.peers = build_roster(self.number, self.scenario);
+        }
+        self.outbound.update_peers(&self.installed, &self.peers);
+        self.inbound.update_peers(&self.installed, &self.peers);
         self.inbound.prune_replay_windows(&self.installed);
     }
 
@@ -247,6 +256,10 @@ impl Site {
 
     pub(super) fn clear_replay_windows(&mut self) {
         self.inbound = Inbound::new(MAX_REPLAY_WINDOWS);
+        if self.peers.own_key().is_some() {
+            self.peers = build_roster(self.number, self.scenario);
+            self.inbound.update_peers(&self.installed, &self.peers);
+        }
     }
 
     /// Returns the SPIs that the member currently uses for sending.
@@ -456,4 +469,22 @@ fn build_packet(addresses: [IpAddr; 2], port: u16, number: u64) -> Vec<u8> {
         .write(&mut packet, &number.to_be_bytes())
         .expect("a small packet");
     packet
+}
+
+/// A member keeps its key when it restarts.
+fn build_roster(own: usize, scenario: Scenario) -> PeerTable {
+    const MAX_SITES: usize = 5;
+    let key = |site: usize| PrivateKey::new(&[site as u8 + 1; 32]).expect("a scalar");
+    let mut peers = PeerTable::new(key(own));
+    for site in 0..MAX_SITES {
+        let public = key(site).public();
+        for group in [GROUP_ID, SECOND_GROUP_ID] {
+            peers.set(
+                group,
+                application_address(site, scenario).into(),
+                Some(public),
+            );
+        }
+    }
+    peers
 }

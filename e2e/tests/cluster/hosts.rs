@@ -395,7 +395,7 @@ mod alone {
         );
         run(
             &plugin,
-            "protect namespace e2e-vm --group getvpn-system/e2e-vm --hold-seconds 1",
+            "protect namespace e2e-vm --group getvpn-system/e2e-vm --hold-seconds 1 --keying pairs",
         );
 
         let vm = Machine::new(&cluster, "vm", 46);

@@ -27,6 +27,7 @@ mod node_filter;
 mod node_members;
 mod outages;
 mod outsiders;
+mod pair_keys;
 mod plugin_policies;
 mod pod_life;
 mod pre_shared_keys;

@@ -142,7 +142,7 @@ impl Fixture<'_> {
         .expect("the rollout waits");
     }
 
-    fn wait_for_agents(&self) {
+    pub(crate) fn wait_for_agents(&self) {
         let cluster = self.namespace.cluster;
         let rollout = cluster.wait_for_rollout(OPERATOR_NAMESPACE, AGENTS, TIMEOUT);
         rollout.expect("rolled out");

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use crate::crypto::aead::AeadAlgorithm;
 use crate::wire::{
-    DataSaPolicy, GroupSecurityAssociation, KeyWrapId, Notify, NotifyType, ProtocolId,
-    RekeySaPolicy, SequenceNumbersId, Spi, Transform, TransformType,
+    DataSaPolicy, EncryptionId, GroupSecurityAssociation, KeyWrapId, Notify, NotifyType,
+    ProtocolId, RekeySaPolicy, SequenceNumbersId, Spi, Transform, TransformType,
 };
 
 /// An error message that explains why a group policy or its keys are invalid.
@@ -208,8 +208,17 @@ pub(crate) fn data_sa_cipher(policy: &DataSaPolicy) -> Result<AeadAlgorithm, Pol
     ) {
         return Err("a data SA does not specify 32-bit sequence numbers");
     }
-    policy
-        .transform(TransformType::ENCRYPTION)
+    let cipher = policy.transform(TransformType::ENCRYPTION);
+    // Only data SAs can have pair keys.
+    if cipher
+        == Some(&Transform::new_encryption(
+            EncryptionId::AES_GCM_16_PAIRS,
+            Some(256),
+        ))
+    {
+        return Ok(AeadAlgorithm::AesGcm256);
+    }
+    cipher
         .and_then(AeadAlgorithm::from_transform)
         .ok_or("a data SA's cipher is not supported")
 }

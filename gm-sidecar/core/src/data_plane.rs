@@ -24,6 +24,8 @@ pub struct DataPlane {
     pub groups: Vec<Group>,
     /// The data SAs of all groups, in any order. Includes SAs that are not active yet.
     pub associations: Vec<Arc<SecurityAssociation>>,
+    /// The group index and SA number of the rules that need pair keys, even if those have expired.
+    pub pair_associations: Vec<(usize, u16)>,
 }
 
 /// Policy of one group.

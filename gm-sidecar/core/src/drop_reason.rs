@@ -90,6 +90,10 @@ drop_reasons! {
     OwnPacket = "own_packet",
     /// Inbound: writing the packet to the TUN device failed.
     TunWriteFailed = "tun_write_failed",
+    /// The packet needs pair keys, and the roster has no valid key for the peer.
+    NoPeerKey = "no_peer_key",
+    /// Inbound: the packet needs pair keys, but has a key that all members share.
+    GroupKeyRefused = "group_key_refused",
 }
 
 /// One counter per [`DropReason`].

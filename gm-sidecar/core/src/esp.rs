@@ -9,10 +9,11 @@ pub mod iv;
 mod key_material;
 pub mod layout;
 pub mod open;
+pub mod pair_keys;
 pub mod seal;
 pub mod timestamp_header;
 
-pub use aead::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
+pub use aead::{AeadProvider, AuthenticationFailed, CipherFactory, KeyFingerprint, PacketAead};
 pub use key_material::{Algorithm, KeyMaterial, KeyMaterialError, SequenceNumbering};
 pub use layout::EspLayout;
 

@@ -5,16 +5,17 @@
 //! * A [`DnatTable`] derives Service DNAT entries from that state.
 //! * A [`Relay`] forwards one stream to all members on a node.
 
+mod key_ring;
 mod relay;
 mod replica;
 mod service_dnat;
-mod shared_map;
 mod traffic_meter;
 mod traffic_report;
 
+pub use crate::shared_map::SharedMap;
+pub use key_ring::KeyRing;
 pub use relay::{Relay, RelayOutput};
 pub use replica::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer, ReplicaChanges};
 pub use service_dnat::{DnatEntry, DnatTable, ServiceFrontend};
-pub use shared_map::SharedMap;
 pub use traffic_meter::{CounterKind, FlowCounter, TrafficMeter, find_bypass};
 pub use traffic_report::{ProbeTracker, SOURCE_PORTS, report_unencrypted_flows};

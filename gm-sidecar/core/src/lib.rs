@@ -25,6 +25,7 @@ pub mod ip;
 pub mod member;
 pub mod node;
 pub mod sad;
+mod shared_map;
 pub mod spd;
 
 pub use data_plane::DataPlane;

@@ -213,6 +213,18 @@ impl AccessList {
         select_verdict(rules.filter(|rule| rule.group == Some(group) && rule.matches(flow)))
     }
 
+    /// Returns the group and SA number of every rule that matches and encrypts.
+    pub(crate) fn all_matches(&self, flow: &Flow) -> impl Iterator<Item = (u16, u16)> {
+        self.rules(flow.family)
+            .iter()
+            .filter_map(|rule| match rule.verdict() {
+                Verdict::Protect { group, association } if rule.matches(flow) => {
+                    Some((group, association))
+                }
+                _ => None,
+            })
+    }
+
     /// Returns whether the group has a rule that encrypts traffic between these addresses. Ignores
     /// protocols, ports and member-to-member rules.
     pub fn has_encrypt_rule_for_addresses(

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use gm_core::esp::aead::ICV_LEN;
-use gm_core::esp::{AeadProvider, KeyFingerprint, PacketAead};
+use gm_core::esp::{AeadProvider, CipherFactory, KeyFingerprint, PacketAead};
 use gm_core::esp::{Algorithm, KeyMaterial};
 
 /// Total duration of the startup benchmark.
@@ -105,6 +105,10 @@ impl AeadProvider for CipherProvider {
         self.backend.expand_key(key)
     }
 
+    fn pair_cipher_factory(&self) -> CipherFactory {
+        with_aws_lc::key
+    }
+
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint {
         let mut context = ring::hmac::Context::with_key(&self.fingerprint_key);
         context.update(&[key.algorithm() as u8]);
@@ -132,6 +136,7 @@ macro_rules! backend {
                 let algorithm = match key.algorithm() {
                     Algorithm::Aes128Gcm => &aead::AES_128_GCM,
                     Algorithm::Aes256Gcm => &aead::AES_256_GCM,
+                    Algorithm::Aes256GcmPairs => unreachable!("only derived keys encrypt"),
                     Algorithm::ChaCha20Poly1305 => &aead::CHACHA20_POLY1305,
                 };
                 let key = aead::UnboundKey::new(algorithm, key.key())

@@ -257,6 +257,10 @@ impl Handle {
         )
     }
 
+    pub(crate) fn peer_handle(&self) -> super::PeerHandle {
+        super::PeerHandle(Arc::downgrade(&self.shared))
+    }
+
     /// Returns the raw ESP flows that nftables should divert from the IP stack.
     pub(crate) fn fast_path_flows(&self) -> std::collections::BTreeSet<crate::nftables::EspFlow> {
         self.fast_path.flows(runtime::clock::now())

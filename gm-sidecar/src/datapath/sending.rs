@@ -92,6 +92,7 @@ impl Sender {
             MAX_READS_PER_BATCH
         };
         let installed = self.shared.installed.load();
+        outbound.update_peers(&installed, &self.shared.peers.load());
         let now = Instant::now();
         for report in self.shared.take_pmtu_reports(self.queue) {
             outbound.learn_path_mtu(report.destination, report.mtu, now);

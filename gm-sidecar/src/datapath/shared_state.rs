@@ -8,8 +8,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 use arc_swap::ArcSwap;
 use gm_core::drop_reason::DropCounters;
 use gm_core::drop_sources::{DropSource, DropSourceTable};
+use gm_core::ip::flow::Flow;
 use gm_core::sad::{
-    IcmpPacketTooBig, InstalledDataPlane, QueueCount, ReplayWindows, TrafficCounters, TrafficTotals,
+    IcmpPacketTooBig, InstalledDataPlane, PeerTable, QueueCount, ReplayWindows, TrafficCounters,
+    TrafficTotals,
 };
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use runtime::lock;
@@ -33,6 +35,7 @@ impl MulticastReplication {
 /// Shared state of one data path.
 pub(super) struct DatapathState {
     pub(super) installed: ArcSwap<InstalledDataPlane>,
+    pub(super) peers: ArcSwap<PeerTable>,
     pub(super) copies: ArcSwap<MulticastReplication>,
     pub(super) drops: Arc<DropCounters>,
     pub(super) windows: Arc<ReplayWindows>,
@@ -91,6 +94,7 @@ impl DatapathState {
     ) -> nix::Result<Self> {
         Ok(Self {
             installed: ArcSwap::from_pointee(installed),
+            peers: ArcSwap::default(),
             copies: ArcSwap::default(),
             drops: Arc::new(DropCounters::default()),
             windows: Arc::new(ReplayWindows::new(senders, queues)),
@@ -205,5 +209,26 @@ impl DatapathState {
 
     pub(super) fn is_stopping(&self) -> bool {
         self.stop.load(Ordering::Acquire)
+    }
+}
+
+/// The feed's access to the data path. It does not keep the keys alive.
+pub(crate) struct PeerHandle(pub(super) std::sync::Weak<DatapathState>);
+
+impl PeerHandle {
+    pub(crate) fn store(&self, peers: &PeerTable) {
+        if let Some(shared) = self.0.upgrade()
+            && shared.peers.load().revision() != peers.revision()
+        {
+            shared.peers.store(Arc::new(peers.clone()));
+        }
+    }
+
+    pub(crate) fn requires_pair_keys(&self, flow: &Flow, peer: IpAddr) -> bool {
+        self.0.upgrade().is_some_and(|it| {
+            it.installed
+                .load()
+                .refuses_group_keys(flow, peer, &it.peers.load())
+        })
     }
 }

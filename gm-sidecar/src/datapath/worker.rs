@@ -138,7 +138,8 @@ impl Worker {
             }
             let arrivals = batch.reads;
             if let Some(sending) = &mut sending {
-                if ready & TUN_EPOLL_TOKEN != 0 || has_unsent || arrivals > 1 {
+                // After a wake-up, the sender erases the pair keys of removed SAs.
+                if ready & (TUN_EPOLL_TOKEN | WAKE_EPOLL_TOKEN) != 0 || has_unsent || arrivals > 1 {
                     let mode = if is_sparse {
                         SendMode::Single
                     } else {

@@ -2,6 +2,7 @@
 
 mod attempts;
 mod containers;
+mod pair_keys;
 mod services;
 
 use std::io::{ErrorKind, Write};

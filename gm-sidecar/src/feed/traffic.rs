@@ -105,6 +105,7 @@ impl State {
         ) {
             flow.bypass = find_bypass(&self.traffic.bypass, flow).map(str::to_owned);
         }
+        flow.pair_keys = flow.treatment == Treatment::Encrypted && self.has_pair_keys(flow);
         flow.treatment = match (flow.treatment, flow.peer) {
             (Treatment::Outsider, _)
                 if self.rules.denies_outsiders && flow.direction == FlowDirection::Inbound =>

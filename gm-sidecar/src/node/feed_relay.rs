@@ -239,6 +239,7 @@ async fn relay_subscription(
                 if matches!(response, Response::Snapshot(_)) {
                     streams.is_stale.send_replace(false);
                 }
+                let response = response.with_known_keys(streams.relay.state());
                 streams.journal.record(&response, streams.relay.state());
                 streams.relay.handle_response(response);
                 streams.exemption.update(streams.relay.state());

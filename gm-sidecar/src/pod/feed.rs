@@ -150,6 +150,7 @@ impl Subscriptions {
             next_hops: read_next_hops().await,
             revision: request.revision.clone(),
             report: request.report.clone().within_limits(),
+            supports_pair_keys: true,
         })));
         let (sender, response) = oneshot::channel();
         {
@@ -197,6 +198,9 @@ impl Subscription {
             return false;
         }
         let group_id = self.group.group_id;
+        let response = self
+            .feed
+            .read_group(group_id, |state| response.with_known_keys(state));
         if let Some(journal) = &self.journal {
             self.feed
                 .read_group(group_id, |state| lock(journal).record(&response, state));
@@ -218,7 +222,7 @@ impl Subscription {
         let join = JoinRequest {
             pod: on_node.pod.uid.clone(),
             addresses: on_node.ip_addresses(),
-            confirmed: false,
+            ..JoinRequest::default()
         };
         self.process_updates(stream, join).await
     }
@@ -269,7 +273,11 @@ impl Subscription {
             self.feed.wait_until_started().await;
             self.feed.flush().await?;
             let confirmed = self.feed.is_confirmed_by_all_members(group_id);
-            send(&Request::Join(JoinRequest { confirmed, ..join }))?;
+            send(&Request::Join(JoinRequest {
+                confirmed,
+                public_key: self.feed.public_key(),
+                ..join
+            }))?;
             // Force the status report to be resent. The operator ignored any report sent before the
             // `Join` request.
             *lock(&last_report) = None;

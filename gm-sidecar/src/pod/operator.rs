@@ -135,6 +135,7 @@ impl OperatorClient {
                 .header(header::CONNECTION, "close")
                 .header(NEXT_HOPS, next_hops.join(","))
                 .header(ENFORCES_NETWORK_POLICIES, "true")
+                .header(crds::pair_keys::SUPPORTS_PAIR_KEYS, "true")
                 .header(crds::host::SUPPORTS_HOSTS, "true")
                 .header(feed::UPGRADE_PROTOCOL, "true");
             if let Some(on_node) = &self.on_node {

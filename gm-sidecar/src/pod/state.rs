@@ -1,11 +1,12 @@
 //! The state directory, from which a member restarts without the operator. Its only
-//! secret is the member's private key. Traffic keys are never stored.
+//! secrets are the member's private keys. Traffic keys are never stored.
 
 use std::fs;
 use std::path::Path;
 
 use crds::enrolment::{GroupCertificate, WatchResponse};
 use crds::pod as pod_layout;
+use gm_core::esp::pair_keys::PrivateKey;
 use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -15,6 +16,7 @@ use crate::create_private_dir;
 
 /// Name of the file that stores the operator's latest CA fingerprints, one per line.
 pub(super) const CA_PINS_FILE: &str = "operator-authorities";
+const PAIR_KEY_FILE: &str = "pair.key";
 const ENROLMENT_FILE: &str = "enrolment.json";
 /// Name of the empty file that exists once a member of this pod has been ready.
 const STARTED_FILE: &str = "started";
@@ -33,6 +35,28 @@ pub(super) fn load_or_generate_key(directory: &Path) -> Result<KeyPair, PodError
     let key = KeyPair::generate().map_err(|error| PodError::with_path(&path, error))?;
     write_atomically(&path, &Zeroizing::new(key.serialize_pem()))?;
     Ok(key)
+}
+
+/// Returns the key from which pair keys are derived. It lasts as long as the pod or host, so that
+/// a restart needs no update of the peers.
+pub(super) fn load_or_generate_pair_key(directory: &Path) -> Result<PrivateKey, PodError> {
+    let path = directory.join(PAIR_KEY_FILE);
+    while !path.exists() {
+        let scalar = Zeroizing::new(runtime::entropy::bytes::<32>());
+        if PrivateKey::new(&*scalar).is_some() {
+            write_atomically(&path, &Zeroizing::new(hex::encode(scalar)))?;
+        }
+    }
+    let text = runtime::text::read(&path).map_err(|error| PodError::with_path(&path, error))?;
+    let key = hex::decode(text.trim())
+        .ok()
+        .and_then(|it| PrivateKey::new(&Zeroizing::new(it)));
+    key.ok_or_else(|| {
+        PodError::with_path(
+            &path,
+            "is not a P-256 key in 64 hexadecimal digits; delete it to get a new key",
+        )
+    })
 }
 
 fn load_key(directory: &Path) -> Option<KeyPair> {

@@ -80,10 +80,9 @@ impl Runner {
     /// Copies the configuration's part of the desired rules. Returns whether they changed.
     pub(super) fn configure_rules(&self) -> bool {
         self.feed.set_bypass(&self.config);
+        let policies = self.config.network_policies.clone();
+        let has_new_policies = self.feed.set_network_policies(policies, &self.kernel);
         self.kernel.update_rules(|rules| {
-            rules
-                .network_policies
-                .clone_from(&self.config.network_policies);
             rules.firewall.ike_ports = self.ike.ports();
             if let Some(ports) = &mut rules.firewall.restrict_mark_to_ports {
                 *ports = self
@@ -93,7 +92,7 @@ impl Runner {
                     .map(|it| it.port())
                     .collect();
             }
-        })
+        }) || has_new_policies
     }
 }
 

@@ -327,7 +327,7 @@ impl Runner {
             &self.config,
             self.kernel.clone(),
             self.health.clone(),
-            self.data_path.tun_writer(),
+            &self.data_path,
         );
         self.configure_rules();
         let (plan, rekey_groups) = (self.prepare_policy(), self.join_rekey_groups());

@@ -145,7 +145,7 @@ impl TestPod {
             &config,
             self.kernel.clone(),
             self.health.clone(),
-            self.data_path.tun_writer(),
+            &self.data_path,
         );
         let started = self.kernel.start(ReconcilerOptions {
             network: Default::default(),

@@ -49,7 +49,9 @@ fn to_gdoi_esp_transform(encryption: EspEncryption) -> EspTransform {
     match encryption {
         // GDOI defines no transform for ChaCha20-Poly1305, so a GDOI group never uses that cipher.
         // The transform returned for it is only a placeholder.
-        EspEncryption::Aes256Gcm | EspEncryption::ChaCha20Poly1305 => EspTransform::AesGcm(Aes256),
+        EspEncryption::Aes256Gcm
+        | EspEncryption::Aes256GcmPairs
+        | EspEncryption::ChaCha20Poly1305 => EspTransform::AesGcm(Aes256),
         EspEncryption::Aes128Gcm => EspTransform::AesGcm(Aes128),
         EspEncryption::Aes256CbcSha256 => EspTransform::AesCbc(Aes256, Sha256),
         EspEncryption::Aes128CbcSha256 => EspTransform::AesCbc(Aes128, Sha256),

@@ -20,6 +20,9 @@ use crate::state::traffic_key::{GroupSaTable, permit_rules};
 pub fn build_data_sa_transforms(encryption: EspEncryption) -> [Transform; 2] {
     let cipher = match encryption {
         EspEncryption::Aes256Gcm => Transform::new_encryption(EncryptionId::AES_GCM_16, Some(256)),
+        EspEncryption::Aes256GcmPairs => {
+            Transform::new_encryption(EncryptionId::AES_GCM_16_PAIRS, Some(256))
+        }
         EspEncryption::Aes128Gcm => Transform::new_encryption(EncryptionId::AES_GCM_16, Some(128)),
         EspEncryption::ChaCha20Poly1305 => {
             Transform::new_encryption(EncryptionId::CHACHA20_POLY1305, None)

@@ -118,6 +118,7 @@ impl Runner {
         let mut peers: Vec<PeerStatus> = members.nodes().map(peer).collect();
         peers.sort_by(|a, b| a.name.cmp(&b.name));
         ServerStatus {
+            supports_pair_keys: true,
             knows_readers: true,
             name: self.name.clone(),
             version: runtime::version::number().to_owned(),

@@ -8,6 +8,7 @@ use operator_core::pods::namespace_protection::GroupName;
 
 use super::member::MemberCommand;
 use crate::cluster::arguments::parse_duration;
+use crate::cluster::keying::KeyingMode;
 use crate::cluster::object_reference;
 use crate::cluster::protect_preflight::{Placement, PolicyMode};
 
@@ -78,6 +79,10 @@ pub struct ProtectArgs {
     /// the group's `migration.holdSeconds`
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=3600))]
     pub hold_seconds: Option<u16>,
+    /// Which members share a key. With `pairs`, a member can read and send only its own traffic.
+    /// Applies to the whole group, which keeps its keying by default
+    #[arg(long, value_enum, ignore_case = true)]
+    pub keying: Option<KeyingMode>,
     /// Whether members apply NetworkPolicies to encrypted traffic. Defaults to `enforce`; use
     /// `ignore` if the cluster's network does not enforce them either
     #[arg(long, value_enum, ignore_case = true, value_name = "MODE")]

@@ -68,6 +68,7 @@ pub(crate) struct Conversation {
     port: i32,
     verdict: Verdict,
     pub(crate) treatment: Treatment,
+    pair_keys: bool,
     pub(super) exceptions: BTreeSet<String>,
     pub(super) bytes: i64,
 }
@@ -96,6 +97,7 @@ impl Conversation {
             port,
             verdict: treatment.verdict(),
             treatment,
+            pair_keys: edge.pair_keys,
             exceptions: BTreeSet::new(),
             bytes: 0,
         }
@@ -108,7 +110,10 @@ impl Conversation {
             format_port(self.protocol_number, self.port),
             format_bytes(self.bytes),
             self.verdict.as_str().to_owned(),
-            describe_reason(self.treatment, &self.exceptions),
+            match self.pair_keys {
+                true => "pair keys".to_owned(),
+                false => describe_reason(self.treatment, &self.exceptions),
+            },
         ]
     }
 }

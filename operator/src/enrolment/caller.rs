@@ -43,6 +43,7 @@ pub(super) struct AuthenticatedPod {
     pub(super) enforces_network_policies: bool,
     /// Whether the pod receives Service updates through the feed.
     pub(super) follows_feed: bool,
+    pub(super) supports_pair_keys: bool,
 }
 
 impl AuthenticatedPod {
@@ -87,6 +88,7 @@ impl AuthenticatedPod {
             is_via_agent: headers.contains_key(FOR_POD),
             next_hops,
             enforces_network_policies: headers.contains_key(ENFORCES_NETWORK_POLICIES),
+            supports_pair_keys: headers.contains_key(crds::pair_keys::SUPPORTS_PAIR_KEYS),
             follows_feed: headers.contains_key(crds::feed::UPGRADE_PROTOCOL),
         })
     }
@@ -114,6 +116,7 @@ impl AuthenticatedPod {
             is_via_agent: matches!(owner, StreamOwner::Agent { .. }),
             next_hops: parse_next_hops(&join(&watch.next_hops)),
             enforces_network_policies: true,
+            supports_pair_keys: watch.supports_pair_keys,
             follows_feed: true,
         })
     }

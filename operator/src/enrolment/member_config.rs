@@ -41,6 +41,7 @@ use crate::cache::sharing;
 use crate::context::Context;
 use crate::feed::services::{list_dnat_service_candidates, networks_matched_by_rules};
 use crate::group_pods;
+use crate::pair_keys;
 
 /// The member configuration and the groups of one pod.
 #[derive(Debug)]
@@ -213,6 +214,13 @@ pub(super) fn build_config_and_subscribe(
         || &*namespaces,
         subscription,
     )?;
+    let has_pair_keys =
+        |it: &&GroupMember| pair_keys::are_requested(context, GroupKey::from_member(it));
+    if let Some(policies) = &mut environment.network_policies
+        && !(caller.supports_pair_keys && group_members.iter().any(has_pair_keys))
+    {
+        policies.rules_mut().for_each(|it| it.owners.clear());
+    }
     let left_to_node = dnat_exempt_addresses(&group_members, catalog.associations(), &environment);
     let translated = build_pod_dnat_table(&services, &location, &left_to_node);
     let identity = PodIdentity {

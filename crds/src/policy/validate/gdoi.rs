@@ -50,10 +50,13 @@ pub(super) fn validate(group: &GroupPolicy, errors: &mut PolicyErrors) {
     }
     for (index, association) in group.security_associations.iter().enumerate() {
         let field = |name: &str| format!("securityAssociations[{index}].{name}");
-        if association.encryption == EspEncryption::ChaCha20Poly1305 {
+        if matches!(
+            association.encryption,
+            EspEncryption::ChaCha20Poly1305 | EspEncryption::Aes256GcmPairs
+        ) {
             reject(
                 field("encryption"),
-                "ChaCha20Poly1305".to_owned(),
+                format!("{:?}", association.encryption),
                 "the cipher must be supported by routers",
                 "use Aes256Gcm or Aes128Gcm",
             );

@@ -35,14 +35,22 @@ pub fn run(
     let cluster = Cluster::connect()?;
     let create = |name| Namespace::new(&cluster, &format!("bench-{name}"));
     let [plain, node, sidecar] = [create("plain")?, create("node")?, create("sidecar")?];
+    let pairs = create("pairs")?;
     plain.kubectl(&["label", "namespace", &plain.name, "getvpn.dev/injection-"])?;
     plain.apply(&manifests::proxy_files()?)?;
     // A group that `protect` has created for node agents would refuse sidecars.
-    for (namespace, placement) in [(&sidecar, "sidecar"), (&node, "node")] {
+    for (namespace, flags) in [
+        (&sidecar, "--placement=sidecar"),
+        (&node, "--placement=node"),
+        (
+            &pairs,
+            "--placement=node --keying=pairs --group=getvpn-system/pairs",
+        ),
+    ] {
         let mut protect = Command::new(bin_dir.join("kubectl-getvpn"));
         protect.env("KUBECONFIG", cluster.paths.kubeconfig());
         protect.args(["protect", "namespace", &namespace.name]);
-        super::child::run(protect.args(["--placement", placement]), TIMEOUT, shutdown)?;
+        super::child::run(protect.args(flags.split(' ')), TIMEOUT, shutdown)?;
     }
     let busy_loops = BusyLoops::start(&plain)?;
     let nodes = NODES.iter().map(|node| cluster.find_process("init", node));
@@ -60,6 +68,7 @@ pub fn run(
             let path = PodPath::ALL[index];
             let namespace = match path {
                 PodPath::NodeAgent => &node,
+                PodPath::PairKeys => &pairs,
                 PodPath::Sidecar => &sidecar,
                 PodPath::Plain | PodPath::Proxies | PodPath::SmallProxies => &plain,
             };

@@ -87,6 +87,7 @@ fn render_ratios(rounds: &Rounds, baseline: DataPath) -> Option<String> {
         DataPath::Getvpn,
         DataPath::GetvpnRaw,
         DataPath::Pods(PodPath::NodeAgent),
+        DataPath::Pods(PodPath::PairKeys),
         DataPath::Pods(PodPath::Sidecar),
     ]
     .into_iter()

@@ -43,6 +43,8 @@ pub enum DataPath {
 pub enum PodPath {
     Plain,
     NodeAgent,
+    /// Node agents with `keying: Pairs`.
+    PairKeys,
     Sidecar,
     /// A proxy container in each pod, which requests as much CPU as a node agent.
     Proxies,
@@ -51,9 +53,10 @@ pub enum PodPath {
 }
 
 impl PodPath {
-    pub(super) const ALL: [Self; 5] = [
+    pub(super) const ALL: [Self; 6] = [
         Self::Plain,
         Self::NodeAgent,
+        Self::PairKeys,
         Self::Proxies,
         Self::Sidecar,
         Self::SmallProxies,
@@ -61,7 +64,7 @@ impl PodPath {
 
     pub(super) fn proxy_cpu(self) -> Option<&'static str> {
         match self {
-            Self::Plain | Self::NodeAgent | Self::Sidecar => None,
+            Self::Plain | Self::NodeAgent | Self::PairKeys | Self::Sidecar => None,
             Self::Proxies => Some("200m"),
             Self::SmallProxies => Some("50m"),
         }
@@ -92,6 +95,7 @@ impl DataPath {
             Self::ThirdParty(peer) => peer.name(),
             Self::Pods(PodPath::Plain) => "unencrypted",
             Self::Pods(PodPath::NodeAgent) => "node agents",
+            Self::Pods(PodPath::PairKeys) => "pair keys",
             Self::Pods(PodPath::Sidecar) => "sidecars",
             Self::Pods(PodPath::Proxies) => "proxies at 200m",
             Self::Pods(PodPath::SmallProxies) => "proxies at 50m",

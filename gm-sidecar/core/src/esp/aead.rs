@@ -31,9 +31,14 @@ pub trait PacketAead: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyFingerprint(pub [u8; 16]);
 
+pub type CipherFactory = fn(&KeyMaterial) -> Box<dyn PacketAead>;
+
 pub trait AeadProvider {
     /// Creates a cipher for `key`.
     fn new_cipher(&self, key: &KeyMaterial) -> Box<dyn PacketAead>;
+
+    /// Returns the function with which packet threads create the ciphers of pair keys.
+    fn pair_cipher_factory(&self) -> CipherFactory;
 
     /// Returns the key's fingerprint. Fingerprints are stable for the lifetime of the process and
     /// collide only with negligible probability.

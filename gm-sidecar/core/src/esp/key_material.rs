@@ -14,6 +14,8 @@ pub enum Algorithm {
     Aes256Gcm,
     /// ChaCha20-Poly1305 (RFC 7634).
     ChaCha20Poly1305,
+    /// The key encrypts nothing itself. See [`super::pair_keys`].
+    Aes256GcmPairs,
 }
 
 impl Algorithm {
@@ -21,7 +23,7 @@ impl Algorithm {
     pub const fn key_length(self) -> usize {
         match self {
             Self::Aes128Gcm => 16,
-            Self::Aes256Gcm | Self::ChaCha20Poly1305 => 32,
+            Self::Aes256Gcm | Self::Aes256GcmPairs | Self::ChaCha20Poly1305 => 32,
         }
     }
 

@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::{FORMER_MEMBER_TIMEOUT, FeedState, MigrationStep, Response, SubscriptionSettings};
+use ipnet::IpNet;
 
 use super::SharedMap;
 
@@ -87,6 +88,8 @@ pub struct ReplicaChanges {
     /// Addresses of former members that may now get plaintext. Connections that are left from the
     /// member must be reset first.
     pub vacated: BTreeSet<IpAddr>,
+    /// The networks whose public key may have changed, in addition to `peers`.
+    pub keys: BTreeSet<IpNet>,
     /// The identifiers of the Service ports that changed.
     pub ports: BTreeSet<String>,
     /// Whether a Service port gained or lost a frontend. If not, only endpoints changed.
@@ -157,6 +160,9 @@ impl GroupReplica {
                     changes.addresses |= !(items.nodes.is_empty()
                         && items.service_networks.is_empty()
                         && items.passed.is_empty());
+                    changes
+                        .keys
+                        .extend(items.keys.into_keys().chain(items.hosts.into_keys()));
                     let peers = [
                         items.members,
                         items.former_members,

@@ -8,6 +8,7 @@ use gikev2::wire::{EncryptionId, KeyWrapId, Proposal, ProtocolId, SequenceNumber
 pub(super) fn third_party_proposals() -> Vec<Proposal> {
     let mut proposals = supported_proposals();
     for proposal in &mut proposals {
+        proposal.transforms.retain(|it| *it != pair_keys());
         proposal.transforms.push(match proposal.protocol {
             ProtocolId::ESP => Transform::new_sequence_numbers(SequenceNumbersId::SEQUENTIAL_32),
             _ => Transform::new_encryption(EncryptionId::CHACHA20_POLY1305, None),
@@ -26,6 +27,7 @@ pub(super) fn supported_proposals() -> Vec<Proposal> {
         aes_256.clone(),
         aes_128.clone(),
         chacha,
+        pair_keys(),
         Transform::new_sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
     ];
     let mut rekey = vec![
@@ -40,4 +42,8 @@ pub(super) fn supported_proposals() -> Vec<Proposal> {
         Proposal::new(1, ProtocolId::ESP, esp),
         Proposal::new(1, ProtocolId::GIKE_UPDATE, rekey),
     ]
+}
+
+fn pair_keys() -> Transform {
+    Transform::new_encryption(EncryptionId::AES_GCM_16_PAIRS, Some(256))
 }

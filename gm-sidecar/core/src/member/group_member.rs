@@ -414,6 +414,10 @@ impl GroupMember {
             plane
                 .associations
                 .extend(membership.keys.build_security_associations(group));
+            let numbers = membership.keys.pair_associations().into_iter();
+            plane
+                .pair_associations
+                .extend(numbers.map(|it| (group, it)));
         }
         plane
     }

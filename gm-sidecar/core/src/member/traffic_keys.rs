@@ -7,7 +7,7 @@ mod schedule;
 mod sender_ids;
 mod volume_limits;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -56,6 +56,8 @@ pub(super) struct TrafficKey {
 pub(super) struct TrafficKeys {
     chains: BTreeMap<ChainId, KeyChain>,
     deactivation_delay: Option<Duration>,
+    /// The SA numbers whose last key was for pairs. They outlive the keys.
+    pair_associations: BTreeSet<u16>,
     /// Sender-IDs from the latest registration, used for newly installed keys.
     senders: AssignedSenderIds,
     /// SPIs and fingerprints of expired keys, oldest first. A key server that was restored from a
@@ -159,6 +161,10 @@ impl TrafficKeys {
             self.retain(|it| {
                 it.spi != new.spi || (it.secret == new.secret && it.chain == new.chain)
             });
+            match new.algorithm {
+                Algorithm::Aes256GcmPairs => self.pair_associations.insert(new.chain.0),
+                _ => self.pair_associations.remove(&new.chain.0),
+            };
             by_chain.entry(new.chain).or_default().push(new);
         }
         for (id, listed) in by_chain {
@@ -297,6 +303,13 @@ impl TrafficKeys {
                 correction.apply(at, now);
             }
         }
+    }
+
+    pub(super) fn pair_associations(&self) -> BTreeSet<u16> {
+        let keys = self
+            .keys()
+            .filter(|it| it.algorithm == Algorithm::Aes256GcmPairs);
+        &self.pair_associations | &keys.map(|it| it.chain.0).collect()
     }
 
     pub(super) fn uses_time_based_anti_replay(&self) -> bool {

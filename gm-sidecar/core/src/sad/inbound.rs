@@ -4,9 +4,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::replay::ReplayWindowKey;
+use super::pair_ciphers::{PairCiphers, hello_len, is_hello};
+use super::replay::{ReplaySaId, ReplayWindowKey};
 use super::{
-    InstalledDataPlane, InstalledSa, OuterHeader, QueueCount, ReplayWindows, TrafficCounters,
+    InstalledDataPlane, InstalledSa, OuterHeader, PeerTable, QueueCount, ReplayWindows,
+    TrafficCounters,
 };
 use crate::drop_reason::DropReason;
 use crate::drop_sources::{DropSource, InboundDropReason};
@@ -28,11 +30,18 @@ pub struct RejectedPacket {
     pub offender: Option<DropSource>,
 }
 
+/// A group index, an SA number, and whether the SA has pair keys.
+type SaKind = (u16, u16, bool);
+
 /// The receiving half of the packet path; owned by one thread.
 pub struct Inbound {
     windows: Arc<ReplayWindows>,
     queue: usize,
-    verdicts: FlowCache<(u16, Verdict)>,
+    /// The result of the selector check for the first SA that carried each flow.
+    verdicts: FlowCache<(SaKind, Option<DropReason>)>,
+    ciphers: PairCiphers,
+    /// The SAs with pair keys at the last pruning.
+    known_sas: Vec<ReplaySaId>,
     /// Whether to accept multicast inner packets inside unicast ESP packets.
     unicast_copies: bool,
     pending_totals: Option<UnflushedTrafficTotals>,
@@ -61,6 +70,8 @@ impl Inbound {
             windows,
             queue,
             verdicts: FlowCache::new(),
+            ciphers: PairCiphers::default(),
+            known_sas: Vec::new(),
             unicast_copies: false,
             pending_totals: None,
             offender: None,
@@ -75,11 +86,31 @@ impl Inbound {
         self.unicast_copies = copies;
     }
 
+    /// Call this before each batch of packets, and after `installed` or `peers` has changed.
+    #[inline]
+    pub fn update_peers(&mut self, installed: &InstalledDataPlane, peers: &PeerTable) {
+        self.ciphers.update(installed, peers);
+    }
+
     /// Removes the replay windows of SAs that are no longer installed. This is safe, because a
     /// removed key is never reinstalled with the same SPI.
     pub fn prune_replay_windows(&mut self, installed: &InstalledDataPlane) {
         self.windows
             .retain(self.queue, |owner| installed.contains_sa(owner));
+        // All queues share these, and another queue may already use a newer SA.
+        let known = std::mem::take(&mut self.known_sas);
+        for contact in self.ciphers.peers().contacts() {
+            contact
+                .lock_windows()
+                .retain(|it| installed.contains_sa(it) || !known.contains(&it));
+        }
+        self.known_sas.extend(
+            installed
+                .security_associations()
+                .iter()
+                .filter(|it| it.pairs.is_some())
+                .map(|it| it.windows),
+        );
     }
 
     /// Adds the accepted traffic to the SAs' shared counters. Call after every batch. Updates are
@@ -161,20 +192,26 @@ impl Inbound {
             return Err(DropReason::OwnPacket);
         }
         let window = sa.anti_replay.time_window;
-        let opened = open(
-            &*sa.aead,
-            sa.salt,
-            esp_header,
-            sa.family,
-            window.is_some(),
-            packet,
-        )?;
+        let pair = match sa.pairs.is_some() && !has_hello_key(sa, esp_header, packet) {
+            true => Some(
+                self.ciphers
+                    .get(installed, sa, outer.source)
+                    .ok_or(DropReason::NoPeerKey)?,
+            ),
+            false => None,
+        };
+        let (aead, salt) = pair.map_or((&*sa.aead, sa.salt), |it| (&*it.aead, it.salt));
+        let opened = open(aead, salt, esp_header, sa.family, window.is_some(), packet)?;
         let inner = packet
             .get_mut(opened.inner.clone())
             .ok_or(DropReason::InnerMalformed)?;
         let header = Header::parse(inner).map_err(|_| DropReason::InnerMalformed)?;
         if header.family != sa.family {
             return Err(DropReason::InnerMalformed);
+        }
+        let has_hello_key = sa.pairs.is_some() && pair.is_none();
+        if has_hello_key && !is_hello(&header) {
+            return Err(DropReason::GroupKeyRefused);
         }
         let offender = |reason| DropSource {
             group_id: installed.group_id(sa.group),
@@ -199,7 +236,8 @@ impl Inbound {
                 });
             }
         }
-        if sa.anti_replay.sender_window {
+        // Any member could advance a window for hellos, and a lost hello can mean plaintext.
+        if sa.anti_replay.sender_window && !has_hello_key {
             let (stream, number) = match sa.numbering {
                 // This SA numbers its packets in one sequence, even if the Sender-ID changes. The
                 // replay window must therefore not depend on the Sender-ID.
@@ -211,7 +249,10 @@ impl Inbound {
                 ),
             };
             let stream = stream.with_traffic_class(header.traffic_class);
-            let mut table = self.windows.lock_table_for_sender(stream.sender());
+            let mut table = match pair {
+                Some(it) => it.contact.lock_windows(),
+                None => self.windows.lock_table_for_sender(stream.sender()),
+            };
             // A packet outside the time window must not advance the replay window.
             let is_new = match untimely {
                 None => table.accept(sa.windows, stream, number),
@@ -230,7 +271,7 @@ impl Inbound {
         if header.source != outer.source || (header.destination != outer.destination && !copy) {
             return Err(DropReason::AddressMismatch);
         }
-        self.check_selectors(installed, sa, &Flow::from_header(&header))?;
+        self.check_selectors(installed, sa, &header)?;
         let field = ecn::combine_ecn(header.traffic_class, outer.traffic_class)
             .ok_or(DropReason::IllegalCongestionMark)?;
         if field != header.traffic_class & 0b11 {
@@ -247,19 +288,46 @@ impl Inbound {
         &mut self,
         installed: &InstalledDataPlane,
         sa: &InstalledSa,
-        flow: &Flow,
+        header: &Header,
     ) -> Result<(), DropReason> {
-        let search = || installed.access_list().lookup_in_group(flow, sa.group);
-        let (group, cached) =
-            self.verdicts
-                .get_or_insert_with(installed.generation(), flow, || (sa.group, search()));
-        let verdict = if group == sa.group { cached } else { search() };
-        match verdict {
-            Verdict::Protect { association, .. } if association == sa.association => Ok(()),
-            _ if installed.is_allowed_during_policy_change(flow, sa) => Ok(()),
-            _ => Err(DropReason::SelectorMismatch),
-        }
+        let (flow, peers) = (Flow::from_header(header), self.ciphers.peers());
+        let check = || match installed.access_list().lookup_in_group(&flow, sa.group) {
+            _ if sa.pairs.is_some() => {
+                (!installed.has_rule_for(&flow, sa)).then_some(DropReason::SelectorMismatch)
+            }
+            _ if !header.destination.is_multicast()
+                && installed.refuses_group_keys(&flow, header.source, peers) =>
+            {
+                Some(DropReason::GroupKeyRefused)
+            }
+            Verdict::Protect { association, .. } if association == sa.association => None,
+            _ if installed.is_allowed_during_policy_change(&flow, sa) => None,
+            _ => Some(DropReason::SelectorMismatch),
+        };
+        let generation = installed.generation() + peers.revision();
+        let kind = (sa.group, sa.association, sa.pairs.is_some());
+        let (known, cached) = self
+            .verdicts
+            .get_or_insert_with(generation, &flow, || (kind, check()));
+        let problem = if known == kind { cached } else { check() };
+        problem.map_or(Ok(()), Err)
     }
+}
+
+/// Tries the hello key on a copy, because a failure destroys the packet.
+#[inline]
+fn has_hello_key(sa: &InstalledSa, header: &EspHeader, packet: &[u8]) -> bool {
+    let layout = sa.esp_layout();
+    packet.len() == layout.esp_packet_length(hello_len(sa.family))
+        && open(
+            &*sa.aead,
+            sa.salt,
+            header,
+            sa.family,
+            layout.delay_header,
+            &mut packet.to_vec(),
+        )
+        .is_ok()
 }
 
 /// Finds the SA for `spi`.

@@ -1,5 +1,7 @@
 //! The access list and SAs, compiled into lookup tables for the packet threads.
 
+mod pair_rules;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -9,8 +11,10 @@ use crate::data_plane::{
     AntiReplaySettings, DataPlane, Direction, Pseudotime, SecurityAssociation,
 };
 use crate::esp::iv::IvFormat;
+use crate::esp::pair_keys::GroupSecret;
 use crate::esp::{
-    AeadProvider, Encapsulation, EspLayout, PacketAead, SenderId, SequenceNumbering, Spi,
+    AeadProvider, Algorithm, CipherFactory, Encapsulation, EspLayout, PacketAead, SenderId,
+    SequenceNumbering, Spi,
 };
 use crate::ip::Family;
 use crate::ip::flow::Flow;
@@ -56,7 +60,9 @@ pub struct InstalledSa {
     pub salt: [u8; 4],
     /// Layout of the IV, which consists of a Sender-ID and a counter.
     pub iv: IvFormat,
+    /// With pair keys, this cipher and `salt` are only for hellos.
     pub aead: Box<dyn PacketAead>,
+    pub(super) pairs: Option<(GroupSecret, CipherFactory)>,
     /// This member's Sender-IDs and their IV counters. [`Self::sender_for_queue`] selects one for
     /// each queue. Empty if the member does not send with this SA.
     pub senders: Vec<(SenderId, Arc<SenderCounter>)>,
@@ -78,6 +84,7 @@ pub struct InstalledSa {
 impl InstalledSa {
     fn new(
         sa: &SecurityAssociation,
+        group_id: u32,
         registry: &mut CounterRegistry,
         provider: &dyn AeadProvider,
     ) -> Result<Self, InstallError> {
@@ -111,14 +118,28 @@ impl InstalledSa {
         // the same queue.
         let count = senders.len() as u32;
         senders.sort_by_key(|(sender, _)| sender.0 % count);
+        let pairs = (sa.key.algorithm() == Algorithm::Aes256GcmPairs).then(|| {
+            (
+                GroupSecret::new(&sa.key, group_id, sa.spi),
+                provider.pair_cipher_factory(),
+            )
+        });
+        let (aead, salt) = match &pairs {
+            Some((secret, new_cipher)) => {
+                let key = secret.hello_key();
+                (new_cipher(&key), key.salt())
+            }
+            None => (provider.new_cipher(&sa.key), sa.key.salt()),
+        };
         Ok(Self {
             spi: sa.spi,
             group: u16::try_from(sa.group).map_err(|_| InstallError::TooManyGroups(sa.group))?,
             association: sa.association,
             family: sa.family,
-            salt: sa.key.salt(),
+            salt,
             iv,
-            aead: provider.new_cipher(&sa.key),
+            aead,
+            pairs,
             senders,
             counters: registry.traffic_counters(key),
             anti_replay: sa.anti_replay,
@@ -183,6 +204,7 @@ pub struct InstalledDataPlane {
     transition_lists: Vec<(u16, AccessList)>,
     groups: Vec<InstalledGroup>,
     by_spi: Vec<InstalledSa>,
+    pair_associations: Vec<(usize, u16)>,
     /// Lookup table of the outbound SAs. Each value is an index into `by_spi`.
     ///
     /// Entries are sorted by group, SA number and address family. If all three are equal, the SA
@@ -203,6 +225,7 @@ impl InstalledDataPlane {
             transition_lists: Vec::new(),
             groups: Vec::new(),
             by_spi: Vec::new(),
+            pair_associations: Vec::new(),
             outbound_sas: Vec::new(),
             link_mtu,
             inner_mtu: smallest_inner_mtu(link_mtu),
@@ -234,7 +257,7 @@ impl InstalledDataPlane {
         let mut by_spi = plane
             .associations
             .iter()
-            .map(|sa| InstalledSa::new(sa, registry, provider))
+            .map(|sa| InstalledSa::new(sa, plane.groups[sa.group].group_id, registry, provider))
             .collect::<Result<Vec<_>, _>>()?;
         by_spi.sort_by_key(|sa| (sa.spi, sa.group));
         if let Some([sa, _]) = by_spi
@@ -286,6 +309,7 @@ impl InstalledDataPlane {
                 })
                 .collect(),
             by_spi,
+            pair_associations: plane.pair_associations.clone(),
             outbound_sas: sealing,
             link_mtu,
             inner_mtu,

@@ -9,13 +9,15 @@ use std::time::Instant;
 
 use super::gso_batch::{GsoBatchPool, GsoLimit};
 use super::icmp_rate_limit::{IPV6_MIN_MTU, IcmpRateLimiter};
+use super::pair_ciphers::{PairCipher, PairCiphers, is_hello};
 use super::pmtu_black_hole::{
     BlackHoleDetector, LARGE_PACKET_THRESHOLD, SegmentAction, TcpSequenceRange,
 };
 use super::pmtu_probes::PmtuProbeLimiter;
 use super::send_stats::SendStats;
-use super::{InstalledDataPlane, InstalledSa, PacketSink, Route, SenderCounter};
+use super::{InstalledDataPlane, InstalledSa, PacketSink, PeerTable, Route, SenderCounter};
 use crate::drop_reason::{DropCounters, DropReason};
+use crate::esp::PacketAead;
 use crate::esp::seal::Sealer;
 use crate::ip::Family;
 use crate::ip::flow::Flow;
@@ -46,7 +48,9 @@ pub enum OutboundOutcome {
 /// The sending half of the packet path; owned by one thread.
 pub struct Outbound {
     batches: GsoBatchPool,
-    verdicts: FlowCache<Verdict>,
+    /// The verdict, and the rule with pair keys that overrides it.
+    verdicts: FlowCache<(Verdict, Option<(u16, u16)>)>,
+    ciphers: PairCiphers,
     source_ports: u32,
     queue: usize,
     stats: SendStats,
@@ -62,6 +66,7 @@ struct SealContext<'a> {
     /// The IV counter for the Sender-ID that these packets use.
     counter: &'a SenderCounter,
     sealer: Sealer,
+    aead: &'a dyn PacketAead,
     route: Route,
     /// Hash that identifies the inner packet's flow.
     flow: u64,
@@ -87,6 +92,7 @@ impl Outbound {
         Self {
             batches: GsoBatchPool::new(),
             verdicts: FlowCache::new(),
+            ciphers: PairCiphers::outbound(),
             source_ports: source_ports.max(1),
             queue: 0,
             stats: SendStats::new(drops),
@@ -106,6 +112,12 @@ impl Outbound {
     pub fn with_gso_limit(mut self, limit: GsoLimit) -> Self {
         self.batches.limit = limit;
         self
+    }
+
+    /// Call this before each batch of packets, and after `installed` or `peers` has changed.
+    #[inline]
+    pub fn update_peers(&mut self, installed: &InstalledDataPlane, peers: &PeerTable) {
+        self.ciphers.update(installed, peers);
     }
 
     /// Returns the number of packets and inner bytes sent since the last call.
@@ -173,7 +185,8 @@ impl Outbound {
         if header.total_length != packet.len() {
             return Err(malformed);
         }
-        let mut context = self.build_seal_context(installed, now, &header)?;
+        let mut pair = None;
+        let mut context = self.build_seal_context(installed, now, &header, &mut pair)?;
         if virtio.segmentation == GsoType::None {
             complete_checksum(packet, &virtio).map_err(|_| malformed)?;
             // Segments must also fit the TUN device, whose MTU is the smallest of all SAs.
@@ -257,13 +270,31 @@ impl Outbound {
         installed: &'a InstalledDataPlane,
         now: Instant,
         header: &Header,
+        pair: &'a mut Option<Arc<PairCipher>>,
     ) -> Result<SealContext<'a>, DropReason> {
         let mut flow = Flow::from_header(header);
-        let verdict = self
-            .verdicts
-            .get_or_insert_with(installed.generation(), &flow, || installed.lookup(&flow));
+        let peers = self.ciphers.peers();
+        let search = || {
+            let (verdict, pair_rule) = (
+                installed.lookup(&flow),
+                installed.find_pair_rule(&flow, header.destination, peers),
+            );
+            (
+                verdict,
+                pair_rule.filter(|&(group, association)| {
+                    verdict != Verdict::Protect { group, association }
+                }),
+            )
+        };
+        let (verdict, pair_rule) = self.verdicts.get_or_insert_with(
+            installed.generation() + peers.revision(),
+            &flow,
+            search,
+        );
         let (group, association) = match verdict {
-            Verdict::Protect { group, association } => (group, association),
+            Verdict::Protect { group, association } => pair_rule
+                .filter(|it| installed.sends_with_pair_keys(*it, header.family, now))
+                .unwrap_or((group, association)),
             Verdict::Plaintext => return Err(DropReason::PolicyPlaintext),
             Verdict::NoRule => return Err(DropReason::NoPolicy),
         };
@@ -279,6 +310,13 @@ impl Outbound {
         if !sa.fits_volume_limit(header.total_length) {
             return Err(DropReason::VolumeExhausted);
         }
+        let (aead, salt) = if sa.pairs.is_some() && !is_hello(header) {
+            let cipher = self.ciphers.get(installed, sa, header.destination);
+            let cipher = pair.insert(Arc::clone(cipher.ok_or(DropReason::NoPeerKey)?));
+            (&*cipher.aead, cipher.salt)
+        } else {
+            (&*sa.aead, sa.salt)
+        };
         let pseudotime = match sa.anti_replay.time_window {
             Some(_) => Some(
                 installed
@@ -313,7 +351,7 @@ impl Outbound {
             ),
             sealer: Sealer {
                 spi: sa.spi,
-                salt: sa.salt,
+                salt,
                 iv: sa.iv,
                 sender: *sender,
                 family: header.family,
@@ -331,6 +369,7 @@ impl Outbound {
                 dont_fragment: header.dont_fragment || is_probe,
                 fragment_outer: false,
             },
+            aead,
             flow: hash,
             outer_mtu,
             counter,
@@ -453,7 +492,7 @@ impl Outbound {
             });
             let slot = batch.reserve_packet_space(sealed, inner);
             write(index, &mut slot[layout.inner_packet_offset()..][..inner]);
-            context.sealer.seal(&*context.sa.aead, counter, inner, slot);
+            context.sealer.seal(context.aead, counter, inner, slot);
             bytes += inner as u64;
         }
         context.sa.counters.add_sent(count as u64, bytes);

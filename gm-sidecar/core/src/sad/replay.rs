@@ -239,6 +239,8 @@ impl ReplayTable {
             window: SenderWindow::new(),
         };
         if self.entries.len() < self.capacity {
+            // With pair keys, each peer has a table, and most need one window.
+            self.entries.reserve_exact(self.entries.is_empty().into());
             self.entries.push(fresh);
             self.indices.insert(key, self.entries.len() - 1);
             return self.entries.len() - 1;

@@ -1,7 +1,7 @@
 //! RustCrypto ciphers for the packet path tests. They share no code with the production ciphers.
 
 use aes_gcm::aead::{AeadInOut, KeyInit, Nonce, Tag, consts::U12, consts::U16};
-use gm_core::esp::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
+use gm_core::esp::{AeadProvider, AuthenticationFailed, CipherFactory, KeyFingerprint, PacketAead};
 use gm_core::esp::{Algorithm, KeyMaterial};
 
 struct Cipher<C>(C);
@@ -47,8 +47,13 @@ impl AeadProvider for RustCrypto {
             Algorithm::Aes256Gcm => Box::new(Cipher(
                 aes_gcm::Aes256Gcm::new_from_slice(key.key()).expect("32 bytes"),
             )),
+            Algorithm::Aes256GcmPairs => unreachable!("only derived keys encrypt"),
             Algorithm::ChaCha20Poly1305 => unreachable!("tested with the libraries that have it"),
         }
+    }
+
+    fn pair_cipher_factory(&self) -> CipherFactory {
+        |key| Self.new_cipher(key)
     }
 
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint {

@@ -6,6 +6,7 @@ mod hostile;
 mod many;
 mod offenders;
 mod packet;
+mod pair_keys;
 mod paths;
 mod receiving;
 mod reference;

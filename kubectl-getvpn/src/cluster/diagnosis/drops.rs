@@ -28,6 +28,10 @@ const REMEDIES_BY_DROP_REASON: &[(&str, &str)] = &[
         "addresses of encrypted packets are translated in transit, often where they leave the pod network: exempt the other members from NAT; see docs/how-to/gateway.md",
     ),
     (
+        "group_key_refused",
+        "a sender uses the group key for traffic that needs pair keys, so it missed a rekey or forges packets: see docs/how-to/pair-keys.md",
+    ),
+    (
         "volume_exhausted",
         "the member reached a key's volume limit before the next key arrived: raise `traffic.lifetimeKilobytes`",
     ),
@@ -46,6 +50,10 @@ const NOTES_BY_DROP_REASON: &[(&str, &str)] = &[
     (
         "network_policy_egress",
         "no NetworkPolicy allows this traffic out of the pod; if it is needed, add an egress rule: see docs/how-to/network-policies.md",
+    ),
+    (
+        "no_peer_key",
+        "the roster has no public key for a peer, which is normal while that pod starts: see docs/how-to/pair-keys.md",
     ),
     (
         UNKNOWN_SPI,

@@ -29,6 +29,7 @@ use super::ClusterSession;
 use crate::cli::ProtectArgs;
 use crate::cluster::connection::{Connection, NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
+use crate::cluster::keying;
 use crate::cluster::protect_preflight::{self, ProtectRequest};
 use crate::cluster::table::array_items;
 use crate::command::{CommandError, exit_code_for_checks};
@@ -54,7 +55,10 @@ impl ClusterSession {
         let namespaces = BTreeSet::from_iter(targets.namespaces.iter().cloned());
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
-        let [mut group, association] = plan.build_group_manifests(&namespaces, random);
+        let [mut group, mut association] = plan.build_group_manifests(&namespaces, random);
+        if let Some(mode) = arguments.keying {
+            association["spec"]["transform"]["keying"] = json!(mode);
+        }
         if let Some(existing) = &plan.existing {
             group = json!(existing);
         }
@@ -101,9 +105,21 @@ impl ClusterSession {
             plan.build_allow_namespaces_patch(&namespaces)
         })
         .await?;
+        if let Some(mode) = arguments.keying {
+            keying::set(&group_connection, name, mode).await?;
+        }
         let subject = format!("group {}", plan.group);
         let is_ready = async || {
             let status = fetch_current_status::<GetVpnGroup>(&group_connection, name).await?;
+            if arguments.keying.is_some() {
+                let associations = keying::list_changeable(&group_connection, name).await?;
+                if !associations
+                    .iter()
+                    .all(|it| keying::is_in_policy(it, &status))
+                {
+                    return Ok(Err("the policy does not have the new keying yet".to_owned()));
+                }
+            }
             Ok(progress::check_group_serves(&status))
         };
         if !wait_until(&subject, deadline, is_ready).await? {

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::{GroupMember, Keying};
 use kube::ResourceExt;
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_sharing::GroupKey;
@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use super::ClusterSession;
 use crate::cluster::diagnosis::diagnose_group;
 use crate::cluster::error::ClusterError;
+use crate::cluster::keying;
 use crate::cluster::table::{self, Column, array_items, render, render_section, render_structured};
 use crate::cluster::{addresses, member, object_reference, resources};
 use crate::command::CommandError;
@@ -102,6 +103,17 @@ impl ClusterSession {
             json!(sorted_unique(associations.iter().map(|it| {
                 table::format_json_value(&json!(it.spec.transform.encryption))
             })));
+        let status = &object["status"];
+        let is_accepted = array_items(&status["conditions"])
+            .any(|it| it["type"] == "PolicyAccepted" && it["status"] == "True");
+        summary["keying"] =
+            json!(sorted_unique(associations.iter().map(
+                |it| match it.spec.transform.keying {
+                    Keying::Group => "Group",
+                    Keying::Pairs if is_accepted && keying::is_in_policy(it, status) => "Pairs",
+                    Keying::Pairs => "Pairs (not in effect yet)",
+                }
+            )));
         Ok(summary)
     }
 
@@ -125,8 +137,12 @@ impl ClusterSession {
                 "encryption": encryption, "group": object, "keyServers": servers, "members": members, "membersError": members_error,
             })));
         }
-        let lines = [("Traffic", "/verdict"), ("Cipher", "/ciphers")]
-            .map(|(name, it)| (name, table::format_cell(&encryption, it)));
+        let lines = [
+            ("Traffic", "/verdict"),
+            ("Cipher", "/ciphers"),
+            ("Keying", "/keying"),
+        ]
+        .map(|(name, it)| (name, table::format_cell(&encryption, it)));
         try_println!("{}", render_section("Encryption", &lines));
         let text = |pointer: &str| {
             table::format_json_value(object.pointer(pointer).unwrap_or(&Value::Null))

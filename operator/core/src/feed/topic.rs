@@ -5,6 +5,7 @@
 
 mod contact;
 mod member_pods;
+mod pair_keys;
 mod reports;
 mod tenants;
 
@@ -18,7 +19,9 @@ use crds::feed::{
     EncodedMessage, FeedState, HEARTBEAT_INTERVAL, JoinRequest, Publisher, Request, Response,
     TrafficReport, Update, encode,
 };
+use crds::pair_keys::PublicKey;
 use crds::v1alpha1::MigrationStep;
+use ipnet::IpNet;
 
 use super::ClusterState;
 use super::former_members::FormerMembers;
@@ -66,6 +69,8 @@ pub struct MembershipTopic {
     namespaces: BTreeMap<String, member_pods::NamespaceMemberPods>,
     former_members: FormerMembers,
     tenants: tenants::Tenants,
+    /// `None` until the group needs pair keys.
+    keys: Option<pair_keys::Keys>,
     /// UIDs of the pods with unpublished changes to their addresses or migration step. The flag is
     /// `true` if the pod has a new address.
     changed: Vec<(String, bool)>,
@@ -104,6 +109,11 @@ struct MemberPodEntry {
     addresses: Vec<IpAddr>,
     /// The pod addresses that the node agent reported.
     agent_addresses: Vec<IpAddr>,
+    /// Time at which the pod last got a new address.
+    claimed_at: Option<Instant>,
+    /// Empty for a pod.
+    networks: Vec<IpNet>,
+    public_key: Option<PublicKey>,
     /// Sequence number of the membership update that first announced the pod's addresses.
     addresses_since: u64,
     /// ID of the stream to this pod's sidecar or node agent, if connected.
@@ -139,6 +149,7 @@ impl MembershipTopic {
             namespaces: BTreeMap::new(),
             former_members: FormerMembers::new(elected + POD_START_DELAY_AFTER_ELECTION),
             tenants: tenants::Tenants::default(),
+            keys: None,
             changed: Vec::new(),
             joins: BTreeMap::new(),
             pending_address_acks: BTreeMap::new(),
@@ -244,6 +255,7 @@ impl MembershipTopic {
             hosts: self.list_host_networks(),
             ..FeedState::default()
         };
+        self.add_keys(&mut items);
         self.add_tenant_rules(&mut items, cluster, participants, now);
         self.former_members.fill(
             &mut items,
@@ -355,7 +367,8 @@ impl MembershipTopic {
                 return false;
             };
             let is_awaited = slowest.is_some_and(|it| it < new.addresses_since);
-            if new.addresses.is_empty() || (now < barrier.due && is_awaited) {
+            let is_refused = self.keys.as_ref().is_some_and(|it| it.is_refused(uid));
+            if new.addresses.is_empty() || is_refused || (now < barrier.due && is_awaited) {
                 return true;
             }
             let others = lagging

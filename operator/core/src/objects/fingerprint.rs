@@ -1,5 +1,6 @@
 //! Content fingerprints that are stable across machines and operator versions.
 
+use crds::pair_keys::Owner;
 use serde::Serialize;
 
 /// Returns the 64-bit FNV-1a hash (draft-eastlake-fnv) of the JSON encoding of `content`, as 16 hex
@@ -22,6 +23,11 @@ pub fn hash_u64(content: &(impl Serialize + ?Sized)) -> u64 {
     json.iter().fold(FNV_OFFSET_BASIS, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME)
     })
+}
+
+/// The API server chooses UIDs at random, so a tenant cannot cause a collision.
+pub fn owner(uid: &str) -> Owner {
+    Owner(hash_u64(uid))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &st
 
 /// Joins up to ten items with commas and appends a count of the rest. Returns `None` if `items` is
 /// empty.
-pub(crate) fn join_truncated(items: impl IntoIterator<Item = String>) -> Option<String> {
+pub fn join_truncated(items: impl IntoIterator<Item = String>) -> Option<String> {
     const MAX_LISTED_ITEMS: usize = 10;
     let items: Vec<String> = items.into_iter().collect();
     let shown = join(items.iter().take(MAX_LISTED_ITEMS), ", ");

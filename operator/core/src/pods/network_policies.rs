@@ -14,6 +14,7 @@ use std::net::IpAddr;
 use crds::feed::FlowDirection;
 use crds::member_config::Ports;
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
+use crds::pair_keys::Owner;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::{
@@ -24,6 +25,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::core::{Selector, SelectorExt};
 
+use crate::objects::fingerprint;
 use crate::objects::labels;
 use crate::objects::list_utils::sorted_unique;
 use crate::pods::services::parse_protocol;
@@ -270,15 +272,17 @@ impl NetworkPolicyResolver<'_> {
         if named.is_empty() {
             return found;
         }
-        let mut by_ports: BTreeMap<Vec<AllowedPorts>, Vec<IpAddr>> = BTreeMap::new();
+        let mut by_ports: BTreeMap<Vec<AllowedPorts>, Vec<_>> = BTreeMap::new();
         for member in self.selected_members(peers) {
             if let Some(ports) = resolve_ports(&named, Some(member.pod)) {
-                by_ports.entry(ports).or_default().extend(member.addresses);
+                by_ports.entry(ports).or_default().push(member);
             }
         }
-        found.extend(by_ports.into_iter().filter_map(|(ports, addresses)| {
-            Some(PeerNetworks::from_addresses(addresses)?.with_ports(&ports))
-        }));
+        found.extend(
+            by_ports.into_iter().filter_map(|(ports, pods)| {
+                Some(PeerNetworks::from_pods(&pods)?.with_ports(&ports))
+            }),
+        );
         found
     }
 
@@ -304,12 +308,10 @@ impl NetworkPolicyResolver<'_> {
             Some(PeerNetworks {
                 networks: vec![network],
                 except: aggregate_prefixes(except.chain(members.map(|it| IpNet::from(*it)))),
+                owners: BTreeMap::new(),
             })
         });
-        let members = self.selected_members(peers).into_iter();
-        let selected = PeerNetworks::from_addresses(
-            members.flat_map(|member| member.addresses.iter().copied()),
-        );
+        let selected = PeerNetworks::from_pods(&self.selected_members(peers));
         blocks.chain(selected).collect()
     }
 
@@ -337,15 +339,26 @@ impl NetworkPolicyResolver<'_> {
 struct PeerNetworks {
     networks: Vec<IpNet>,
     except: Vec<IpNet>,
+    owners: BTreeMap<IpAddr, Vec<Owner>>,
 }
 
 impl PeerNetworks {
-    /// Aggregates `addresses` into networks. Returns `None` if there are no addresses.
-    fn from_addresses(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
-        let networks = aggregate_prefixes(addresses.into_iter().map(IpNet::from));
+    /// Returns `None` if no pod has an address.
+    fn from_pods(pods: &[&NetworkPolicyPodInfo<'_>]) -> Option<Self> {
+        let mut owners = BTreeMap::<_, Vec<_>>::new();
+        for NetworkPolicyPodInfo { pod, addresses, .. } in pods {
+            for address in *addresses {
+                owners
+                    .entry(*address)
+                    .or_default()
+                    .extend(pod.metadata.uid.as_deref().map(fingerprint::owner));
+            }
+        }
+        let networks = aggregate_prefixes(owners.keys().copied().map(IpNet::from));
         (!networks.is_empty()).then_some(Self {
             networks,
             except: Vec::new(),
+            owners,
         })
     }
 
@@ -353,6 +366,7 @@ impl PeerNetworks {
         Allowed {
             networks: self.networks,
             except: self.except,
+            owners: self.owners,
             ports: ports.to_vec(),
         }
     }

@@ -10,7 +10,7 @@ use crds::policy::{
     RekeyPolicy, RekeyTransport, Rule, SecurityAssociationPolicy, SignatureAlgorithm,
 };
 use crds::v1alpha1::{
-    AntiReplayMode, Direction as ResourceDirection, Encapsulation as Form, Encryption,
+    AntiReplayMode, Direction as ResourceDirection, Encapsulation as Form, Encryption, Keying,
     RekeySignature, RekeyTransport as Transport, SecurityAssociation,
 };
 use ipnet::IpNet;
@@ -266,6 +266,7 @@ fn build_sa_policy(
         name,
         order: convert_int_field("order", spec.order)?,
         encryption: match spec.transform.encryption {
+            _ if spec.transform.keying == Keying::Pairs => EspEncryption::Aes256GcmPairs,
             Encryption::Aes256Gcm => EspEncryption::Aes256Gcm,
             Encryption::Aes128Gcm => EspEncryption::Aes128Gcm,
             Encryption::ChaCha20Poly1305 => EspEncryption::ChaCha20Poly1305,

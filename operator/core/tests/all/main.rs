@@ -19,6 +19,7 @@ mod member_status;
 mod migration;
 mod namespace;
 mod network_policies;
+mod pair_keys;
 mod plugin_policies;
 mod policy;
 mod protection;

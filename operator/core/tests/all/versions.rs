@@ -21,6 +21,7 @@ use operator_core::resources::group_member::status::{
 
 fn server(ordinal: usize, version: &str) -> (usize, ServerStatus) {
     let status = ServerStatus {
+        supports_pair_keys: true,
         name: format!("voice-ks-{ordinal}"),
         version: version.to_owned(),
         formation: None,

@@ -24,6 +24,7 @@ use crate::error::{AdminResultExt as _, Error};
 use crate::group_pods;
 use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
+use crate::pair_keys;
 use crate::status::now;
 
 /// Maximum age of the cached member list. The list is refetched earlier if the member count changes
@@ -91,7 +92,11 @@ pub(super) async fn sync_group(
     };
     if let Some(desired) = desired.policy {
         let pushed = primary
-            .push_policy(desired, find_group_status(observed, ordinal, &name))
+            .push_policy(
+                desired,
+                observed,
+                find_group_status(observed, ordinal, &name),
+            )
             .await?;
         outcome.policy_active = Some(!matches!(pushed, PolicyPushOutcome::Rejected(_)));
         match pushed {
@@ -165,10 +170,12 @@ impl PrimaryKeyServerSession<'_> {
     async fn push_policy(
         &mut self,
         desired: &GroupPolicy,
+        observed: &ObservedKeyServers,
         view: Option<&GroupStatus>,
     ) -> Result<PolicyPushOutcome, Error> {
         let revision = policy::compute_revision_hash(desired);
         let needs_roster = |policy: &GroupPolicy| policy.rules().any(Rule::is_between_members);
+        let mut introduces_pairs = desired.pair_associations().next().is_some();
         let mut introduces_roster = needs_roster(desired);
         if let Some(view) = view {
             let active = Some((view.policy_revision, revision.clone()));
@@ -181,6 +188,7 @@ impl PrimaryKeyServerSession<'_> {
                 self.group_state.active_policy = active;
                 return Ok(PolicyPushOutcome::Unchanged);
             }
+            introduces_pairs &= current.pair_associations().next().is_none();
             introduces_roster &= !needs_roster(&current);
         }
         if introduces_roster
@@ -188,6 +196,19 @@ impl PrimaryKeyServerSession<'_> {
                 group_pods::describe_outdated_pods(&self.state.context, self.group)
         {
             return Ok(PolicyPushOutcome::Rejected(message));
+        }
+        if introduces_pairs {
+            // Key servers refuse older members that register later, so a new group need not wait.
+            let members = || {
+                view.map_or(Ok(()), |_| {
+                    pair_keys::check_members(&self.state.context, self.group)
+                })
+            };
+            if let Err(message) =
+                pair_keys::check_key_servers(observed, view.is_none()).and_then(|()| members())
+            {
+                return Ok(PolicyPushOutcome::Rejected(message));
+            }
         }
         let view = match self.client.put_group(desired).await {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidPolicy => {

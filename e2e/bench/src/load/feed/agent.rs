@@ -79,6 +79,7 @@ impl Agents {
 
 fn join_request(pod: &SimulatedPod, confirmed: bool) -> Request {
     Request::Join(JoinRequest {
+        public_key: None,
         pod: pod.name.uid.clone(),
         addresses: vec![pod.address.into()],
         confirmed,

@@ -165,6 +165,7 @@ fn parse_algorithm(policy: &DataSaPolicy, spi: Spi) -> Result<Algorithm, Unusabl
     match (EncryptionId(id), bits) {
         (EncryptionId::AES_GCM_16, Some(128)) => Ok(Algorithm::Aes128Gcm),
         (EncryptionId::AES_GCM_16, Some(256)) => Ok(Algorithm::Aes256Gcm),
+        (EncryptionId::AES_GCM_16_PAIRS, Some(256)) => Ok(Algorithm::Aes256GcmPairs),
         (EncryptionId::CHACHA20_POLY1305, None) => Ok(Algorithm::ChaCha20Poly1305),
         _ => Err(UnusablePolicy::Cipher {
             spi,

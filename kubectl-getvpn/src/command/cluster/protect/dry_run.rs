@@ -10,6 +10,7 @@ use operator_core::pods::namespace_protection::{
 use serde_json::{Value, json};
 
 use crate::cli::OutputFormat;
+use crate::cluster::keying::can_use_pair_keys;
 use crate::cluster::protect_preflight::get_namespace;
 use crate::cluster::resources::get_group;
 use crate::cluster::table::render_structured;
@@ -42,7 +43,14 @@ impl ClusterSession {
         }
         let shared = match plan.existing {
             None => vec![group, association],
-            Some(_) => self.list_changed_objects(plan, group).await?,
+            Some(_) => {
+                self.list_changed_objects(
+                    plan,
+                    group,
+                    association.pointer("/spec/transform/keying"),
+                )
+                .await?
+            }
         };
         items.extend(shared.iter().map(export_for_git).chain(members));
         if plan.placement == MemberPlacement::Sidecar {
@@ -59,6 +67,7 @@ impl ClusterSession {
         &self,
         plan: &NamespaceProtection,
         desired: Value,
+        keying: Option<&Value>,
     ) -> Result<Vec<Value>, CommandError> {
         let (namespaced, name) = (
             self.connection.with_namespace(&plan.group.namespace),
@@ -70,7 +79,7 @@ impl ClusterSession {
                 "note: once this is applied, getvpn no longer changes `allowedNamespaces` of group {}",
                 plan.group
             );
-        } else if json!(current.spec) == desired["spec"] {
+        } else if json!(current.spec) == desired["spec"] && keying.is_none() {
             return Ok(Vec::new());
         }
         let associations: Vec<SecurityAssociation> =
@@ -78,9 +87,13 @@ impl ClusterSession {
         let own = associations
             .iter()
             .filter(|it| it.spec.group_ref.name == *name);
-        Ok([desired]
-            .into_iter()
-            .chain(own.map(|it| json!(it)))
-            .collect())
+        let with_keying = |it: &SecurityAssociation| {
+            let mut object = json!(it);
+            if let Some(keying) = keying.filter(|_| can_use_pair_keys(it)) {
+                object["spec"]["transform"]["keying"] = keying.clone();
+            }
+            object
+        };
+        Ok([desired].into_iter().chain(own.map(with_keying)).collect())
     }
 }

@@ -133,6 +133,7 @@ impl MembershipTopic {
             entry.detach_stream(&self.publisher, &self.contacts);
             entry.contact = Some(Contact::new(now));
             (entry.stream, entry.agent_addresses) = (Some(id), join.addresses);
+            entry.public_key = join.public_key;
             if !join.confirmed {
                 let due = now + ADDRESS_ACK_TIMEOUT;
                 self.pending_address_acks
@@ -149,6 +150,10 @@ impl MembershipTopic {
             self.former_members
                 .insert(*address, entry.to_former_member(&pod.uid, now));
         }
+        if has_new_address {
+            entry.claimed_at = Some(now);
+        }
+        entry.networks.clone_from(&pod.networks);
         entry.node.clone_from(&pod.node);
         (entry.is_withdrawn, entry.is_released) = (step.is_none(), pod.is_released);
         let step = match step {

@@ -125,6 +125,7 @@ impl PeerDirectory {
         };
         Edge {
             workload: format!("{:.MAX_NAME_CHARS$}", workload_name(pod)),
+            pair_keys: flow.pair_keys,
             direction: flow.direction,
             peer_kind,
             peer,

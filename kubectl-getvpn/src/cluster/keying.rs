@@ -1,0 +1,76 @@
+//! Changes a group's keying, and checks whether its key servers have the change.
+
+use crds::v1alpha1::{Action, SecurityAssociation};
+use kube::ResourceExt;
+use kube::api::{Patch, PatchParams};
+use serde_json::{Value, json};
+
+use super::connection::Connection;
+use super::error::ClusterError;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+pub enum KeyingMode {
+    /// All members share the keys
+    Group,
+    /// Each pair of members derives its own keys
+    Pairs,
+}
+
+/// Returns whether all that `association` encrypts is between members.
+pub fn can_use_pair_keys(association: &SecurityAssociation) -> bool {
+    association
+        .spec
+        .rules
+        .iter()
+        .all(|it| it.action != Action::Permit || it.between.is_some())
+}
+
+pub async fn list_changeable(
+    connection: &Connection,
+    group: &str,
+) -> Result<Vec<SecurityAssociation>, ClusterError> {
+    let mut all: Vec<SecurityAssociation> =
+        connection.list(None, "list SecurityAssociations").await?;
+    all.retain(|it| it.spec.group_ref.name == group && can_use_pair_keys(it));
+    Ok(all)
+}
+
+pub async fn set(
+    connection: &Connection,
+    group: &str,
+    keying: KeyingMode,
+) -> Result<(), ClusterError> {
+    let all = list_changeable(connection, group).await?;
+    if all.is_empty() && keying == KeyingMode::Pairs {
+        return Err(ClusterError::Usage(format!(
+            "--keying pairs needs a SecurityAssociation of group {group} whose Permit rules all have `between: Members`; move the other rules to a new one"
+        )));
+    }
+    let differs = |it: &SecurityAssociation| json!(it.spec.transform.keying) != json!(keying);
+    let patch = Patch::Merge(json!({ "spec": { "transform": { "keying": keying } } }));
+    for association in all.into_iter().filter(differs) {
+        let api = connection.namespaced_api::<SecurityAssociation>();
+        let patched = api
+            .patch(&association.name_any(), &PatchParams::default(), &patch)
+            .await;
+        // An older CRD silently drops the field.
+        if differs(&patched.map_err(ClusterError::wrap_api_error(
+            "change the SecurityAssociation",
+        ))?) {
+            return Err(ClusterError::Usage(
+                "--keying needs a newer operator; upgrade getvpn".to_owned(),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a group's `status` describes a policy with this version of `association`.
+pub fn is_in_policy(association: &SecurityAssociation, status: &Value) -> bool {
+    let own = association
+        .status
+        .iter()
+        .filter(|it| Some(it.observed_generation) == association.metadata.generation);
+    own.flat_map(|it| &it.accepted_by)
+        .any(|it| status["policy"]["revision"] == it.policy_revision)
+}

@@ -1,0 +1,141 @@
+//! Gives each address one owner, and publishes that owner's public key.
+//!
+//! A node can report any address for its pods, through its agent or its kubelet. It may therefore
+//! take an address only from another of its own pods.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crds::feed::FeedState;
+use crds::node_member::PodName;
+use crds::pair_keys::{Owner, PeerKey};
+use ipnet::IpNet;
+
+use super::{MemberPodEntry, MembershipTopic};
+use crate::objects::fingerprint;
+use crate::objects::list_utils::join_truncated;
+
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    /// Sequence number of the first update with keys.
+    since: u64,
+    owners: BTreeMap<IpNet, Owner>,
+    /// UIDs of the members that claim what another member has, or may have.
+    refused: BTreeSet<String>,
+    unreported: Vec<(PodName, IpNet)>,
+}
+
+impl Keys {
+    pub(super) fn is_refused(&self, uid: &str) -> bool {
+        self.refused.contains(uid)
+    }
+}
+
+type Claim<'a> = (&'a String, &'a MemberPodEntry);
+
+impl MembershipTopic {
+    /// Publishes keys from now on. They stay, because members use pair keys for a while after the
+    /// policy has changed.
+    pub fn enable_pair_keys(&mut self) {
+        let since = self.publisher.last_sequence() + 1;
+        self.keys.get_or_insert_with(|| Keys {
+            since,
+            ..Keys::default()
+        });
+    }
+
+    pub(super) fn add_keys(&mut self, items: &mut FeedState) {
+        let Some(keys) = &mut self.keys else { return };
+        let mut claims = BTreeMap::<IpNet, Vec<Claim<'_>>>::new();
+        for claim @ (_, entry) in &self.pods {
+            let addresses = entry.addresses.iter().copied().map(IpNet::from);
+            for network in addresses.chain(entry.networks.iter().copied()) {
+                claims.entry(network).or_default().push(claim);
+            }
+        }
+        let published = self.publisher.published_state();
+        let (owners, was_refused) = (
+            std::mem::take(&mut keys.owners),
+            std::mem::take(&mut keys.refused),
+        );
+        for (network, all) in claims {
+            // An administrator has declared the addresses of hosts.
+            let is_for_hosts = items.hosts.keys().any(|it| it.contains(&network));
+            let eligible = all
+                .iter()
+                .filter(|(_, it)| !is_for_hosts || (it.is_host && it.public_key.is_some()));
+            let winner = choose_owner(&Vec::from_iter(eligible.copied()), owners.get(&network));
+            for (uid, entry) in all {
+                let is_refused = entry.public_key.is_some()
+                    && !winner.is_some_and(|(_, it)| may_replace(entry, it));
+                if is_refused && keys.refused.insert(uid.clone()) && !was_refused.contains(uid) {
+                    let name = PodName {
+                        namespace: entry.namespace.clone(),
+                        name: entry.name.clone(),
+                        uid: uid.clone(),
+                    };
+                    keys.unreported.push((name, network));
+                }
+            }
+            let Some((uid, entry)) = winner else { continue };
+            let owner = fingerprint::owner(uid);
+            keys.owners.insert(network, owner);
+            if let Some(key) = entry.public_key.map(|key| PeerKey { owner, key }) {
+                items.keys.insert(network, key);
+                if published.and_then(|it| it.keys.get(&network)) != Some(&key) {
+                    self.changed.push((uid.clone(), true));
+                }
+            }
+        }
+    }
+
+    /// Returns each refused claim once.
+    pub fn take_refused_claims(&mut self) -> Vec<(PodName, IpNet)> {
+        self.keys
+            .iter_mut()
+            .flat_map(|it| it.unreported.drain(..))
+            .collect()
+    }
+
+    /// Names the members that have published no key, or have not received those of the others.
+    pub fn members_without_pair_keys(&self) -> Option<String> {
+        let is_prepared = |uid, entry: &MemberPodEntry| {
+            entry.public_key.is_some()
+                && self.keys.as_ref().is_some_and(|it| {
+                    !it.is_refused(uid) && entry.last_applied_sequence(&self.publisher) >= it.since
+                })
+        };
+        let missing = self.pods.iter().filter(|(uid, it)| {
+            !(it.addresses.is_empty()
+                || it.is_terminating
+                || it.is_released
+                || is_prepared(uid, it))
+        });
+        join_truncated(BTreeSet::from_iter(
+            missing.map(|(_, it)| format!("`{}/{}`", it.namespace, it.name)),
+        ))
+    }
+}
+
+fn may_replace(new: &MemberPodEntry, old: &MemberPodEntry) -> bool {
+    match old.is_host {
+        true => new.is_host && new.public_key == old.public_key,
+        false => new.node == old.node,
+    }
+}
+
+/// Returns `None` if the claims conflict and none of them is known to be the first.
+fn choose_owner<'a>(claims: &[Claim<'a>], current: Option<&Owner>) -> Option<Claim<'a>> {
+    let current = claims
+        .iter()
+        .find(|(uid, _)| Some(&fingerprint::owner(uid)) == current);
+    let undisputed = claims
+        .first()
+        .filter(|(_, first)| claims.iter().all(|(_, it)| may_replace(it, first)));
+    let (_, holder) = current.or(undisputed)?;
+    let allowed = claims
+        .iter()
+        .copied()
+        .filter(|(_, it)| may_replace(it, holder));
+    // A pod that has lost its sandbox can stay listed with its old address.
+    allowed.max_by_key(|(uid, it)| (it.stream.is_some(), !it.is_terminating, it.claimed_at, *uid))
+}
