@@ -33,6 +33,9 @@ pub(crate) struct Arguments {
     /// Where the members run
     #[arg(long, default_value = "node", value_parser = ["node", "sidecar"])]
     placement: String,
+    /// Which members share a key
+    #[arg(long, default_value = "group", value_parser = ["group", "pairs"], conflicts_with = "release")]
+    keying: String,
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Test the programs of this release in `e2e/releases`, and never upgrade them
@@ -146,6 +149,7 @@ fn soak(
     command.env("GETVPN_CLUSTER_DIR", &paths.state);
     command.arg("run").arg(events_file);
     command.args(["--placement", &arguments.placement]);
+    command.args((arguments.keying == "pairs").then_some("--pair-keys"));
     command.arg("--prometheus");
     command.arg(packages.root().join("usr/bin/prometheus"));
     let (chart, plugin) = (root().join("charts/getvpn"), bin_dir.join(PLUGIN));

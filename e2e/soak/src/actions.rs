@@ -82,7 +82,12 @@ pub(crate) fn perform(world: &World, action: &Action) -> Result<()> {
             ref cipher,
             lifetime,
         } => {
-            let patch = json!({ "spec": { "lifetimeSeconds": lifetime, "transform": { "encryption": cipher } } });
+            let mut patch = json!({ "spec": { "lifetimeSeconds": lifetime, "transform": { "encryption": cipher } } });
+            if world.options.pair_keys {
+                // Pair keys have only one cipher, so this switches them on and off.
+                patch["spec"]["transform"]["keying"] =
+                    json!((cipher == "AES256GCM").then_some("Pairs"));
+            }
             let object = format!("-n {OPERATOR_NAMESPACE} securityassociation {GROUP}");
             world
                 .kubectl(&format!("patch {object} --type=merge -p {patch}"))
@@ -252,5 +257,15 @@ fn upgrade(world: &World) -> Result<()> {
     health::wait_for_rollouts(world)?;
     let is_old_sidecar = |state: &State| matches!(state, State::OldSidecar(_));
     world.history().replace(is_old_sidecar, &[], world.now());
+    enable_pair_keys(world)
+}
+
+pub(crate) fn enable_pair_keys(world: &World) -> Result<()> {
+    if world.options.pair_keys {
+        let patch =
+            json!({ "spec": { "transform": { "keying": "Pairs", "encryption": "AES256GCM" } } });
+        let object = format!("-n {OPERATOR_NAMESPACE} securityassociation {GROUP}");
+        world.kubectl(&format!("patch {object} --type=merge -p {patch}"))?;
+    }
     Ok(())
 }

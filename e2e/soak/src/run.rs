@@ -67,6 +67,9 @@ fn perform(world: &World, events: &[Event], are_events_over: &AtomicBool) -> Res
     world.history().ready_at = world.now();
     world.note("protect".to_owned());
     protection::protect(world, None)?;
+    if world.options.new_plugin.is_none() {
+        crate::actions::enable_pair_keys(world)?;
+    }
 
     // The last release has known faults, so the other events wait for the upgrade.
     let mut start = 0;

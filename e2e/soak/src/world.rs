@@ -39,6 +39,9 @@ pub(crate) enum Placement {
 pub(crate) struct Options {
     #[arg(long)]
     pub(crate) placement: Placement,
+    /// Switch to pair keys after the first `protect`, or after the upgrade
+    #[arg(long)]
+    pub(crate) pair_keys: bool,
     #[arg(long)]
     pub(crate) prometheus: PathBuf,
     /// The `kubectl-getvpn` of the installed version
