@@ -114,6 +114,7 @@ fn install_data_plane(
         encapsulation,
     };
     let plane = DataPlane {
+        pair_associations: Vec::new(),
         local_bypass: Vec::new(),
         groups: vec![group],
         associations: vec![Arc::new(association)],
@@ -179,7 +180,7 @@ fn run_scapy(job: &serde_json::Value, output_field: &str) -> Vec<u8> {
 
 fn scapy_name(algorithm: Algorithm) -> &'static str {
     match algorithm {
-        Algorithm::Aes128Gcm | Algorithm::Aes256Gcm => "AES-GCM",
+        Algorithm::Aes128Gcm | Algorithm::Aes256Gcm | Algorithm::Aes256GcmPairs => "AES-GCM",
         Algorithm::ChaCha20Poly1305 => "CHACHA20-POLY1305",
     }
 }
@@ -342,4 +343,14 @@ fn tshark_verifies_icv_and_decrypts_inner_packet() {
             "{variant:?}: {bad:?}"
         );
     }
+}
+
+/// The tests of `gm-core` compare its keys and packets with the same page.
+#[test]
+#[ignore = "needs python3-scapy"]
+fn scapy_computes_the_published_vectors_of_pair_keys() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/pair_keys.py");
+    let vectors = processes::run(&mut std::process::Command::new(script)).expect("vectors");
+    assert_eq!(vectors.lines().count(), 8);
+    assert!(include_str!("../../../docs/reference/pair-keys.md").contains(&vectors));
 }
