@@ -23,6 +23,10 @@ pub struct Violation {
     pub message: String,
 }
 
+constructors! {
+    Violation(field: impl Into<String>, message: impl Into<String>) {}
+}
+
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.field.is_empty() {

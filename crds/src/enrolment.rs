@@ -280,6 +280,21 @@ pub struct RejectionBody {
     pub message: String,
 }
 
+constructors! {
+    EnrolRequest(version: impl Into<String>, certificate_request: impl Into<String>) { group_ids }
+    EnrolResponse(
+        configured: WatchResponse, certificates: Vec<GroupCertificate>, renew_after_seconds: u64,
+    ) { authorities, ca_bundle }
+    GroupCertificate(
+        group: impl Into<String>, chain: impl Into<String>, trust: impl Into<String>,
+    ) {}
+    WatchRequest(revision: impl Into<String>, wait_seconds: u32, report: MemberReport) {}
+    WatchResponse(revision: impl Into<String>, configuration: serde_json::Value) { origins, feed }
+    SubscribedGroup(group_id: u32, name: impl Into<String>) {}
+    GroupOrigin(group_id: u32, origin: impl Into<String>) {}
+    RejectionBody(reason: impl Into<String>, message: impl Into<String>) {}
+}
+
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `RejectionBody`")]
 pub type Refusal = RejectionBody;

@@ -95,6 +95,15 @@ pub struct JoinRequest {
     pub secret: String,
 }
 
+constructors! {
+    JoinToken(
+        host: HostName, addresses: Vec<IpAddr>, interfaces: Vec<String>, operator: Vec<SocketAddr>,
+        server_name: impl Into<String>, ca_bundle: impl Into<String>, secret: impl Into<String>,
+    ) {}
+    HostName(namespace: impl Into<String>, name: impl Into<String>, token_id: impl Into<String>) {}
+    JoinRequest(secret: impl Into<String>) {}
+}
+
 /// The `Ready` condition of the host's GroupMember.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinResponse {

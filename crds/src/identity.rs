@@ -100,6 +100,14 @@ pub struct CertificateFiles {
     pub trust_file: PathBuf,
 }
 
+constructors! {
+    IdentityPattern(kind: IdentityKind, value: impl Into<String>) {}
+    CertificateFiles(
+        chain_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>,
+        trust_file: impl Into<PathBuf>,
+    ) {}
+}
+
 /// Matches `text` against `pattern`, where `*` matches any sequence of characters. Does not recurse
 /// or allocate.
 fn wildcard_match(pattern: &str, text: &str) -> bool {

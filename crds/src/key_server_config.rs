@@ -205,6 +205,36 @@ pub struct MetricsConfig {
     pub certificate_renew_before_seconds: u64,
 }
 
+constructors! {
+    KeyServerConfig(
+        data_directory: impl Into<PathBuf>, sealing_key_file: impl Into<PathBuf>, ike: IkeConfig,
+        identity: IdentityPattern, authentication: Authentication, cooperative: CooperativeConfig,
+        admin: AdminConfig,
+    ) { name, priority, metrics, timing }
+    IkeConfig() {
+        addresses, port: default_port(), nat_traversal_port: default_nat_traversal_port(),
+    }
+    PreSharedKeyEntry(identity: IdentityPattern, key: impl Into<String>) {}
+    CooperativeConfig(listen: SocketAddr, tls: PeerTls, initial_members: Vec<MemberConfig>) {
+        domain,
+    }
+    PeerTls(
+        certificate_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>,
+        trust_file: impl Into<PathBuf>,
+    ) {}
+    MemberConfig(name: impl Into<String>) { address, priority: default_priority() }
+    AdminConfig(listen: SocketAddr, tls: AdminTls) {
+        address, readers: default_readers(), administrators,
+    }
+    AdminTls(
+        certificate_file: impl Into<PathBuf>, key_file: impl Into<PathBuf>,
+        client_trust_file: impl Into<PathBuf>,
+    ) {}
+    MetricsConfig(listen: SocketAddr) {
+        certificate_renew_before_seconds: default_certificate_renew_before(),
+    }
+}
+
 /// Maximum lifetime of a connection between key servers, in seconds. Matches the lifetime of the
 /// IKE SA between key servers in Cisco GET VPN.
 pub const MAX_CONNECTION_LIFETIME_SECONDS: u64 = 86_400;

@@ -20,11 +20,36 @@
 //! * [`check`] applies the schema and CEL rules offline.
 //! * [`load()`] reads and validates manifest files.
 //! * [`reference_markdown()`] generates the API reference.
+//!
+//! # Building values
+//!
+//! New versions add fields, so a struct literal that lists all fields stops compiling. Start from
+//! `Default::default()`, or from `new` if the struct has required fields:
+//!
+//! ```
+//! # #[cfg(feature = "resources")] {
+//! use crds::v1alpha1::{GroupMemberSpec, GroupRef, PodSelector};
+//!
+//! let spec = GroupMemberSpec {
+//!     pod_selector: Some(PodSelector {
+//!         match_labels: [("app".to_owned(), "web".to_owned())].into(),
+//!         ..Default::default()
+//!     }),
+//!     ..GroupMemberSpec::new(GroupRef::new("cluster"))
+//! };
+//!
+//! let json = r#"{"groupRef": {"name": "cluster"}, "podSelector": {"matchLabels": {"app": "web"}}}"#;
+//! assert_eq!(spec, serde_json::from_str(json).unwrap());
+//! # }
+//! ```
 
 #![warn(missing_docs)]
 // Allow `unreachable_pub`. The schema derive macro triggers it by copying each `pub` type into a
 // function body.
 #![allow(unreachable_pub)]
+
+#[macro_use]
+mod constructors;
 
 pub mod admin;
 pub mod enrolment;

@@ -360,6 +360,24 @@ pub struct AuthenticationConfig {
     pub certificate: Option<CertificateFiles>,
 }
 
+constructors! {
+    MemberConfig(
+        name: impl Into<String>, interfaces: Vec<String>, identity: IdentityConfig,
+        groups: Vec<GroupConfig>,
+    ) {
+        local_interface, tun_device: default_tun_device(), control_socket, metrics, mtu_bytes,
+        packet_queues: default_packet_queues(), failure_mode, allow_clear, presets, local_bypass,
+        ike, network, services, network_policies,
+    }
+    MetricsConfig(listen: SocketAddr) {}
+    IdentityConfig(kind: IdentityKind, value: impl Into<String>) {}
+    GroupConfig(group_id: u32, authentication: AuthenticationConfig) {
+        protocol, group_address, key_servers, key_server_names, identity, key_server_identities,
+        proposals, nat_traversal, bypass, direction, multicast_receivers, rekey_sources,
+    }
+    AuthenticationConfig() { pre_shared_key_file, certificate }
+}
+
 impl AuthenticationConfig {
     /// Creates a configuration that authenticates with the pre-shared key in `file`.
     pub fn pre_shared_key(file: impl Into<PathBuf>) -> Self {

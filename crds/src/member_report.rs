@@ -108,6 +108,10 @@ pub struct BlockedFlow {
     pub port: u16,
 }
 
+constructors! {
+    BlockedFlow(direction: FlowDirection, peer: IpAddr, protocol: u8, port: u16) {}
+}
+
 /// The member's TUN device.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

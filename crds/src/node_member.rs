@@ -155,6 +155,12 @@ pub struct JoiningPod {
     pub is_inbound_only: bool,
 }
 
+constructors! {
+    ProbeRequest(target: SocketAddr, protocol: u8, source_port: u16) {}
+    StartFailure(pod: PodName, message: impl Into<String>) {}
+    JoiningPod(pod: PodName, addresses: Vec<IpAddr>, member: NodeMember) { is_inbound_only }
+}
+
 #[doc(hidden)]
 #[deprecated(since = "0.2.0", note = "renamed to `JoiningPod`")]
 pub type Joining = JoiningPod;

@@ -22,6 +22,10 @@ pub struct PeerKey {
     pub key: PublicKey,
 }
 
+constructors! {
+    PeerKey(owner: Owner, key: PublicKey) {}
+}
+
 impl Serialize for PublicKey {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&hex::encode(self.0))

@@ -299,6 +299,25 @@ pub struct Rule {
     pub destination_ports: Vec<(u16, u16)>,
 }
 
+constructors! {
+    GroupPolicy(
+        name: impl Into<String>, group_id: u32,
+        security_associations: Vec<SecurityAssociationPolicy>,
+    ) {
+        direction, sender_id_bits: default_sender_id_bits(),
+        prestaged_keys: default_prestaged_keys(),
+        activation_delay_ms: default_activation_delay_ms(),
+        deactivation_delay_ms: default_deactivation_delay_ms(), authorization, registration, rekey,
+    }
+    SecurityAssociationPolicy(name: impl Into<String>, order: u16, rules: Vec<Rule>) {
+        encryption, lifetime_ms: default_lifetime_ms(), lifetime_kilobytes, anti_replay,
+        encapsulation,
+    }
+    Rule(name: impl Into<String>, action: Action, source: IpNet, destination: IpNet) {
+        protocol, source_ports, destination_ports,
+    }
+}
+
 /// Action applied to traffic that matches a rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]

@@ -116,6 +116,14 @@ pub struct Endpoint {
     pub state: EndpointState,
 }
 
+constructors! {
+    Service(name: impl Into<String>, addresses: Vec<IpAddr>, ports: Vec<ServicePort>) {
+        affinity_seconds,
+    }
+    ServicePort(protocol: ServiceProtocol, port: u16) { node_port, endpoints }
+    Endpoint(address: IpAddr, port: u16) { state }
+}
+
 /// Readiness of a Service endpoint.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,

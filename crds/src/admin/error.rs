@@ -16,6 +16,10 @@ pub struct ErrorBody {
     pub primary: Option<String>,
 }
 
+constructors! {
+    ErrorBody(code: ErrorCode, message: impl Into<String>) { primary }
+}
+
 /// Stable error codes of the admin API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]

@@ -136,3 +136,18 @@ pub struct SigningKeyImportRequest {
     #[serde(default)]
     pub overwrite: bool,
 }
+
+constructors! {
+    RekeyAccepted(generation: u64, members: u32) {}
+    EvictRequest(member: impl Into<String>) {}
+    EvictTogetherRequest(member: impl Into<String>, others: Vec<String>) {}
+    AdmitRequest(member: impl Into<String>) {}
+    DepartedRequest(registration_ids: Vec<String>) {}
+    SigningKeyExportRequest(passphrase: impl Into<String>) {}
+    SigningKeyExport(
+        label: impl Into<String>, encrypted_pem: impl Into<String>, fingerprint: impl Into<String>,
+    ) {}
+    SigningKeyImportRequest(
+        label: impl Into<String>, encrypted_pem: impl Into<String>, passphrase: impl Into<String>,
+    ) { overwrite }
+}

@@ -349,6 +349,39 @@ pub struct MemberRow {
     pub gdoi: bool,
 }
 
+constructors! {
+    ServerStatus(name: impl Into<String>, role: ServerRole) {
+        version, supports_pair_keys, formation, primary, primary_admin_address, term,
+        applied_index, peers, refused_peers, groups, knows_readers, uptime_seconds, volume,
+    }
+    VolumeStatus(free_octets: u64) { size_octets, nearly_full }
+    PeerStatus(name: impl Into<String>) {
+        address, priority, voter, primary, reachable, lag, messages_sent, messages_received,
+        octets_sent, octets_received,
+    }
+    EvictedIdentity(identity: impl Into<String>) { exact }
+    RefusedPeer(name: impl Into<String>) { address, reason }
+    GroupStatus(name: impl Into<String>) {
+        group_id, epoch, generation, policy_revision, proposals, traffic_keys, rekey_sa,
+        next_rekey_ms, keys_left_ms, rekey_overdue_ms, next_rekey_reason, last_rekey, rekeys,
+        members, sender_ids_used, sender_ids_capacity, sender_ids_set_aside,
+        members_without_quorum, pseudotime_ms, signing_key, next_signing_key, gdoi,
+    }
+    GdoiStatus(members: u32) { losses }
+    TrafficKeyStatus(security_association: impl Into<String>, state: TrafficKeyState) {
+        address_family, spi, number, activates_in_ms, lifetime_left_ms,
+    }
+    RekeySaStatus(spi: impl Into<String>) { next_message_id, lifetime_left_ms }
+    LastRekeyStatus(reason: impl Into<String>) {
+        message_id, committed_unix_ms, acknowledged, addressed, complete,
+    }
+    SigningKeyStatus(label: impl Into<String>) { algorithm, fingerprint }
+    MemberRow(identity: impl Into<String>, address: SocketAddr) {
+        registration_id, key_server, sender_ids, registered_unix_ms, last_acknowledgement_unix_ms,
+        missed_rekeys, acknowledges, activity, version, gdoi,
+    }
+}
+
 /// Liveness of a member, inferred from rekey acknowledgements. Multicast rekeys are not
 /// acknowledged, so they leave the liveness unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -85,6 +85,12 @@ pub struct Flow {
     pub port: u16,
 }
 
+constructors! {
+    Flow(
+        reason: ExposureReason, direction: FlowDirection, peer: IpAddr, protocol: u8, port: u16,
+    ) {}
+}
+
 /// The reason why a peer blocks the migration between plaintext and encryption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -160,6 +160,10 @@ pub struct Endpoint {
     pub hints: Option<Box<TopologyHints>>,
 }
 
+constructors! {
+    Endpoint(address: SocketAddr) { state, node, hints }
+}
+
 impl From<SocketAddr> for Endpoint {
     fn from(address: SocketAddr) -> Self {
         Self {

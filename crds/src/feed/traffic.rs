@@ -45,6 +45,12 @@ pub struct CountedFlow {
     pub pair_keys: bool,
 }
 
+constructors! {
+    CountedFlow(treatment: Treatment, direction: FlowDirection, protocol: u8, port: u16) {
+        peer, bypass, pair_keys,
+    }
+}
+
 impl CountedFlow {
     /// Returns the flow that stands for all that did not fit into a table.
     pub const fn overflow(treatment: Treatment) -> Self {

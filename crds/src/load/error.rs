@@ -28,6 +28,12 @@ pub struct LoadError {
     pub problem: Problem,
 }
 
+constructors! {
+    LoadError(file: impl Into<String>, field: impl Into<String>, problem: Problem) {
+        line, document, object,
+    }
+}
+
 /// The cause of a manifest loading error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {

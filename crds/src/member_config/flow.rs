@@ -40,6 +40,10 @@ pub struct FlowEntry {
     pub destination_ports: Vec<Ports>,
 }
 
+constructors! {
+    FlowEntry() { name, protocol, source, destination, source_ports, destination_ports }
+}
+
 impl FlowEntry {
     /// Returns the responses of a host's SSH server.
     pub fn ssh_server() -> Self {

@@ -109,3 +109,7 @@ pub struct AllowedPorts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ports: Option<Ports>,
 }
+
+constructors! {
+    AllowedPorts(protocol: ServiceProtocol) { ports }
+}

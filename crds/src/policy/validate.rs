@@ -26,6 +26,13 @@ pub struct PolicyError {
     pub remedy: String,
 }
 
+constructors! {
+    PolicyError(
+        field: impl Into<String>, value: impl Into<String>, rule: impl Into<String>,
+        remedy: impl Into<String>,
+    ) {}
+}
+
 /// A group policy that has passed validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ValidatedPolicy(GroupPolicy);

@@ -77,6 +77,11 @@ pub struct SecretRef {
     pub name: String,
 }
 
+constructors! {
+    GroupRef(name: impl Into<String>) { namespace }
+    SecretRef(name: impl Into<String>) {}
+}
+
 /// An IP prefix without host bits, such as `10.0.0.0/8` or `fd00::/16`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]

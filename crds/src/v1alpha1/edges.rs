@@ -73,6 +73,16 @@ pub struct Edge {
     pub bytes: i64,
 }
 
+constructors! {
+    TrafficStatus(since_time: Time, update_time: Time, reporting: i32, silent: i32) {
+        silent_names, edges,
+    }
+    Edge(
+        workload: impl Into<String>, direction: FlowDirection, peer_kind: PeerKind,
+        peer: impl Into<String>, protocol_number: i32, port: i32, treatment: Treatment, bytes: i64,
+    ) { exception, pair_keys }
+}
+
 /// The kind of a workload's peer.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,

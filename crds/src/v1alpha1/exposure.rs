@@ -80,3 +80,13 @@ pub struct ExposedFlow {
     #[schemars(schema_with = "date_time_schema")]
     pub last_seen_time: Time,
 }
+
+constructors! {
+    ExposureStatus(since_time: Time, update_time: Time) {
+        overflow_time, omitted_flows, unobserved_pods, flows,
+    }
+    ExposedFlow(
+        workload: impl Into<String>, peer: impl Into<String>, direction: FlowDirection,
+        protocol_number: i32, port: i32, reason: ExposureReason, last_seen_time: Time,
+    ) {}
+}

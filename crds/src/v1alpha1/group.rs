@@ -246,6 +246,15 @@ pub struct KeyServersFrom {
     pub group_ref: GroupRef,
 }
 
+constructors! {
+    GetVpnGroupSpec(group_id: i32) {
+        description, direction, migration, multicast_delivery, key_servers, key_servers_from,
+        external_key_servers, authentication, identity, authorization, allowed_namespaces, opt_out,
+        ignore_plugin_policies_in, registration, traffic, rekey,
+    }
+    KeyServersFrom(group_ref: GroupRef) {}
+}
+
 /// Lifetime and rollover settings of the traffic encryption keys (TEKs).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]

@@ -508,3 +508,15 @@ pub struct UnhealthyPod {
     #[schemars(schema_with = "date_time_schema")]
     pub since_time: Option<Time>,
 }
+
+constructors! {
+    GroupMemberSpec(group_ref: GroupRef) {
+        pod_selector, host, interfaces: default_interfaces(), local_interface, bypass, bypass_pods,
+        failure_mode, fail_closed, key_server_order, direction, rehearsal, outsiders,
+        nat_traversal, network_policies, placement, sidecar,
+    }
+    Flow(name: impl Into<String>) {
+        action, protocol, protocol_number, source, destination, source_ports, destination_ports,
+    }
+    UnhealthyPod(pod_name: impl Into<String>, reason: impl Into<String>) { since_time }
+}

@@ -44,6 +44,13 @@ pub struct HostToken {
     pub expiry_time: Time,
 }
 
+constructors! {
+    Host(addresses: Vec<Cidr>, pod_networks: Vec<Cidr>, token: HostToken) {
+        certificate_seconds: default_i32::<604800>(),
+    }
+    HostToken(sha256: impl Into<String>, expiry_time: Time) {}
+}
+
 /// State of a gateway or VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]

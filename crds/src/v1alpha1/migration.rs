@@ -153,3 +153,11 @@ pub struct HeldBackNamespace {
     #[schemars(length(max = 2048))]
     pub cause: Option<String>,
 }
+
+constructors! {
+    Wave(namespaces: Vec<String>) {}
+    MigrationStatus(step: MigrationStep, since_time: Time) {
+        from, waiting_for, failure, last_handled_retry, held_back, unstable_pods,
+    }
+    HeldBackNamespace(namespace: impl Into<String>, step: MigrationStep, since_time: Time) { cause }
+}

@@ -91,6 +91,14 @@ pub struct LabelExpression {
     pub values: Vec<String>,
 }
 
+constructors! {
+    PodFlow(name: impl Into<String>) {
+        namespace_selector, pod_selector, protocol, source_ports, destination_ports,
+    }
+    LabelSelector() { match_labels, match_expressions }
+    LabelExpression(key: impl Into<String>, operator: LabelOperator) { values }
+}
+
 impl LabelExpression {
     pub(super) fn matches(&self, labels: &StringMap) -> bool {
         let value = labels.get(&self.key);

@@ -361,3 +361,14 @@ pub struct AcceptedBy {
     #[schemars(length(max = 64))]
     pub policy_revision: String,
 }
+
+constructors! {
+    SecurityAssociationSpec(group_ref: GroupRef, order: i32, rules: Vec<TrafficRule>) {
+        transform, lifetime_seconds, lifetime_kilobytes, anti_replay,
+    }
+    TrafficRule(name: impl Into<String>, action: Action) {
+        protocol, protocol_number, between, source, destination, source_ports, destination_ports,
+        mirror,
+    }
+    AcceptedBy(group: impl Into<String>, policy_revision: impl Into<String>) {}
+}

@@ -113,6 +113,10 @@ pub struct IssuerRef {
     pub kind: IssuerKind,
 }
 
+constructors! {
+    IssuerRef(name: impl Into<String>) { kind }
+}
+
 /// Scope of a cert-manager issuer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum IssuerKind {

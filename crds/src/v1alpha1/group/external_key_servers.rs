@@ -45,3 +45,9 @@ pub struct ExternalKeyServers {
     #[x_kube(validation = ("isIP(self) && ip(self).family() == 4", "must be an IPv4 address"))]
     pub group_address: Option<String>,
 }
+
+constructors! {
+    ExternalKeyServers(addresses: Vec<String>) {
+        protocol, port: default_i32::<848>(), hostnames, group_address,
+    }
+}

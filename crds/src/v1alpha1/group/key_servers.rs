@@ -86,6 +86,10 @@ pub struct Priority {
     pub priority: i32,
 }
 
+constructors! {
+    Priority(ordinal: Ordinal, priority: i32) {}
+}
+
 /// The Service through which members reach a key server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]

@@ -108,6 +108,12 @@ pub struct TopologySpread {
     pub when_unsatisfiable: WhenUnsatisfiable,
 }
 
+constructors! {
+    TopologySpread(topology_key: impl Into<String>) {
+        max_skew: default_i32::<1>(), when_unsatisfiable,
+    }
+}
+
 /// Handling of a pod that cannot satisfy a topology spread constraint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum WhenUnsatisfiable {

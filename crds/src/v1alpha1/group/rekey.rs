@@ -98,6 +98,12 @@ pub struct MulticastRekey {
     pub sources: RekeySources,
 }
 
+constructors! {
+    MulticastRekey(address: impl Into<String>) {
+        port: default_i32::<848>(), interface_name, hop_limit: default_i32::<32>(), sources,
+    }
+}
+
 /// Sources from which members accept multicast rekeys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum RekeySources {

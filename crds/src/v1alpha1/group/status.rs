@@ -342,6 +342,14 @@ pub struct SigningKeyStatus {
     pub created_time: Option<Time>,
 }
 
+constructors! {
+    MemberSelector(group_member: impl Into<String>) { match_labels }
+    KeyServerPeer(ordinal: Ordinal, role: KeyServerRole, state: KeyServerState) {
+        address, version, registered,
+    }
+    SigningKeyStatus(fingerprint: impl Into<String>, bits: i32) { created_time }
+}
+
 /// A GroupMember through which running pods joined the group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
