@@ -9,7 +9,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -30,7 +30,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -50,7 +50,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 # Pods that need the token enable automounting in their own spec.
@@ -63,7 +63,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
@@ -359,7 +359,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
@@ -384,7 +384,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
@@ -416,7 +416,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
@@ -435,7 +435,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 roleRef:
@@ -455,7 +455,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
@@ -511,7 +511,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 roleRef:
@@ -532,7 +532,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -556,7 +556,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -579,7 +579,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -602,7 +602,7 @@ spec:
         app.kubernetes.io/component: operator
         app.kubernetes.io/instance: getvpn
         app.kubernetes.io/part-of: getvpn
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.3.0"
       annotations:
         kubectl.kubernetes.io/default-container: operator
     spec:
@@ -619,12 +619,12 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: operator
-          image: getvpn/operator:0.2.0
+          image: getvpn/operator:0.3.0
           imagePullPolicy: IfNotPresent
           args:
             # Keep the two image arguments first, because Kustomize overlays patch them by index.
-            - --key-server-image=getvpn/keyserver:0.2.0
-            - --sidecar-image=getvpn/gm-sidecar:0.2.0
+            - --key-server-image=getvpn/keyserver:0.3.0
+            - --sidecar-image=getvpn/gm-sidecar:0.3.0
             - --key-server-priority-class=system-cluster-critical
             - --restrict-groups=auto
             - --tun-device=HostPath
@@ -728,7 +728,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:
@@ -801,7 +801,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:
@@ -874,7 +874,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -907,7 +907,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -945,7 +945,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -975,7 +975,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1061,7 +1061,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1139,7 +1139,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1172,7 +1172,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1233,7 +1233,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1293,7 +1293,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1323,7 +1323,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1363,7 +1363,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1377,7 +1377,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1391,7 +1391,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1408,7 +1408,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1422,7 +1422,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1439,7 +1439,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1453,7 +1453,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1470,7 +1470,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1484,7 +1484,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1498,7 +1498,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
