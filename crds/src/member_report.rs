@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::feed::FlowDirection;
+use crate::member_config::Protocol;
 pub use group::{DropSourceReport, GroupReport, KeyPhase, TrafficKeyReport};
 
 /// The output of `gm-sidecar status --output json`.
@@ -106,6 +107,29 @@ pub struct BlockedFlow {
     pub protocol: u8,
     /// The destination port, or 0 if the protocol has no ports.
     pub port: u16,
+}
+
+/// Formats a flow for display, for example as `IPv4 any -> 10.0.0.0/8 TCP destination port 22`.
+/// Replaces protocol numbers with names, and shortens port ranges such as `22-22`.
+pub fn format_flow(raw: &str) -> String {
+    let mut words: Vec<String> = Vec::new();
+    let mut rest = raw.split(' ').peekable();
+    while let Some(word) = rest.next() {
+        let next = rest.peek().copied().unwrap_or_default();
+        let name = next.parse().ok().and_then(Protocol::name_of);
+        match (word, name, next.split_once('-')) {
+            ("protocol", Some(name), _) => {
+                words.push(name.to_owned());
+                rest.next();
+            }
+            ("ports", _, Some((first, last))) if first == last => {
+                words.push(format!("port {first}"));
+                rest.next();
+            }
+            _ => words.push(word.to_owned()),
+        }
+    }
+    words.join(" ")
 }
 
 constructors! {

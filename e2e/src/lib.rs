@@ -12,6 +12,6 @@ pub mod manual;
 pub mod program;
 pub mod rig;
 pub mod strongswan;
-pub mod traffic;
-pub mod waiting;
 pub mod wire;
+
+pub use testbed::{traffic, waiting};

@@ -3,6 +3,7 @@
 pub mod cisco;
 mod cluster;
 pub mod completion;
+mod help;
 mod member;
 mod site;
 
@@ -15,13 +16,14 @@ pub use self::cluster::{
     ClusterCommand, ListArgs, LogsArgs, NamespaceArgs, ProtectArgs, RsaCommand,
 };
 use self::completion::CompletionTarget;
+pub(crate) use self::help::command_with_grouped_help;
 pub use self::member::{AddHostArgs, MemberCommand};
 pub use self::site::{SiteArgs, SiteCommand};
 pub use crate::cluster::arguments::ClusterArguments;
 pub use crate::cluster::table::OutputFormat;
 use crate::explain::PacketQuery;
 
-/// Group encrypted transport VPN: show and manage groups, key servers and members.
+/// Encrypt the traffic between pods, VMs and sites, and see what is encrypted.
 #[derive(Parser)]
 #[command(name = "kubectl-getvpn", bin_name = "kubectl getvpn", version = runtime::version::version_with_commit(), after_help = EXAMPLES)]
 pub struct Arguments {
@@ -33,14 +35,13 @@ pub struct Arguments {
 
 const EXAMPLES: &str = "Examples:
   kubectl getvpn protect namespace front shop data
-  kubectl getvpn groups -A
-  kubectl getvpn status wan
-  kubectl getvpn members wan -o wide
-  kubectl getvpn rekey wan --replace
-  kubectl getvpn diagnose
-  kubectl getvpn import cisco-ios ks.cfg gm.cfg
-  kubectl getvpn lab up -f examples/quickstart.yaml
+  kubectl getvpn status -n shop
+  kubectl getvpn edges -A
+  kubectl getvpn diagnose -n shop
+  kubectl getvpn rekey cluster -n shop
+  kubectl getvpn lab demo
 
+Commands find a group from its own namespace, and from any namespace that has members of it.
 Exit codes: 0 success, 1 error, 2 usage or environment, 3 checks failed.";
 
 /// Arguments that describe the packet for `explain`.
@@ -108,8 +109,12 @@ pub enum Command {
         #[arg(last = true, hide = true)]
         words: Vec<String>,
     },
-    /// Print the version
-    Version,
+    /// Print the versions of this plugin and of the cluster's operator
+    Version {
+        /// Print only the plugin's version, without contacting a cluster
+        #[arg(long)]
+        client: bool,
+    },
 }
 
 /// Subcommands of `import`.
@@ -160,14 +165,21 @@ pub struct LabSelector {
 /// Subcommands of `lab`.
 #[derive(Subcommand)]
 pub enum LabCommand {
-    /// Start a lab from the resources in a file
+    /// Start a lab, change its keys and kill its primary key server under traffic, and remove it.
+    /// Exit code 3 if a packet was lost or unencrypted
+    Demo {
+        /// File or directory with the resources; a built-in example by default
+        #[arg(short, long)]
+        file: Vec<PathBuf>,
+    },
+    /// Start a lab from the resources in a file, or from a built-in example
     #[command(
         after_help = "Example:\n  kubectl getvpn lab up -f examples/quickstart.yaml --members 20"
     )]
     Up {
         /// File or directory with GetVpnGroup, SecurityAssociation and GroupMember resources; `-`
-        /// for standard input
-        #[arg(short, long, required = true)]
+        /// for standard input. The default is one group with three key servers and four members
+        #[arg(short, long)]
         file: Vec<PathBuf>,
         /// Number of members to start for each GroupMember; overrides the count in the
         /// GroupMember's annotation

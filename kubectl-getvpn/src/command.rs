@@ -7,12 +7,11 @@ mod import;
 mod lab;
 mod rekey_progress;
 mod site;
+mod version;
 
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use runtime::version;
-use serde_json::json;
 
 use crate::cli::completion::{self, CompletionTarget};
 use crate::cli::{Arguments, ClusterCommand, Command, ImportCommand, OutputFormat};
@@ -138,14 +137,6 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, CommandError> {
             }
             Ok(ExitCode::SUCCESS)
         }
-        Command::Version if output.is_structured() => {
-            let build = json!({ "version": version::number(), "commit": version::commit() });
-            try_print!("{}", render_structured(output, &build));
-            Ok(ExitCode::SUCCESS)
-        }
-        Command::Version => {
-            try_println!("kubectl-getvpn {}", version::version_with_commit());
-            Ok(ExitCode::SUCCESS)
-        }
+        Command::Version { client } => version::run(&arguments.cluster, client),
     }
 }

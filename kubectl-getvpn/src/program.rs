@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::FromArgMatches;
 use runtime::standard_output::is_broken_pipe;
 
-use crate::cli::Arguments;
+use crate::cli::{Arguments, command_with_grouped_help};
 use crate::command;
 use testbed::error::LabError;
 
@@ -13,7 +13,8 @@ use testbed::error::LabError;
 ///
 /// This entry point is in the library crate so that the command code is compiled only once.
 pub fn main() -> ExitCode {
-    match command::run(Arguments::parse()) {
+    let arguments = Arguments::from_arg_matches(&command_with_grouped_help().get_matches());
+    match command::run(arguments.unwrap_or_else(|error| error.exit())) {
         Ok(code) => code,
         // Exit successfully on a broken stdout pipe. It only means that a reader such as `head`
         // exited early.

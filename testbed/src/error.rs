@@ -63,6 +63,9 @@ pub enum LabError {
         /// The last lines of the exited process's log.
         tail: String,
     },
+    /// A step of the demo failed.
+    #[error("{0}")]
+    Demo(String),
     /// The command was interrupted by a signal.
     #[error("interrupted")]
     Interrupted,

@@ -28,16 +28,14 @@ pub(super) struct LoadedManifests {
     pub(super) sources: BTreeMap<String, PathBuf>,
 }
 
-/// Loads the manifests in `files`. `-` means stdin, and a directory is expanded to its files.
-///
-/// Fails with all validation errors, or if a file cannot be read.
-pub(super) fn read(
-    files: &[PathBuf],
-    complete: fn(&mut Value),
-) -> Result<LoadedManifests, LabError> {
+/// The name and content of each input.
+pub(super) type Texts = Vec<(String, Zeroizing<String>)>;
+
+/// Fails with all validation errors.
+pub(super) fn parse(texts: Texts, complete: fn(&mut Value)) -> Result<LoadedManifests, LabError> {
     let mut loaded = LoadedManifests::default();
     let mut messages = Vec::new();
-    for (name, text) in read_files(files)? {
+    for (name, text) in texts {
         let (filtered, skipped) = blank_out_non_getvpn_documents(&text);
         let all_skipped = !skipped.is_empty()
             && filtered
@@ -74,8 +72,8 @@ pub(super) fn read(
     }
 }
 
-/// Returns the name and content of each input file.
-fn read_files(files: &[PathBuf]) -> Result<Vec<(String, Zeroizing<String>)>, LabError> {
+/// `-` means stdin, and a directory is expanded to its files.
+pub(super) fn read_files(files: &[PathBuf]) -> Result<Texts, LabError> {
     let read_error = |path: &Path, error: std::io::Error| {
         LabError::Usage(format!("cannot read {}: {error}", path.display()))
     };
@@ -175,6 +173,10 @@ fn find_duplicate_objects(manifests: &Manifests) -> Vec<String> {
 mod tests {
     use super::*;
 
+    fn read(files: &[PathBuf]) -> Result<LoadedManifests, LabError> {
+        parse(read_files(files)?, |_| {})
+    }
+
     const GROUP: &str = "apiVersion: getvpn.dev/v1alpha1\nkind: GetVpnGroup\nmetadata: { name: wan }\nspec: { groupID: 7, keyServers: {} }\n";
     const UNRELATED_OBJECTS: &str = "apiVersion: v1\nkind: Namespace\nmetadata: { name: wan }\n---\napiVersion: v1\nkind: Secret\nmetadata: { name: psk }\nstringData: { a: b }\n";
 
@@ -192,7 +194,7 @@ mod tests {
             &format!("# Ours.\n{UNRELATED_OBJECTS}---\n{GROUP}"),
         );
         file("notes.txt", "not YAML: [");
-        let found = read(&[home.path().to_owned()], |_| {}).expect("the directory should load");
+        let found = read(&[home.path().to_owned()]).expect("the directory should load");
         assert_eq!(found.manifests.groups.len(), 1);
         assert_eq!(
             found.skipped,
@@ -208,26 +210,24 @@ mod tests {
             "{UNRELATED_OBJECTS}---\n{}",
             GROUP.replace("groupID: 7", "groupId: 7")
         );
-        let error = read(&[file("wrong.yaml", &wrong)], |_| {})
+        let error = read(&[file("wrong.yaml", &wrong)])
             .expect_err("an unknown field")
             .to_string();
         assert!(error.contains("wrong.yaml:13"), "{error}");
         let misspelt = GROUP.replace("getvpn.dev", "getvpn.dve");
-        let error = read(&[file("misspelt.yaml", &misspelt)], |_| {})
+        let error = read(&[file("misspelt.yaml", &misspelt)])
             .expect_err("an unknown API version")
             .to_string();
         assert!(error.contains("getvpn.dve"), "{error}");
         let long = "# \n".repeat(6 << 20);
-        let error = read(&[file("long.yaml", &long)], |_| {}).expect_err("an oversized file");
+        let error = read(&[file("long.yaml", &long)]).expect_err("an oversized file");
         let error = error.to_string();
         assert!(
             error.contains("long.yaml: file is larger than 16 MiB; split it"),
             "{error}"
         );
         let twice = [file("one.yaml", GROUP), file("two.yaml", GROUP)];
-        let error = read(&twice, |_| {})
-            .expect_err("a duplicate object")
-            .to_string();
+        let error = read(&twice).expect_err("a duplicate object").to_string();
         assert_eq!(error, "GetVpnGroup `wan` is in two files");
     }
 }

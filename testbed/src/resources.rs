@@ -43,7 +43,9 @@ fn add_secret_ref(document: &mut Value) {
 
 /// Returns whether `file` has this SecurityAssociation, or names it and is invalid.
 pub fn has_association(file: &Path, name: &str) -> bool {
-    match manifests::read(&[file.to_owned()], add_secret_ref) {
+    match manifests::read_files(&[file.to_owned()])
+        .and_then(|it| manifests::parse(it, add_secret_ref))
+    {
         Ok(loaded) => loaded.sources.contains_key(name),
         Err(_) => runtime::text::read(file).map_or(file.exists(), |it| it.contains(name)),
     }
@@ -67,7 +69,25 @@ impl ValidatedManifests {
     fn load_with(files: &[PathBuf], complete: fn(&mut Value)) -> Result<Self, LabError> {
         let names = files.iter().map(|file| file.display().to_string());
         let names = Vec::from_iter(names).join(", ");
-        let loaded = manifests::read(files, complete)?;
+        Self::validate(
+            &names,
+            manifests::parse(manifests::read_files(files)?, complete)?,
+        )
+    }
+
+    /// Returns the resources of a lab that is started without a file.
+    pub fn example() -> Result<Self, LabError> {
+        let (name, text) = (
+            "the built-in example",
+            include_str!("../../examples/quickstart.yaml"),
+        );
+        Self::validate(
+            name,
+            manifests::parse(vec![(name.to_owned(), text.to_owned().into())], |_| {})?,
+        )
+    }
+
+    fn validate(names: &str, loaded: manifests::LoadedManifests) -> Result<Self, LabError> {
         let mut resources = Self {
             groups: loaded.manifests.groups,
             security_associations: loaded.manifests.security_associations,

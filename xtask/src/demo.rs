@@ -19,21 +19,15 @@ pub(crate) struct Arguments {
     programs: Option<std::path::PathBuf>,
 }
 
-/// Builds the binaries and execs `getvpn-demo`, so that it receives Ctrl-C directly and can clean
-/// up.
+/// Builds the binaries and execs the demo, so that it receives Ctrl-C directly and can clean up.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     programs::require(&["ip", "nft", "ping"], "xtask/setup")?;
     let directory = match &arguments.programs {
         Some(directory) => std::path::absolute(directory)?,
-        None => workspace::dev_bin_dir(),
+        None => workspace::build_for_demo()?,
     };
-    // Releases do not include `getvpn-demo`, so build it if it is missing.
-    let mut demo = directory.join("getvpn-demo");
-    if arguments.programs.is_none() || !demo.is_file() {
-        demo = workspace::build_for_demo()?.join("getvpn-demo");
-    }
-    let error = Command::new(demo)
-        .arg("--file")
+    let error = Command::new(directory.join("kubectl-getvpn"))
+        .args(["lab", "demo", "--file"])
         .arg(root().join(&arguments.file))
         .env("GETVPN_BIN_DIR", &directory)
         .exec();

@@ -77,7 +77,7 @@ pub(crate) fn build_for_demo() -> Result<PathBuf> {
          These are development builds for this machine. Use `cargo xtask build` for production \
          binaries."
     );
-    build(&["keyserver", "gm-sidecar", "kubectl-getvpn", "getvpn-demo"])?;
+    build(&["keyserver", "gm-sidecar", "kubectl-getvpn"])?;
     Ok(dev_bin_dir())
 }
 

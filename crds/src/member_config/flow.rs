@@ -114,6 +114,13 @@ impl Protocol {
         ("SCTP", 132),
     ];
 
+    /// Returns the name of an IP protocol number, if it has one.
+    pub fn name_of(number: u8) -> Option<&'static str> {
+        Self::NAMES
+            .into_iter()
+            .find_map(|(name, it)| (it == number).then_some(name))
+    }
+
     /// Parses a case-insensitive protocol name or a protocol number.
     pub fn number(text: &str) -> Option<u8> {
         let mut names = Self::NAMES.into_iter();

@@ -196,7 +196,7 @@ fn services_probes_metrics_and_plugin_work_for_unprivileged_pods() {
         true
     );
     let (_, _, notes) = plugin.run(&["diagnose", "--as=editor"], None);
-    assert!(!notes.contains("members were not queried"), "{notes}");
+    assert!(!notes.contains("pods/exec"), "{notes}");
     assert_eq!(plugin.run(&["logs", "left", "--as=stranger"], None).0, 1);
     let mut remote = cluster.command_on_machine(NODES[1], "curl");
     remote.args([

@@ -80,7 +80,7 @@ fn receive_only_group_sends_plaintext_and_accepts_esp() {
         );
         assert_eq!(decrypted_count(passive), 0, "no ESP packet was sent yet");
     }
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
     let packets = recording.finish().expect("capture");
     assert_eq!(packet_kinds(&rig, &packets, first, second), PLAINTEXT_ONLY);
@@ -106,7 +106,7 @@ fn receive_only_group_with_inbound_only_members_sends_no_esp() {
         &[("first", 2, ""), ("rest", 2, "  direction: InboundOnly\n")],
     );
     let rig = Rig::up_from_yaml(&text, "allpassive", None).expect("lab");
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     assert_eq!(rig.ping_all().expect("ping"), (12, 12));
     let packets = recording.finish().expect("capture");
     let members = rig.members();
@@ -135,7 +135,7 @@ fn inbound_only_and_inbound_optional_members_interoperate() {
     };
     assert!(!sends_encrypted(&rig, inbound_only));
     assert!(sends_encrypted(&rig, optional));
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
     let packets = recording.finish().expect("capture");
     assert_eq!(
@@ -185,7 +185,7 @@ mod alone {
         ],
     )
     .expect("rules");
-        let recording = rig.record().expect("capture");
+        let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
         let before = encrypted_packet_count(&rig, "m-1");
         assert_eq!(rig.ping_all().expect("ping"), (2, 2));
         assert_eq!(

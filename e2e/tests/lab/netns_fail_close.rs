@@ -102,7 +102,7 @@ fn fail_closed_members_send_only_allowed_flows_and_fail_open_members_leak() {
     start_without_key_servers(&mut rig);
     assert_eq!(fail_close_rules_present(&rig, "m-1"), (true, true));
     let nodes = rig.members();
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     // The first fail-closed member sends 10,000 datagrams, and every other member sends 200.
     for (index, node) in nodes.iter().enumerate() {
         let to = nodes[(index + 1) % nodes.len()].addresses.ipv4.into();
@@ -142,7 +142,7 @@ fn fail_closed_members_send_only_allowed_flows_and_fail_open_members_leak() {
 /// Sends mixed packets from `m-1` to `m-2`, and asserts that none of them leaves `m-1`.
 fn assert_nothing_leaves(rig: &Rig) {
     let address = |name: &str| IpAddr::from(rig.lab.node(name).expect("node").addresses.ipv4);
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     send_mixed_packets(rig, "m-1", address("m-2"), 2);
     let packets = recording.finish().expect("capture");
     let sent = count_packets_from(&packets, address("m-1"));

@@ -52,7 +52,7 @@ fn attach_host(rig: &Rig, member: &str) -> Host {
 /// Captures the packets between `endpoints` while `action` runs, and returns for each packet
 /// whether it was ESP.
 fn capture_esp_flags(rig: &Rig, endpoints: (&str, IpAddr), action: impl FnOnce()) -> Vec<bool> {
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     action();
     let source: IpAddr = endpoints.0.parse().expect("an address");
     let packets = recording.finish().expect("capture");

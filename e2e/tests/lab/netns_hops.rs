@@ -30,7 +30,7 @@ fn reply_ttl(rig: &Rig, from: &str, to: &str) -> u8 {
 #[ignore = "needs root"]
 fn encryption_adds_no_hop() {
     let rig = Rig::up(&example_path("quickstart.yaml"), "hops", Some(2)).expect("lab");
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     let encrypted = reply_ttl(&rig, "m-1", "m-2");
     let packets = recording.finish().expect("capture");
     let endpoints =

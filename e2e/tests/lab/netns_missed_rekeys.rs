@@ -39,7 +39,7 @@ fn multicast_sources(rig: &Rig, member: &str, multicast_address: Ipv4Addr) -> BT
 #[test]
 #[ignore = "needs root"]
 fn unresponsive_member_is_removed_and_rejoins_after_partition_heals() {
-    let rig = Rig::up_scaled("quickstart.yaml", "ejected", Some(3), "0.006").expect("lab");
+    let rig = e2e::rig::up_scaled("quickstart.yaml", "ejected", Some(3), "0.006").expect("lab");
     // Query the key servers, because a partitioned member cannot know whether it is still listed.
     let wait_until_listed = |listed: bool| {
         let state = if listed { "listed" } else { "dropped" };
@@ -110,7 +110,7 @@ mod alone {
         // The scaled key lifetime is 3600 s * 0.012 = 43.2 s. The member then registers at least about
         // two seconds before its peers switch to a key that it lacks, which leaves time for an
         // election.
-        let rig = Rig::up_scaled("multicast.yaml", "deaf", None, "0.012").expect("lab");
+        let rig = e2e::rig::up_scaled("multicast.yaml", "deaf", None, "0.012").expect("lab");
         rig.run(
         "m-2",
         &[

@@ -85,7 +85,7 @@ mod alone {
         assert_eq!(first.security_associations[0].rules[0].protocol, Some(ICMP));
         wait_for_actions(&rig, &["encrypt"]);
 
-        let recording = rig.record().expect("capture");
+        let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
         let traffic = rig
             .start_traffic("m-1", "m-2", PACKETS_PER_SECOND)
             .expect("traffic");

@@ -97,7 +97,7 @@ fn ping_through_snat(
         "table ip translator {{ chain out {{ type nat hook postrouting priority srcnat; ip saddr {host} snat to {SNAT_ADDRESS}; }}; }}"
     );
     rig.run("m-4", &["nft", &translation]).expect("translator");
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     let count = PING_COUNT.to_string();
     // With a deadline (`-w`), ping runs until it has `count` replies. Without a deadline, it sends
     // exactly `count` requests.
@@ -220,7 +220,7 @@ fn only_configured_interfaces_encrypt() {
     assert_eq!(lines.len(), text.lines().count() + 1, "{text}");
     std::fs::write(&node.configuration, lines.join("\n")).expect("written");
     rig.heal("m-1").expect("registered");
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     // With a deadline (`-w`), ping waits for both replies. Otherwise it could succeed while the
     // second request is still queued in the member.
     let ping = |to: &str| rig.run("m-1", &["ping", "-c", "2", "-i", "0.2", "-w", "60", to]);

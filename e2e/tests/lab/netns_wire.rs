@@ -38,7 +38,7 @@ fn node_addresses(rig: &Rig, member: bool) -> BTreeSet<IpAddr> {
 fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
     let mut rig = Rig::up(&example_path("quickstart.yaml"), "wire", Some(5)).expect("lab");
     let term = rig.term().expect("primary");
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     // A member joins while the capture runs.
     rig.kill("m-5").expect("kill");
     rig.heal("m-5").expect("heal");
@@ -135,7 +135,7 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
 #[ignore = "needs root"]
 fn only_rekeys_and_streams_are_multicast() {
     let mut rig = Rig::up(&example_path("multicast.yaml"), "wiremcast", None).expect("lab");
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     rig.kill("m-3").expect("kill");
     rig.heal("m-3").expect("heal");
     rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
@@ -211,7 +211,7 @@ fn member_behind_nat_floats_to_port_4500_and_receives_rekeys() {
     );
     rig.run("core", &["nft", &rules]).expect("rules");
     rig.kill("m-1").expect("kill");
-    let recording = rig.record().expect("capture");
+    let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
     rig.heal("m-1").expect("heal");
     // The queried key server may lag behind the key server that handled the registration, so poll.
     Rig::wait_for("the member at its public address", TIMEOUT, || {
@@ -271,7 +271,7 @@ fn members_contact_first_key_server_regardless_of_primary() {
     let first = IpAddr::V4(rig.lab.node("ks-0").expect("node").addresses.ipv4);
     for member in ["m-1", "m-2"] {
         rig.kill(member).expect("kill");
-        let recording = rig.record().expect("capture");
+        let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
         rig.heal(member).expect("registered");
         let captured = recording.finish().expect("capture");
         // Check only the first request, because the member may fail over if that key server is
@@ -297,7 +297,7 @@ mod alone {
             None,
         )
         .expect("lab");
-        let recording = rig.record().expect("capture");
+        let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
         let group = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
         let streams = ["m-2", "m-3"].map(|to| {
             rig.start_multicast("m-1", to, group, 200)
@@ -347,7 +347,7 @@ mod alone {
         // Secondaries contact each other until the cluster has formed, so wait for an idle period.
         Rig::wait_for("an idle period", TIMEOUT, || {
             let primary = IpAddr::V4(rig.lab.node(&rig.primary()?.0)?.addresses.ipv4);
-            let recording = rig.record()?;
+            let recording = e2e::wire::Recording::start(&rig.lab)?;
             for secondary in node_addresses(&rig, false)
                 .into_iter()
                 .filter(|it| *it != primary)

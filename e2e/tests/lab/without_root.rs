@@ -109,6 +109,18 @@ fn a_lab_runs_in_a_user_namespace_and_leaves_nothing_behind() {
 
 #[test]
 #[ignore = "needs root"]
+fn the_demo_needs_no_file() {
+    let home = UserHome::new("666");
+    let (code, output) = home.run("mkdir empty && cd empty && kubectl-getvpn lab demo");
+    assert!(
+        code == 0 && output.contains("pings answered: 12 of 12"),
+        "{output}"
+    );
+    assert!(!home.state_dir().exists());
+}
+
+#[test]
+#[ignore = "needs root"]
 fn missing_tun_access_or_user_namespaces_is_reported_with_remedy() {
     let home = UserHome::new("600");
     let up = "kubectl-getvpn lab up -f lab.yaml";

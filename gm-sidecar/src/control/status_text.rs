@@ -3,7 +3,7 @@
 use crds::feed::FlowDirection;
 use crds::member_config::KeyProtocol;
 use crds::member_config::Protocol;
-use crds::member_report::BlockedFlow;
+use crds::member_report::{BlockedFlow, format_flow};
 use gm_core::member::host_presets::PresetFlow;
 use gm_core::member::{DropSourceReport, GroupReport, TrafficKeyReport};
 
@@ -22,7 +22,7 @@ pub fn render(report: &Report) -> String {
         (true, false) if report.guard.exposed => {
             "EXPOSED: a group was never joined, so its traffic passes unencrypted"
         }
-        (true, false) => "open: protected flows only encrypted",
+        (true, false) => "active: protected flows pass only encrypted",
     };
     let DeviceReport { name, mtu } = &report.device;
     let PacketTotals { sent, received, .. } = report.packets;
@@ -70,13 +70,8 @@ pub fn render(report: &Report) -> String {
     lines.join("\n") + "\n"
 }
 
-fn protocol_name(number: u8) -> Option<&'static str> {
-    let mut names = Protocol::NAMES.into_iter();
-    names.find_map(|(name, it)| (it == number).then_some(name))
-}
-
 fn format_blocked_flow(flow: &BlockedFlow) -> String {
-    let mut text = protocol_name(flow.protocol)
+    let mut text = Protocol::name_of(flow.protocol)
         .map_or_else(|| format!("protocol {}", flow.protocol), str::to_owned);
     if flow.port != 0 {
         text += &format!(" port {}", flow.port);
@@ -89,29 +84,6 @@ fn format_blocked_flow(flow: &BlockedFlow) -> String {
         text += &format!(" ({name}; see the preset {preset:?})");
     }
     format!("blocked         {text}")
-}
-
-/// Formats a flow for display, for example as `IPv4 any -> 10.0.0.0/8 TCP destination port 22`.
-/// Replaces protocol numbers with names, and shortens port ranges such as `22-22`.
-fn format_flow(raw: &str) -> String {
-    let mut words: Vec<String> = Vec::new();
-    let mut rest = raw.split(' ').peekable();
-    while let Some(word) = rest.next() {
-        let next = rest.peek().copied().unwrap_or_default();
-        let name = next.parse().ok().and_then(protocol_name);
-        match (word, name, next.split_once('-')) {
-            ("protocol", Some(name), _) => {
-                words.push(name.to_owned());
-                rest.next();
-            }
-            ("ports", _, Some((first, last))) if first == last => {
-                words.push(format!("port {first}"));
-                rest.next();
-            }
-            _ => words.push(word.to_owned()),
-        }
-    }
-    words.join(" ")
 }
 
 fn format_group_section(group: &GroupReport) -> Vec<String> {

@@ -163,7 +163,7 @@ pub enum ClusterCommand {
         #[arg(long)]
         if_strict: bool,
     },
-    /// Show an overview of a group, or of all with `-A`: encryption, keys, key servers and members
+    /// Show a group's encryption, keys, key servers and members. With `-A`, show all groups
     #[command(after_help = "Example:\n  kubectl getvpn status wan -n branches")]
     Status {
         /// Group name; optional if the namespace defines or belongs to only one group
@@ -183,10 +183,10 @@ pub enum ClusterCommand {
         #[arg(long)]
         array: bool,
     },
-    /// List key servers with their roles, as `show crypto gdoi ks coop` does
+    /// List key servers with their roles
     #[command(visible_aliases = ["ks", "coop"], alias = "keyserver")]
     Keyservers(ListArgs),
-    /// List registered members, as `show crypto gdoi ks members` does
+    /// List registered members
     #[command(visible_aliases = ["gm", "member-list"])]
     Members {
         #[command(flatten)]
@@ -195,11 +195,10 @@ pub enum ClusterCommand {
         #[arg(long)]
         evicted: bool,
     },
-    /// List traffic SAs without key material, as `show crypto gdoi ks policy` does
+    /// List traffic keys with their lifetimes, without key material
     #[command(visible_alias = "tek")]
     Sa(ListArgs),
-    /// Rekey a group now, as `crypto gdoi ks rekey` does; exit code 3 if no member acknowledges the
-    /// rekey
+    /// Rekey a group now. Exit code 3 if no member acknowledges the rekey
     #[command(
         after_help = "Examples:\n  kubectl getvpn rekey wan                the staged key becomes current now\n  kubectl getvpn rekey wan --replace      all keys are replaced, old ones are deleted"
     )]
@@ -238,8 +237,8 @@ pub enum ClusterCommand {
         /// Member identity, as listed by `members --evicted`
         member: String,
     },
-    /// Restore a group's quorum from one surviving key server, after most key servers have lost
-    /// their volumes. Keeps the policy, evictions and signing key, and replaces all other keys
+    /// Restore a group's quorum from one surviving key server. Use it after most key servers have
+    /// lost their volumes. Keeps the policy, evictions and signing key, and replaces all other keys
     #[command(after_help = "Example:\n  kubectl getvpn recover wan")]
     Recover {
         /// Group name
@@ -250,8 +249,8 @@ pub enum ClusterCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Make a member register again with all its groups, like Cisco's `clear crypto gdoi`. With
-    /// `--group`, re-register every pod of a group
+    /// Make a member register again with all its groups. With `--group`, re-register every pod of
+    /// a group
     #[command(
         after_help = "A member keeps its keys until it has new ones, and continues to use them if no key server responds.\n\nThe pods of a group register a few at a time; exit code 1 if any pod fails. Gateways and VMs are not included.\nOn each of them, run as root:\n  gm-sidecar reregister --config /etc/getvpn/gm.yaml\n\nExamples:\n  kubectl getvpn reregister web-0\n  kubectl getvpn reregister web-0 --fresh          discards the keys first, and fails closed until registered\n  kubectl getvpn reregister --group wan --dry-run  lists the pods, and changes nothing\n  kubectl getvpn reregister --group wan"
     )]
@@ -271,13 +270,13 @@ pub enum ClusterCommand {
         #[arg(long, conflicts_with = "group")]
         fresh: bool,
     },
-    /// Show a member's encryption policy and keys, as `show crypto gdoi gm` does
+    /// Show a member's encryption policy and keys
     EncryptStatus {
         /// Pod with a sidecar, as NAME or `pod/NAME`. For a workload such as `deployment/NAME`, one
         /// pod is chosen. A gateway or VM is `host/NAME`
         pod: String,
     },
-    /// Test connectivity between a group's members, and verify that their traffic is encrypted
+    /// Test that a group's members reach each other, and that they encrypt
     #[command(
         after_help = "Sidecars send probes that the rules encrypt, preferring TCP, then UDP, then ICMP. Only encrypted responses count.\nThe probing sidecar also watches its pod's interfaces for unencrypted probes and responses. The exit code is 3 if a\nresponse is missing or an unencrypted packet is seen. Other member traffic is shown but does not affect the result.\nTraffic that bypasses the members, for example on a mirror port, is not detected.\n\nOne member of each namespace also connects to the TCP ports of Services whose endpoints are all members."
     )]
@@ -292,8 +291,7 @@ pub enum ClusterCommand {
     /// Find problems in a namespace and suggest fixes. Also checks namespaces that share a group
     /// with it. Exit code 3 if there are problems
     Diagnose,
-    /// For each existing NetworkPolicy, print an additional NetworkPolicy that allows encrypted
-    /// packets
+    /// Print NetworkPolicies that allow encrypted packets, one for each existing policy
     #[command(
         visible_alias = "netpol",
         after_help = "Each generated policy selects the member pods of the original policy, and allows encrypted packets, registration, rekeys and enrolment.\n\nExample:\n  kubectl getvpn network-policies -n shop | kubectl apply -f -"
@@ -312,12 +310,44 @@ pub enum ClusterCommand {
     /// Manage the key that signs a group's rekeys
     #[command(subcommand)]
     Rsa(RsaCommand),
-    /// Configure members outside of pods (gateways and VMs)
+    /// Add, remove or configure a VM or gateway
     #[command(subcommand)]
     Member(MemberCommand),
 }
 
 impl ClusterCommand {
+    pub(crate) fn uses_current_namespace(&self) -> bool {
+        !matches!(
+            self,
+            Self::Preflight { .. }
+                | Self::Protect(_)
+                | Self::Unprotect { .. }
+                | Self::Member(MemberCommand::Add(_) | MemberCommand::Remove { .. })
+        )
+    }
+
+    pub(crate) fn group_name(&self) -> Option<&str> {
+        use RsaCommand::{Export, Import, Rotate, Show};
+        match self {
+            Self::Migration { group, .. }
+            | Self::Status { group }
+            | Self::Reregister { group, .. }
+            | Self::ConnectivityTest { group, .. } => group.as_deref(),
+            Self::Groups { listing, .. }
+            | Self::Keyservers(listing)
+            | Self::Members { listing, .. }
+            | Self::Sa(listing) => listing.group.as_deref(),
+            Self::Rekey { group, .. }
+            | Self::Evict { group, .. }
+            | Self::Admit { group, .. }
+            | Self::Recover { group, .. }
+            | Self::Rsa(
+                Show { group } | Export { group } | Rotate { group, .. } | Import { group, .. },
+            ) => Some(group),
+            _ => None,
+        }
+    }
+
     /// Returns whether the command prints a list and therefore supports `-o name`.
     pub const fn is_list_command(&self) -> bool {
         matches!(

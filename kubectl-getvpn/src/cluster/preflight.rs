@@ -13,7 +13,7 @@ use crds::v1alpha1::Resources;
 use kube::ResourceExt;
 use operator_core::migration::plugin_policies::describe_bypass;
 use operator_core::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
-use operator_core::objects::list_utils::sorted_unique;
+use operator_core::objects::list_utils::{counted, sorted_unique};
 use operator_core::pods::injection::find_quota_conflict;
 use operator_core::pods::namespace_protection::check_default_storage_class;
 
@@ -150,7 +150,10 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
         report.finding_recorder("Cluster", "nodes").add(
             Severity::Note,
             "PacketSocketsNotFiltered",
-            &format!("{count} nodes run Linux older than 5.16, where a pod with NET_RAW can bypass its member"),
+            &format!(
+                "{} Linux older than 5.16, where a pod with NET_RAW can bypass its member",
+                counted(count, "node runs", "nodes run")
+            ),
             "drop NET_RAW from member pods, or upgrade the nodes",
         );
     }

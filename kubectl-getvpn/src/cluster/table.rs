@@ -227,6 +227,13 @@ pub(crate) fn format_cell(object: &Value, pointer: &str) -> String {
         Some(Value::Array(items)) => {
             Vec::from_iter(items.iter().map(|it| format_cell(it, ""))).join(",")
         }
+        Some(Value::Object(fields)) if fields.is_empty() => "-".to_owned(),
+        Some(Value::Object(fields)) => {
+            let pairs = fields
+                .iter()
+                .map(|(key, it)| format!("{}={}", key.escape_debug(), format_cell(it, "")));
+            Vec::from_iter(pairs).join(",")
+        }
         Some(other) => other.to_string(),
     }
 }

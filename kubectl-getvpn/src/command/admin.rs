@@ -7,6 +7,7 @@ use crds::admin::request::{
     AdmitRequest, EvictRequest, RecoverRequest, RekeyAccepted, RekeyRequest,
 };
 use crds::admin::status::{ServerRole, ServerStatus};
+use operator_core::objects::list_utils::counted;
 
 use super::CommandError;
 use super::rekey_progress::{POLL_INTERVAL, RekeyProgress};
@@ -34,8 +35,8 @@ pub(super) async fn rekey(
             "the staged traffic keys would become current"
         };
         try_println!(
-            "{effect}; the rekey would go to {} members of {group} (generation {} now). Nothing was changed.",
-            status.members,
+            "{effect}; the rekey would go to {} of {group} (generation {} now). Nothing was changed.",
+            counted(status.members, "member", "members"),
             status.generation
         );
         return Ok(ExitCode::SUCCESS);
@@ -44,9 +45,9 @@ pub(super) async fn rekey(
         .request(async |client| client.rekey(group, request).await)
         .await?;
     try_println!(
-        "rekey of {group} is committed (generation {}); it goes to {} members",
+        "rekey of {group} is committed (generation {}); it goes to {}",
         accepted.generation,
-        accepted.members
+        counted(accepted.members, "member", "members")
     );
     wait_for_rekey_acks(servers, group, accepted).await
 }
@@ -70,9 +71,9 @@ pub(super) async fn evict_member(
         }
     };
     try_println!(
-        "{} is evicted from {group}; {} members get new keys",
+        "{} is evicted from {group}; {} new keys",
         request.member,
-        accepted.members
+        counted(accepted.members, "member gets", "members get")
     );
     wait_for_rekey_acks(servers, group, accepted).await
 }

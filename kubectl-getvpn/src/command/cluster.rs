@@ -14,6 +14,7 @@ mod preflight;
 mod protect;
 mod report;
 mod reregister;
+mod scope;
 mod signing_key;
 mod status;
 
@@ -26,7 +27,7 @@ use k8s_openapi::api::core::v1::Service;
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::objects::names;
 use operator_core::pods::member_configuration::external_key_servers;
-use operator_core::resources::group_sharing::{GroupKey, is_cross_namespace};
+use operator_core::resources::group_sharing::is_cross_namespace;
 
 pub(crate) use self::completion::fetch_completion_names;
 use self::list::ListKind;
@@ -55,7 +56,16 @@ pub(crate) fn run(
     let mut arguments = arguments.clone();
     arguments.all_namespaces |=
         matches!(command, ClusterCommand::Report { .. }) && arguments.namespace.is_none();
-    with_session(&arguments, async |session| session.run(command).await)
+    with_session(&arguments, async |session| {
+        if command.uses_current_namespace() {
+            session.require_namespace().await?;
+        }
+        let elsewhere = match command.group_name() {
+            Some(name) => session.follow_group_ref(name).await,
+            None => None,
+        };
+        elsewhere.as_ref().unwrap_or(session).run(command).await
+    })
 }
 
 pub(crate) fn explain(
@@ -187,65 +197,6 @@ impl ClusterSession {
                         .await?;
                 try_println!("{message}");
                 Ok(ExitCode::SUCCESS)
-            }
-        }
-    }
-
-    /// Selects the named group, or the only group if `name` is `None`. Returns a session scoped to
-    /// the group's namespace, together with the group's name.
-    async fn resolve_group(&self, name: Option<String>) -> Result<(Self, String), ClusterError> {
-        let (namespace, name) = match name {
-            Some(name) => (self.connection.namespace.clone(), name),
-            None => self.default_group().await?,
-        };
-        let connection = self.connection.with_namespace(&namespace);
-        Ok((
-            Self {
-                connection,
-                output: self.output,
-            },
-            name,
-        ))
-    }
-
-    /// Returns the namespace and name of the group to use when the command line names none.
-    ///
-    /// Looks for a GetVpnGroup in the selected namespaces. If there is none, follows their
-    /// GroupMembers' references to groups in other namespaces. Fails unless it finds exactly one
-    /// group.
-    async fn default_group(&self) -> Result<(String, String), ClusterError> {
-        let connection = &self.connection;
-        let groups = resources::list_groups(connection, None).await?;
-        let mut members: Vec<GroupMember> = Vec::new();
-        if groups.is_empty() {
-            members = connection.list(None, "list GroupMembers").await?;
-        }
-        let referenced = members
-            .iter()
-            .filter(|it| is_cross_namespace(it))
-            .map(GroupKey::from_member);
-        let groups = sorted_unique(groups.iter().map(GroupKey::from_group).chain(referenced));
-        let scope = if connection.all_namespaces {
-            "any namespace".to_owned()
-        } else {
-            format!("namespace `{}`", connection.namespace)
-        };
-        match groups.as_slice() {
-            [group] => Ok((group.namespace.to_owned(), group.name.to_owned())),
-            [] => Err(ClusterError::Usage(format!(
-                "there is no GetVpnGroup in {scope}; `kubectl getvpn groups -A` lists all groups"
-            ))),
-            several => {
-                let argument = |group: &GroupKey<'_>| match group.namespace == connection.namespace
-                {
-                    true => group.name.to_owned(),
-                    false => format!("{} -n {}", group.name, group.namespace),
-                };
-                let names: Vec<String> = several.iter().map(argument).collect();
-                Err(ClusterError::Usage(format!(
-                    "there are several groups in {scope}; specify one of {}",
-                    names.join(", ")
-                )))
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Implementation of the `lab` subcommands.
 
 mod capture;
+mod demo;
 mod membership;
 mod output;
 
@@ -10,6 +11,7 @@ use std::process::{Command as Program, ExitCode};
 use std::time::Duration;
 
 use crds::admin::request::{RekeyAccepted, RekeyRequest};
+use operator_core::objects::list_utils::counted;
 
 use capture::capture_packets;
 use membership::{evict_member, readmit_member};
@@ -38,6 +40,7 @@ pub(super) fn run(command: LabCommand, output: OutputFormat) -> Result<ExitCode,
 
 fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabError> {
     match command {
+        LabCommand::Demo { file } => demo::run(file),
         LabCommand::Up {
             file,
             members,
@@ -58,11 +61,11 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
             };
             let lab = bring_up(&options, &mut progress)?;
             progress.print_line(&format!(
-                "lab `{}` is up after {:.1} s: {} key servers, {} members",
+                "lab `{}` is up after {:.1} s: {}, {}",
                 lab.name,
                 progress.elapsed().as_secs_f64(),
-                lab.key_servers().count(),
-                lab.members().count()
+                counted(lab.key_servers().count(), "key server", "key servers"),
+                counted(lab.members().count(), "member", "members")
             ));
             progress.print_line(&format!(
                 "next: kubectl getvpn lab ping --all --name {}",
@@ -148,10 +151,16 @@ fn dispatch(command: LabCommand, output: OutputFormat) -> Result<ExitCode, LabEr
                 try_println!("healed");
                 return Ok(ExitCode::SUCCESS);
             }
+            let remedy = match lab.source == Path::new("") {
+                true => "`kubectl getvpn lab down` and `lab up`".to_owned(),
+                false => format!(
+                    "`kubectl getvpn lab apply -f {}`",
+                    runtime::standard_output::shell_quote(&lab.source)
+                ),
+            };
             try_println!(
-                "the nodes are running, but the key servers have lost their data for {}. Recreate it with `kubectl getvpn lab apply -f {}`",
-                lost.join(", "),
-                runtime::standard_output::shell_quote(&lab.source)
+                "the nodes are running, but the key servers have lost their data for {}. Recreate it with {remedy}",
+                lost.join(", ")
             );
             Ok(exit_code_for_checks(false))
         }
@@ -348,9 +357,9 @@ fn rekey_group(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCo
         async |client| client.rekey(&group, &request).await,
     )?;
     try_println!(
-        "rekey of {group} is committed (generation {}); it goes to {} members",
+        "rekey of {group} is committed (generation {}); it goes to {}",
         accepted.generation,
-        accepted.members
+        counted(accepted.members, "member", "members")
     );
     wait_for_rekey_acks(lab, &group, accepted)
 }

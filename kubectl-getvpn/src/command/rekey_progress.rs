@@ -8,6 +8,7 @@ use crds::admin::client::{Client, ClientError};
 use crds::admin::request::RekeyAccepted;
 use crds::admin::status::ServerStatus;
 use crds::policy::RekeyTransport;
+use operator_core::objects::list_utils::counted;
 use testbed::error::LabError;
 
 use super::exit_code_for_checks;
@@ -90,15 +91,16 @@ impl RekeyProgress {
         }
         if self.non_acking > 0 {
             runtime::print_error!(
-                "warning: {} members cannot confirm, because rekeys use multicast or the members do not send acknowledgements",
-                self.non_acking
+                "warning: {} cannot confirm, because rekeys use multicast or the members do not send acknowledgements",
+                counted(self.non_acking, "member", "members")
             );
         }
         let missing = self.expected_acks() - confirmed;
         if missing > 0 {
             runtime::print_error!(
-                "warning: {missing} members did not confirm within {} s and may still accept the old keys; the member list of {group} \
+                "warning: {} did not confirm within {} s and may still accept the old keys; the member list of {group} \
                  names them, and the primary key server logs send errors",
+                counted(missing, "member", "members"),
                 ACK_TIMEOUT.as_secs()
             );
         }

@@ -51,9 +51,12 @@ fn run_lab_up(text: &str) -> (i32, String) {
 fn help_shows_examples_and_version_is_one_line() {
     let (code, help, _) = run(&["--help"]);
     assert_eq!(code, 0);
-    assert!(help.contains("kubectl getvpn lab up -f examples/quickstart.yaml"));
+    assert!(
+        help.contains("Encrypt an application:\n  preflight ")
+            && help.contains("kubectl getvpn lab demo")
+    );
     assert!(help.contains("Exit codes"));
-    let (code, version, _) = run(&["version"]);
+    let (code, version, _) = run(&["version", "--client"]);
     assert_eq!(code, 0);
     assert_eq!(version.lines().count(), 1, "{version}");
 }
@@ -177,7 +180,7 @@ fn kubectl_completion_prints_candidates_and_directive() {
 
 #[test]
 fn broken_pipe_is_not_an_error() {
-    for arguments in [&["version"][..], &["completion", "bash"]] {
+    for arguments in [&["version", "--client"][..], &["completion", "bash"]] {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let (code, _, errors) =
@@ -213,7 +216,10 @@ fn version_and_explain_print_json() {
         let (_, output, errors) = run(&[arguments, &["-o", "json"]].concat());
         serde_json::from_str(&output).expect(&errors)
     };
-    assert_eq!(json(&["version"])["version"], runtime::version::number());
+    assert_eq!(
+        json(&["version", "--client"])["version"],
+        runtime::version::number()
+    );
     let file = example("quickstart.yaml").display().to_string();
     let explained = json(&["explain", "-f", &file, "10.1.1.2", "10.1.2.2"]);
     assert_eq!(explained[0]["groups"][0], "branch");

@@ -31,7 +31,7 @@ pub fn install_signal_handlers() -> Result<(), LabError> {
     Ok(())
 }
 
-pub(super) fn fail_if_interrupted() -> Result<(), LabError> {
+pub fn fail_if_interrupted() -> Result<(), LabError> {
     if INTERRUPTED.load(Ordering::Relaxed) {
         return Err(LabError::Interrupted);
     }

@@ -42,7 +42,7 @@ const MULTICAST_ROUTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Options of `lab up`.
 #[derive(Debug, Clone)]
 pub struct UpOptions {
-    /// Manifest files or directories, or `-` for stdin.
+    /// Manifest files or directories, or `-` for stdin. Without any, the lab runs an example.
     pub files: Vec<PathBuf>,
     /// Name of the lab. Defaults to the name of the first group.
     pub name: Option<LabName>,
@@ -57,7 +57,10 @@ pub struct UpOptions {
 /// Fails before creating anything if a file is invalid, permissions or binaries are missing, or the
 /// name is in use. If a later step fails, the partial lab is removed unless `keep` is set.
 pub fn bring_up(options: &UpOptions, progress: &mut Progress) -> Result<Lab, LabError> {
-    let resources = ValidatedManifests::load(&options.files)?;
+    let resources = match options.files.as_slice() {
+        [] => ValidatedManifests::example()?,
+        files => ValidatedManifests::load(files)?,
+    };
     for note in resources.warning_messages() {
         progress.print_line(&format!("note  {note}"));
     }

@@ -138,7 +138,7 @@ impl PrimaryFailure {
 fn failover_elects_highest_priority_survivor_without_packet_loss() {
     // Use unscaled timers, because zero loss is only guaranteed if the activation delay is longer
     // than a failover.
-    let mut rig = Rig::up_scaled("quickstart.yaml", "failover", Some(2), "1").expect("lab");
+    let mut rig = e2e::rig::up_scaled("quickstart.yaml", "failover", Some(2), "1").expect("lab");
     let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
     let registrations = rig.registrations().expect("status");
     let watch = rig.start_audit().expect("capture");

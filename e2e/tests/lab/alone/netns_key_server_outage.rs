@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 #[ignore = "needs root"]
 fn without_key_servers_traffic_flows_until_staged_key_expires() {
     // The scaled key lifetime is 3600 s * 0.004 = 14.4 s.
-    let rig = Rig::up_scaled("quickstart.yaml", "silence", Some(2), "0.004").expect("lab");
+    let rig = e2e::rig::up_scaled("quickstart.yaml", "silence", Some(2), "0.004").expect("lab");
     let watch = rig.start_audit().expect("capture");
     let traffic = rig.start_traffic("m-1", "m-2", 1_000).expect("traffic");
     Rig::wait_for("traffic", TIMEOUT, || {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use crds::member_report::{DropSourceReport, Report};
+use operator_core::objects::list_utils::counted;
 
 use super::finding::{FindingRecorder, Severity};
 
@@ -98,8 +99,10 @@ pub(super) fn check(
             let Some(count @ 1..) = report.drops.get(reason) else {
                 continue;
             };
-            let message =
-                format!("{count} packets were dropped as `{reason}` since the member started");
+            let message = format!(
+                "{} dropped as `{reason}` since the member started",
+                counted(count, "packet was", "packets were")
+            );
             let is_current = has_grown(|it| &it.drops, reason);
             match severity {
                 Severity::Warning if !is_current => add_past_drops(recorder, reason, &message),

@@ -1,6 +1,7 @@
 //! Checks each member's status report for missing firewall rules, missing keys and dropped packets.
 
 use crds::member_report::Report;
+use operator_core::objects::list_utils::counted;
 use operator_core::resources::group_member::status::REASON_POD_CUT_OFF;
 use serde::Deserialize;
 
@@ -92,7 +93,8 @@ fn check_report(report: &Report, recorder: &mut FindingRecorder<'_>) {
             .take(3)
             .map(String::as_str);
         let message = format!(
-            "{count} packets were not encrypted because a Permit rule matches their destination but none matches their source: {}",
+            "{} not encrypted because a Permit rule matches the destination but none matches the source: {}",
+            counted(count, "packet was", "packets were"),
             Vec::from_iter(examples).join(", ")
         );
         let remedy = "if NAT is applied before the member, permit the translated addresses; if these packets may stay unencrypted, add a Deny rule";

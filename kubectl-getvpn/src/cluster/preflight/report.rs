@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use operator_core::objects::list_utils::counted;
 use serde::Serialize;
 
 use super::state::ClusterState;
@@ -103,12 +104,24 @@ impl fmt::Display for Report {
                 "\n{severity:?}  {object}  {reason}\n  {message}\n  what to do: {remedy}"
             )?;
         }
-        if self.helm_values.is_empty() {
-            return writeln!(formatter, "\nHelm values: use the defaults");
+        match self.helm_values.is_empty() {
+            true => writeln!(formatter, "\nHelm values: use the defaults")?,
+            false => writeln!(formatter, "\nHelm values:")?,
         }
-        writeln!(formatter, "\nHelm values:")?;
-        self.helm_values
-            .iter()
-            .try_for_each(|(key, value)| writeln!(formatter, "  --set {key}={value}"))
+        for (key, value) in &self.helm_values {
+            writeln!(formatter, "  --set {key}={value}")?;
+        }
+        let count = |severity| {
+            self.findings
+                .iter()
+                .filter(|it| it.severity == severity)
+                .count()
+        };
+        let verdict = match (count(Severity::Error), count(Severity::Warning)) {
+            (0, 0) => "Passed: no check found a problem".to_owned(),
+            (0, warnings) => format!("Passed with {}", counted(warnings, "warning", "warnings")),
+            (errors, _) => format!("Failed: fix {} first", counted(errors, "error", "errors")),
+        };
+        writeln!(formatter, "\n{verdict}.")
     }
 }

@@ -39,6 +39,18 @@ fn expect(state: &ClusterState, findings: &[&str], values: &Value) {
     assert_eq!(Vec::from_iter(found), findings);
     assert_eq!(json!(report.helm_values), *values);
     assert_eq!(report.passed, !findings.concat().contains("Error"));
+    let text = report.to_string();
+    let verdict = if report.passed {
+        "Passed"
+    } else {
+        "Failed: fix "
+    };
+    assert!(
+        text.lines()
+            .last()
+            .is_some_and(|it| it.starts_with(verdict)),
+        "{text}"
+    );
 }
 
 #[test]

@@ -10,6 +10,7 @@ use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 use operator_core::objects::labels;
+use operator_core::objects::list_utils::counted;
 use operator_core::pods::services::build_pod_dnat_table;
 use operator_core::resources::group_member::pods::all_containers;
 use operator_core::resources::group_sharing::GroupKey;
@@ -100,8 +101,8 @@ impl ClusterSession {
         all.extend_from_slice(&hosts);
         if members.len() + hosts.len() < 2 {
             return Err(CommandError::usage_error(format!(
-                "group {group} has {} pods with a running sidecar in namespace {}; the test needs at least two",
-                members.len(),
+                "group {group} has {} with a running sidecar in namespace {}; the test needs at least two",
+                counted(members.len(), "pod", "pods"),
                 connection.namespace
             )));
         }

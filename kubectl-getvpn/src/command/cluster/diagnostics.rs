@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, ResourceExt};
 use operator_core::objects::labels::{ROLE_KEY_SERVER, ROLE_LABEL, ROLE_MEMBER};
-use operator_core::objects::list_utils::sorted_unique;
+use operator_core::objects::list_utils::{counted, sorted_unique};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -54,10 +54,14 @@ impl ClusterSession {
             let count =
                 |part: fn(&NamespaceSnapshot) -> usize| facts.values().map(part).sum::<usize>();
             try_println!(
-                "nothing is wrong: {} resources, {} pods, {} members checked",
-                count(|facts| facts.resources.len()),
-                count(|facts| facts.pods.len()),
-                count(|facts| facts.members.len())
+                "nothing is wrong: {}, {}, {} checked",
+                counted(
+                    count(|facts| facts.resources.len()),
+                    "resource",
+                    "resources"
+                ),
+                counted(count(|facts| facts.pods.len()), "pod", "pods"),
+                counted(count(|facts| facts.members.len()), "member", "members")
             );
         } else if is_table {
             for (namespace, finding) in &findings {
@@ -106,10 +110,7 @@ impl ClusterSession {
         }
         related.retain(|it| !snapshots.contains_key(it));
         for namespace in sorted_unique(related) {
-            let session = Self {
-                connection: self.connection.with_namespace(&namespace),
-                output: self.output,
-            };
+            let session = self.in_namespace(&namespace);
             match session.collect_snapshots().await {
                 Err(error) if error.is_forbidden() => {
                     runtime::print_error!("note: skipping namespace {namespace}: {error}");
@@ -184,12 +185,14 @@ impl ClusterSession {
         }
         if skipped_groups > 0 {
             runtime::print_error!(
-                "note: the key servers of {skipped_groups} groups were not queried: this requires permission to `get` the Secrets GROUP-admin and to `create` pods/portforward"
+                "note: the key servers of {} were not queried: this requires permission to `get` the Secrets GROUP-admin and to `create` pods/portforward",
+                counted(skipped_groups, "group", "groups")
             );
         }
         if skipped_members > 0 {
             runtime::print_error!(
-                "note: {skipped_members} members were not queried: this requires permission to `create` pods/exec and pods/portforward"
+                "note: {} not queried: this requires permission to `create` pods/exec and pods/portforward",
+                counted(skipped_members, "member was", "members were")
             );
         }
         if let Some(note) =
@@ -286,9 +289,9 @@ impl ClusterSession {
         .map_err(&write_error)?;
         let files = dump.finish().map_err(&write_error)?;
         try_println!(
-            "{}: {files} files, {} findings. The bundle contains no Secrets; review it before sharing.",
+            "{}: {files} files, {}. The bundle contains no Secrets; review it before sharing.",
             path.display(),
-            findings.len()
+            counted(findings.len(), "finding", "findings")
         );
         Ok(ExitCode::SUCCESS)
     }

@@ -75,7 +75,7 @@ async fn stream_log(
 impl ClusterSession {
     pub(super) async fn show_logs(&self, args: &LogsArgs) -> Result<ExitCode, CommandError> {
         let name = args.name.as_str();
-        let pods = self.connection.namespaced_api::<Pod>();
+        let mut pods = self.connection.namespaced_api::<Pod>();
         // Determine whether the argument names a pod or a group. If it has no `KIND/` prefix, look
         // for a pod first.
         let (name, named_pod) = match (name.contains('/'), object_reference::parse_group(name)) {
@@ -108,14 +108,17 @@ impl ClusterSession {
             None => {
                 // Look up a group, because no pod matched the name. Fail if the group does not
                 // exist.
-                let group = resources::get_group(&self.connection, name).await?;
+                let elsewhere = self.follow_group_ref(name).await;
+                let connection = &elsewhere.as_ref().unwrap_or(self).connection;
+                pods = connection.namespaced_api();
+                let group = resources::get_group(connection, name).await?;
                 require_managed_key_servers(&group)?;
                 let host = key_server_owner_group_name(&group);
                 let listed = list_pods(&pods, &host).await?;
                 if listed.is_empty() {
                     let message = format!(
                         "no key server pods exist; see `kubectl -n {} describe getvpngroup {host}`",
-                        self.connection.namespace
+                        connection.namespace
                     );
                     let group = host;
                     return Err(ClusterError::KeyServers { group, message }.into());

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use crds::member_report::format_flow;
 use crds::v1alpha1::{GroupMember, Keying};
 use kube::ResourceExt;
 use operator_core::objects::list_utils::sorted_unique;
@@ -51,14 +52,8 @@ impl ClusterSession {
         let (mut groups, mut objects) = (Vec::new(), Vec::new());
         if self.connection.all_namespaces && name.is_none() {
             for group in resources::list_groups(&self.connection, None).await? {
-                let connection = self
-                    .connection
-                    .with_namespace(&group.namespace().unwrap_or_default());
                 groups.push((
-                    Self {
-                        connection,
-                        ..*self
-                    },
+                    self.in_namespace(&group.namespace().unwrap_or_default()),
                     group.name_any(),
                 ));
             }
@@ -213,7 +208,15 @@ impl ClusterSession {
         let (firewall, packets) = (&state["guard"], &state["packets"]);
         let lines = [
             ("Ready", format_readiness(&state)),
-            ("Firewall rules", firewall["installed"].to_string()),
+            (
+                "Firewall rules",
+                if firewall["installed"] == true {
+                    "installed"
+                } else {
+                    "missing"
+                }
+                .to_owned(),
+            ),
             ("Encrypted packets", packets["sent"].to_string()),
             ("Decrypted packets", packets["received"].to_string()),
             ("Drops", format_counters(&state["drops"])),
@@ -252,7 +255,10 @@ impl ClusterSession {
                 try_println!("{}", render(self.output, offenders, DROP_SOURCE_COLUMNS));
             }
         }
-        let list = state["accessList"].as_array().cloned().unwrap_or_default();
+        let mut list = state["accessList"].as_array().cloned().unwrap_or_default();
+        for flow in list.iter_mut().filter_map(|it| it.get_mut("flow")) {
+            *flow = format_flow(flow.as_str().unwrap_or_default()).into();
+        }
         try_println!("Access list: the first matching entry applies");
         try_print!("{}", render(self.output, &list, ACCESS_LIST_COLUMNS));
         Ok(ExitCode::SUCCESS)

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use crds::admin::request::{AdmitRequest, EvictRequest};
+use operator_core::objects::list_utils::counted;
 
 use testbed::admin::LabAdminClient;
 use testbed::error::LabError;
@@ -55,8 +56,8 @@ pub(super) fn evict_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError> 
             client.evict(group, &request).await
         })?;
         try_println!(
-            "{name} is evicted from {group}; {} members get new keys",
-            accepted.members
+            "{name} is evicted from {group}; {} new keys",
+            counted(accepted.members, "member gets", "members get")
         );
         let confirmed = super::wait_for_rekey_acks(lab, group, accepted)?;
         if confirmed != ExitCode::SUCCESS {

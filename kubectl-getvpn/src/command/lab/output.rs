@@ -205,11 +205,13 @@ pub(crate) fn print_capture_report(report: &AuditReport) -> Result<(), LabError>
     try_print!("{}", align_columns(rows));
     for flow in &report.clear_flows {
         try_println!(
-            "  unencrypted: protocol {} {} -> {} {:?}",
+            "  unencrypted: protocol {} {} -> {}{}",
             flow.protocol,
             flow.source,
             flow.destination,
             flow.ports
+                .map(|(from, to)| format!(", port {from} -> {to}"))
+                .unwrap_or_default()
         );
     }
     Ok(())

@@ -11,6 +11,7 @@ use crate::objects::conditions::{
     CONDITION_PAUSED, CONDITION_STALLED, REASON_MIGRATION_PAUSED, find_condition, find_transition,
 };
 use crate::objects::events::{EventReason, PendingEvent};
+use crate::objects::list_utils::counted;
 
 /// Returns the Events for the status change from `before` to `after`.
 pub fn build_status_change_events(
@@ -120,7 +121,10 @@ fn push_rekey_events(
             .split_once('/')
             .is_some_and(|(acked, total)| acked != total)
     {
-        let note = format!("{acknowledged} members acknowledged the last rekey");
+        let note = format!(
+            "{} acknowledged the last rekey",
+            counted(acknowledged, "member", "members")
+        );
         events.push(PendingEvent::new(
             EventReason::RekeyIncomplete,
             "Rekey",

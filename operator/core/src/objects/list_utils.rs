@@ -28,3 +28,9 @@ pub fn join_truncated(items: impl IntoIterator<Item = String>) -> Option<String>
         total => Some(format!("{shown} and {} more", total - MAX_LISTED_ITEMS)),
     }
 }
+
+/// Formats a count with the words that agree with it, such as `1 pod has` or `2 pods have`.
+pub fn counted(count: impl Display, singular: &str, plural: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {}", if count == "1" { singular } else { plural })
+}

@@ -13,6 +13,7 @@ use kube::api::{DeleteParams, ListParams};
 use kube::{Api, ResourceExt};
 use operator_core::migration::is_released;
 use operator_core::objects::labels;
+use operator_core::objects::list_utils::counted;
 use operator_core::pods::namespace_protection::{
     CREATED_BY_LABEL, DEFAULT_GROUP_MEMBER_NAME, build_disallow_namespace_patch,
     is_created_by_namespace_protection, managed_namespace_names,
@@ -276,8 +277,12 @@ impl RemainingWork {
                 describe_pod_recreation(namespaced, first).await
             };
             Ok(Err(format!(
-                "{} pods are still members; {reason}",
-                pods.len()
+                "{}; {reason}",
+                counted(
+                    pods.len(),
+                    "pod is still a member",
+                    "pods are still members"
+                )
             )))
         };
         let subject = format!("pods of {namespace}");

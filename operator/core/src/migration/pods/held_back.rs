@@ -7,6 +7,7 @@ use crds::v1alpha1::{HeldBackNamespace, MigrationStatus, OnFailure};
 
 use super::problems::{Findings, Problems};
 use super::{FLOW_REPORT_SECONDS, MemberMigrationInputs, OwnPods};
+use crate::objects::list_utils::counted;
 
 /// Time for which a step waits for other namespaces, in seconds.
 const HOLD_BACK_DELAY_SECONDS: i64 = 15;
@@ -146,6 +147,9 @@ fn summarize(mut messages: impl Iterator<Item = String>) -> Option<String> {
     let text = first.reduce(|all, it| format!("{all}; {it}"))?;
     Some(match messages.count() {
         0 => text,
-        more => format!("{text}; and {more} more namespaces"),
+        more => format!(
+            "{text}; and {}",
+            counted(more, "more namespace", "more namespaces")
+        ),
     })
 }

@@ -19,7 +19,7 @@ use crate::objects::conditions::{
     build_conditions, find_condition, truncate_to_seconds,
 };
 use crate::objects::labels;
-use crate::objects::list_utils::join_truncated;
+use crate::objects::list_utils::{counted, join_truncated};
 use crate::objects::versions::{self, ReportedVersion};
 use crate::resources::rejection::{Rejection, RejectionReason};
 
@@ -441,7 +441,10 @@ fn build_policy_in_sync_condition(
 ) -> ConditionUpdate {
     let stale = pods.iter().filter(|pod| pod.stale).count();
     if stale > 0 {
-        let message = format!("{stale} pods did not acknowledge the last rekey");
+        let message = format!(
+            "{} did not acknowledge the last rekey",
+            counted(stale, "pod", "pods")
+        );
         return ConditionUpdate::new(CONDITION_POLICY_IN_SYNC, false, "StalePolicy", message);
     }
     let (reason, message) = match inputs.member.spec.direction {
@@ -462,7 +465,8 @@ fn build_version_current_condition(pods: &[PodHealth<'_>]) -> ConditionUpdate {
         return ConditionUpdate::new(CONDITION_VERSION_CURRENT, true, "Current", message);
     }
     let message = format!(
-        "{outdated} pods have an outdated sidecar image; they get the current image when they are restarted"
+        "{} an outdated sidecar image; a pod gets the current image when it is restarted",
+        counted(outdated, "pod has", "pods have")
     );
     ConditionUpdate::new(CONDITION_VERSION_CURRENT, false, "RestartRequired", message)
 }

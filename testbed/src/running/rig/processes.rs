@@ -1,12 +1,12 @@
-//! Test helpers to kill and restart the processes of a lab.
+//! Kills and restarts the processes of a lab.
 
 use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use testbed::error::LabError;
-use testbed::node_control;
 
 use super::{Rig, WAIT_TIMEOUT};
+use crate::error::LabError;
+use crate::node_control;
 
 impl Rig {
     /// Kills a node's process with SIGKILL.

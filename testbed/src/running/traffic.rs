@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::SockRef;
-use testbed::namespace;
 
+use crate::namespace;
 use crate::waiting::wait_for;
 
 /// A marker included in every test packet. If it appears in a capture, traffic was sent

@@ -1,12 +1,12 @@
-//! Test helpers to rekey the lab's first group, evict members and inspect the active key.
+//! Rekeys the lab's first group, evicts members and inspects the active key.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use crds::admin::request::{EvictRequest, RekeyRequest};
-use testbed::admin::LabAdminClient;
 
 use super::{Rig, WAIT_TIMEOUT};
+use crate::admin::LabAdminClient;
 
 impl Rig {
     /// Rekeys the first group, retrying until a key server accepts, and returns the new key

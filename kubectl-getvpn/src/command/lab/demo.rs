@@ -1,15 +1,18 @@
-//! Demonstrates rekeying and key server failover with real processes. Run by `cargo xtask demo`.
+//! The `lab demo` command: rekeys and a key server failover under traffic.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, example_path};
-use runtime::shutdown::Shutdown;
+use testbed::error::LabError;
+use testbed::interrupt::{fail_if_interrupted, install_signal_handlers};
 use testbed::progress::Progress;
+use testbed::rig::Rig;
 use testbed::{preflight, user_namespace};
+
+use crate::command::exit_code_for_checks;
 
 /// The demo's traffic rate in packets per second.
 const PACKET_RATE: u32 = 5_000;
@@ -23,36 +26,21 @@ const REKEY_COUNT: u32 = 3;
 /// The timeout for one step of the demo.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn main() -> ExitCode {
-    let file = match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
-        [] => example_path("quickstart.yaml"),
-        [flag, file] if flag == "--file" => PathBuf::from(file),
-        _ => {
-            eprintln!("usage: getvpn-demo [--file FILE]");
-            return ExitCode::from(2);
-        }
-    };
-    // Entering a user namespace requires a single-threaded process, so do it before starting the
-    // runtime.
-    let outcome = preflight::become_root()
-        .map_err(anyhow::Error::from)
-        .and_then(|()| run_until_interrupted(file));
-    user_namespace::destroy_if_unused();
-    if matches!(outcome, Ok(false)) {
-        eprintln!("error: the demo lost packets or captured unencrypted traffic: see the table");
+pub(super) fn run(files: Vec<PathBuf>) -> Result<ExitCode, LabError> {
+    // Entering a user namespace requires a single-threaded process.
+    preflight::become_root()?;
+    install_signal_handlers()?;
+    let passed = run_steps(files).map_err(|error| {
+        error
+            .downcast()
+            .unwrap_or_else(|error| LabError::Demo(format!("{error:#}")))
+    })?;
+    if !passed {
+        runtime::print_error!(
+            "error: the demo lost packets or captured unencrypted traffic: see the table"
+        );
     }
-    e2e::program::exit_code(outcome)
-}
-
-#[tokio::main(worker_threads = 1)]
-async fn run_until_interrupted(file: PathBuf) -> Result<bool> {
-    let (_trigger, shutdown) = Shutdown::with_signal_handlers()?;
-    let mut interrupted = shutdown.clone();
-    tokio::spawn(async move {
-        interrupted.wait().await;
-        eprintln!("\ninterrupted: the lab will shut down after this step");
-    });
-    tokio::task::spawn_blocking(move || run(&file, &shutdown)).await?
+    Ok(exit_code_for_checks(passed))
 }
 
 /// Returns the traffic rate in packets per second. In a user namespace, `net.core.rmem_max` limits
@@ -67,16 +55,12 @@ fn packet_rate(rmem_max: Option<u64>) -> u32 {
     }
 }
 
-fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
+fn run_steps(files: Vec<PathBuf>) -> Result<bool> {
     let rmem_max = std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default();
     let rate = packet_rate(rmem_max.trim().parse().ok());
-    let check_interrupted = || -> Result<()> {
-        ensure!(!shutdown.is_requested(), "interrupted");
-        Ok(())
-    };
     let mut progress = Progress::with_stderr_output();
-    let mut rig = Rig::up_with_progress(file, "demo", None, &mut progress)?;
-    check_interrupted()?;
+    let mut rig = Rig::up_with_progress(files, "demo", None, &mut progress)?;
+    fail_if_interrupted()?;
     let members = rig.members();
     let [first, second, ..] = members.as_slice() else {
         bail!("the demo needs two members")
@@ -87,7 +71,7 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     progress.begin_step("ping every pair");
     let (replies, pairs) = rig.ping_all()?;
     progress.finish_step(&format!("{replies} of {pairs}"));
-    check_interrupted()?;
+    fail_if_interrupted()?;
 
     let registrations = rig.registrations()?;
 
@@ -95,7 +79,7 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     let traffic = rig.start_traffic(&first, &second, rate)?;
     for _ in 0..REKEY_COUNT {
         rig.rekey_and_wait(&RekeyRequest::default())?;
-        check_interrupted()?;
+        fail_if_interrupted()?;
     }
     let rekeys = traffic.stop()?;
     progress.finish_step("");
@@ -111,10 +95,10 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     let (successor, _) =
         Rig::wait_for("another primary", STEP_TIMEOUT, || rig.primary().map(Some))?;
     let takeover = killed.elapsed();
-    check_interrupted()?;
+    fail_if_interrupted()?;
     rig.rekey_and_wait(&RekeyRequest::default())
         .context("the new primary failed to rekey")?;
-    check_interrupted()?;
+    fail_if_interrupted()?;
     rig.heal(&primary)?;
     let loss = traffic.stop()?;
     progress.finish_step(&format!("{primary} killed, {successor} took over"));
@@ -125,30 +109,33 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
 
     let reregistrations = rig.registrations()? - registrations;
     let audit = watch.finish()?;
-    println!(
+    try_println!(
         "\n{:<22}{:>10}{:>8}{:>14}  note",
-        "step", "sent", "lost", "longest gap"
+        "step",
+        "sent",
+        "lost",
+        "longest gap"
     );
     for (step, report, note) in [
         ("rekey under traffic", rekeys, rekeyed),
         ("loss of the primary", loss, taken_over),
     ] {
         let (sent, lost, gap) = (report.sent, report.lost(), report.max_gap.as_millis());
-        println!("{step:<22}{sent:>10}{lost:>8}{gap:>11} ms  {note}");
+        try_println!("{step:<22}{sent:>10}{lost:>8}{gap:>11} ms  {note}");
     }
-    println!(
+    try_println!(
         "\nwire: {} packets of ESP, {} unencrypted packets of protected flows, {} IVs used twice, {} not captured",
         audit.esp_in_udp + audit.raw_esp,
         audit.clear_protected + audit.canary,
         audit.iv_reused,
         audit.capture_dropped
     );
-    println!("members that had to register again: {reregistrations}");
-    println!("pings answered: {replies} of {pairs}");
+    try_println!("members that had to register again: {reregistrations}");
+    try_println!("pings answered: {replies} of {pairs}");
     progress.begin_step("lab down");
     drop(rig);
     progress.finish_step("");
-    println!("total: {:.0} s", progress.elapsed().as_secs_f64());
+    try_println!("total: {:.0} s", progress.elapsed().as_secs_f64());
     Ok(rekeys.lost() + loss.lost() == 0
         && audit.has_passed_audit()
         && replies == pairs

@@ -1,0 +1,49 @@
+//! Groups the commands by task in the top-level help. clap lists them under one heading.
+
+use clap::{Command, CommandFactory};
+
+use super::Arguments;
+
+#[rustfmt::skip]
+const TASKS: [(&str, &[&str]); 7] = [
+    ("Encrypt an application", &["preflight", "protect", "migration", "unprotect"]),
+    ("See what is encrypted", &["status", "edges", "report", "exposure", "explain"]),
+    ("Troubleshoot", &["diagnose", "connectivity-test", "encrypt-status", "logs", "reregister", "network-policies", "sysdump"]),
+    ("List", &["groups", "keyservers", "members", "sa"]),
+    ("Manage keys", &["rekey", "evict", "admit", "rsa", "recover"]),
+    ("Connect hosts and routers", &["member", "site", "import"]),
+    ("Other commands", &["lab", "completion", "version"]),
+];
+
+pub(crate) fn command_with_grouped_help() -> Command {
+    let command = Arguments::command();
+    let heading = *command.get_styles().get_header();
+    let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    for (task, names) in TASKS {
+        template += &format!("\n{heading}{task}:{heading:#}\n");
+        for name in names {
+            let about = command.find_subcommand(name).and_then(Command::get_about);
+            let about = about.map(ToString::to_string).unwrap_or_default();
+            let first_sentence = about.split(". ").next().unwrap_or_default();
+            template += &format!("  {name:18}{first_sentence}\n");
+        }
+    }
+    command.help_template(format!(
+        "{template}\n{heading}Options:{heading:#}\n{{options}}{{after-help}}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_belongs_to_one_task() {
+        let command = Arguments::command();
+        let mut defined = Vec::from_iter(command.get_subcommands().map(Command::get_name));
+        let mut listed = TASKS.map(|(_, names)| names).concat();
+        defined.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(listed, defined);
+    }
+}
