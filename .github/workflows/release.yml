@@ -60,34 +60,35 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4
         with:
           name: release
           path: target/release-artefacts
       - name: Allow user namespaces, which Ubuntu restricts
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - name: Run the demo with the packaged binaries
+      - name: Run the demo from the Debian packages
         run: |
-          rustup toolchain install
-          xtask/setup
-          mkdir target/packaged
-          for archive in target/release-artefacts/*-linux-${{ matrix.arch }}.tar.gz; do
-            tar -xzf "$archive" -C target/packaged
-          done
-          cargo xtask demo --programs target/packaged
+          sudo apt-get update
+          sudo apt-get install --yes ./target/release-artefacts/*_${{ matrix.arch }}.deb
+          kubectl-getvpn lab demo
 
   publish:
     needs: [test, all, build, demo]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
+      # Sigstore signs with the identity of this workflow.
+      id-token: write
     steps:
       - uses: actions/checkout@v4
       - uses: actions/download-artifact@v4
         with:
           name: release
           path: target/release-artefacts
+      - uses: sigstore/cosign-installer@v3
+      - name: Sign the checksums
+        working-directory: target/release-artefacts
+        run: cosign sign-blob --yes --bundle SHA256SUMS.bundle SHA256SUMS
       - env:
           GH_TOKEN: ${{ github.token }}
         run: gh release create "$GITHUB_REF_NAME" --title "$GITHUB_REF_NAME" --notes-file CHANGELOG.md target/release-artefacts/*

@@ -34,3 +34,16 @@ jobs:
       - name: Allow user namespaces, which Ubuntu restricts
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: xtask/setup && cargo xtask demo
+
+  book:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v4
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: mdbook
+      - run: mdbook build docs --dest-dir "$RUNNER_TEMP/book"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: book
+          path: ${{ runner.temp }}/book

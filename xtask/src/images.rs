@@ -14,7 +14,7 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 use e2e_cluster::files;
-use e2e_cluster::image::write_all;
+use e2e_cluster::image::{Image, write_all};
 use e2e_cluster::load::load;
 use e2e_cluster::paths::ClusterPaths;
 
@@ -160,8 +160,12 @@ fn write_archives(recipes: &[&ImageRecipe], build: &BuildInputs<'_>) -> Result<(
     Ok(())
 }
 
-/// Packs the product images into one archive. Returns the Debian packages whose files they include.
-pub(crate) fn pack_product(build: &BuildInputs<'_>, file: &Path) -> Result<BTreeSet<Package>> {
+/// Packs the product images into one archive. Returns them, and the Debian packages whose files
+/// they include.
+pub(crate) fn pack_product(
+    build: &BuildInputs<'_>,
+    file: &Path,
+) -> Result<(Vec<Image>, BTreeSet<Package>)> {
     let (mut images, mut packages) = (Vec::new(), BTreeSet::new());
     for recipe in select_recipes(&[]) {
         let (image, from) = recipe.image(build)?;
@@ -169,7 +173,7 @@ pub(crate) fn pack_product(build: &BuildInputs<'_>, file: &Path) -> Result<BTree
         packages.extend(from);
     }
     write_all(&images, file)?;
-    Ok(packages)
+    Ok((images, packages))
 }
 
 /// Returns the archive path for the image called `name`.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use e2e_cluster::files::{self, read};
+use e2e_cluster::image::{Image, write_all};
 use e2e_cluster::tar::{Entry, Tree, compress, pack};
 use processes::find_executable;
 
@@ -66,7 +67,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         crates.add_target(windows::TARGET, &[PLUGIN_BINARY])?;
     }
     let notices = crates.notices()?;
-    let mut packages = Vec::new();
+    let (mut packages, mut all_images) = (Vec::new(), Vec::new());
     for architecture in &architectures {
         let system = debian::Sysroot::for_architecture(*architecture)?;
         let bin_dir = build_binaries(&arguments.profile, &system)?;
@@ -78,8 +79,14 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
             source: arguments.source.as_deref(),
             is_compressed: true,
         };
-        packages.push((*architecture, pack_architecture(&build, &directory)?));
+        let (images, included) = pack_architecture(&build, &directory)?;
+        all_images.extend(images);
+        packages.push((*architecture, included));
     }
+    write_all(
+        &all_images,
+        &directory.join(format!("getvpn-images-{}.tar", version())),
+    )?;
     let mut platforms: Vec<_> = architectures
         .iter()
         .map(|it| ("linux", it.name()))
@@ -167,12 +174,12 @@ fn build_binaries(profile: &str, system: &debian::Sysroot) -> Result<PathBuf> {
     Ok(bin_dir)
 }
 
-/// Writes the binary archives, Debian packages and images for one architecture. Returns the Debian
-/// packages included in the images.
+/// Writes the binary archives, Debian packages and images for one architecture. Returns the images
+/// and the Debian packages that they include.
 fn pack_architecture(
     build: &images::BuildInputs<'_>,
     directory: &Path,
-) -> Result<BTreeSet<Package>> {
+) -> Result<(Vec<Image>, BTreeSet<Package>)> {
     let architecture = build.sysroot.architecture.name();
     for program in SHIPPED_BINARIES {
         let content = binary_archive(&build.bin_dir.join(program), build.notices)?;

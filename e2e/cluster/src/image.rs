@@ -14,6 +14,7 @@ use crate::tar::{Entry, Tree, compress, pack};
 /// Fixed creation timestamp, which keeps images reproducible.
 const CREATED_AT: &str = "1970-01-01T00:00:00Z";
 
+const INDEX_MEDIA_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST_MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Contents and configuration of a single-layer container image.
@@ -48,21 +49,48 @@ struct PackedImage {
     docker_manifest: Value,
 }
 
-/// Writes `images` to a single archive and returns their manifest digests.
+fn index(manifests: &[Value]) -> Result<Vec<u8>> {
+    let index =
+        json!({ "schemaVersion": 2, "mediaType": INDEX_MEDIA_TYPE, "manifests": manifests });
+    Ok(serde_json::to_vec(&index)?)
+}
+
+/// Writes `images` to a single archive and returns their manifest digests. Images that share a
+/// reference become one image index, with an entry for each architecture.
 pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
     let packed = images.iter().map(Image::pack).collect::<Result<Vec<_>>>()?;
-    let index = json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.index.v1+json",
-        "manifests": packed.iter().map(|image| &image.index_entry).collect::<Vec<_>>(),
-    });
-    let docker_manifests: Vec<&Value> = packed.iter().map(|image| &image.docker_manifest).collect();
+    let mut by_reference = BTreeMap::<_, Vec<_>>::new();
+    for (image, packed) in images.iter().zip(&packed) {
+        by_reference
+            .entry(&image.reference)
+            .or_default()
+            .push(packed.index_entry.clone());
+    }
     let layout = br#"{"imageLayoutVersion":"1.0.0"}"#;
-    let mut tree = Tree::from([
-        blob("index.json", serde_json::to_vec(&index)?),
-        blob("manifest.json", serde_json::to_vec(&docker_manifests)?),
-        blob("oci-layout", layout.to_vec()),
-    ]);
+    let (mut tree, mut entries) = (
+        Tree::from([blob("oci-layout", layout.to_vec())]),
+        Vec::new(),
+    );
+    for (reference, variants) in by_reference {
+        let mut entry = variants[0].clone();
+        if variants.len() > 1 {
+            let content = index(&variants)?;
+            let digest = sha256_hex(&content);
+            entry = descriptor(INDEX_MEDIA_TYPE, &content, &digest);
+            tree.extend([blob(&format!("blobs/sha256/{digest}"), content)]);
+        }
+        entry["annotations"] = json!({
+            "io.containerd.image.name": reference,
+            "org.opencontainers.image.ref.name": reference,
+        });
+        entries.push(entry);
+    }
+    tree.extend([blob("index.json", index(&entries)?)]);
+    // The format of `docker save` has no image indexes.
+    if entries.len() == images.len() {
+        let manifests = Vec::from_iter(packed.iter().map(|image| &image.docker_manifest));
+        tree.extend([blob("manifest.json", serde_json::to_vec(&manifests)?)]);
+    }
     let mut digests = Vec::new();
     for image in packed {
         digests.push(image.digest);
@@ -93,8 +121,9 @@ impl Image {
         } else {
             ("tar", files)
         };
+        let architecture = self.architecture.unwrap_or_else(host_architecture);
         let config = serde_json::to_vec(&json!({
-            "architecture": self.architecture.unwrap_or_else(host_architecture),
+            "architecture": architecture,
             "os": "linux",
             "created": CREATED_AT,
             "config": {
@@ -116,10 +145,7 @@ impl Image {
         }))?;
         let manifest_digest = sha256_hex(&manifest);
         let mut index_entry = descriptor(MANIFEST_MEDIA_TYPE, &manifest, &manifest_digest);
-        index_entry["annotations"] = json!({
-            "io.containerd.image.name": self.reference,
-            "org.opencontainers.image.ref.name": self.reference,
-        });
+        index_entry["platform"] = json!({ "os": "linux", "architecture": architecture });
         let path = |digest: &str| format!("blobs/sha256/{digest}");
         Ok(PackedImage {
             index_entry,
@@ -171,6 +197,30 @@ mod tests {
             user: "65532:65532".to_owned(),
             ..Image::default()
         }
+    }
+
+    #[test]
+    fn architectures_of_one_reference_share_an_index() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let images = ["amd64", "arm64"].map(|it| Image {
+            architecture: Some(it),
+            ..image()
+        });
+        write_all(&images, file.path()).expect("an archive");
+        let read = |name: &str| -> Value {
+            let mut tar = std::process::Command::new("tar");
+            let text = processes::run(tar.arg("-xOf").arg(file.path()).arg(name));
+            serde_json::from_str(&text.expect("an entry")).expect("JSON")
+        };
+        let follow = |it: &Value| {
+            read(&format!(
+                "blobs/{}",
+                it["digest"].as_str().expect("a digest").replace(':', "/")
+            ))
+        };
+        let arm = &follow(&read("index.json")["manifests"][0])["manifests"][1];
+        assert_eq!(arm["platform"]["architecture"], "arm64");
+        assert_eq!(follow(&follow(arm)["config"])["architecture"], "arm64");
     }
 
     #[test]

@@ -1,5 +1,4 @@
-//! Builds Debian packages, each with a systemd unit, for running the member and the key server on
-//! hosts.
+//! Builds the Debian packages of the member, the key server and the kubectl plugin.
 
 use std::path::Path;
 use std::process::Command;
@@ -17,23 +16,33 @@ pub(super) struct PackageRecipe {
     /// Name of the package, binary and systemd unit. The unit file and maintainer scripts are in
     /// `NAME/package`.
     name: &'static str,
+    is_service: bool,
     depends: &'static [&'static str],
     summary: &'static str,
     description: &'static str,
 }
 
-pub(super) const PACKAGES: [PackageRecipe; 2] = [
+pub(super) const PACKAGES: [PackageRecipe; 3] = [
     PackageRecipe {
         name: "gm-sidecar",
+        is_service: true,
         depends: &["nftables"],
         summary: "GET VPN group member",
         description: "Encrypts the traffic of this host and the hosts behind it with group keys.",
     },
     PackageRecipe {
         name: "keyserver",
+        is_service: true,
         depends: &[],
         summary: "GET VPN key server",
         description: "Distributes policy and keys to group members, together with other key servers.",
+    },
+    PackageRecipe {
+        name: "kubectl-getvpn",
+        is_service: false,
+        depends: &["iproute2", "iputils-ping"],
+        summary: "GET VPN command line",
+        description: "Manages groups on Kubernetes and on hosts, and runs labs on this machine.",
     },
 ];
 
@@ -72,25 +81,27 @@ impl PackageRecipe {
         }
         let program = read(&program)?;
         let size = program.len().div_ceil(1024);
-        let mut tree = Tree::from([
+        let mut tree = Tree::from([(format!("usr/bin/{name}"), Entry::File(0o755, program))]);
+        if self.is_service {
             // Restrict `/etc/getvpn` to its owner, because it will hold keys.
-            ("etc/getvpn".to_owned(), Entry::Directory(0o700)),
-            (format!("usr/bin/{name}"), Entry::File(0o755, program)),
-        ]);
+            tree.insert("etc/getvpn".to_owned(), Entry::Directory(0o700));
+        }
         let unit = format!("{name}.service");
         let control = self.control(build.sysroot.architecture.name(), size, &depends);
         let mut add = |path: &str, mode, content| {
             tree.insert(path.to_owned(), Entry::File(mode, content));
         };
         add("DEBIAN/control", 0o644, control.into_bytes());
-        add(
-            "DEBIAN/postinst",
-            0o755,
-            read(&package_dir.join("postinst"))?,
-        );
-        add("DEBIAN/prerm", 0o755, read(&package_dir.join("prerm"))?);
-        let service = read(&package_dir.join(&unit))?;
-        add(&format!("usr/lib/systemd/system/{unit}"), 0o644, service);
+        if self.is_service {
+            add(
+                "DEBIAN/postinst",
+                0o755,
+                read(&package_dir.join("postinst"))?,
+            );
+            add("DEBIAN/prerm", 0o755, read(&package_dir.join("prerm"))?);
+            let service = read(&package_dir.join(&unit))?;
+            add(&format!("usr/lib/systemd/system/{unit}"), 0o644, service);
+        }
         let (notices, licence) = (build.notices.into(), read(&root().join("LICENSE"))?);
         add(&format!("usr/share/doc/{name}/copyright"), 0o644, notices);
         add(&format!("usr/share/doc/{name}/LICENSE"), 0o644, licence);
@@ -153,7 +164,7 @@ mod tests {
     #[test]
     #[ignore = "needs Debian with the packages of `xtask/setup`"]
     fn package_contains_unit_binary_and_no_config() {
-        for recipe in &PACKAGES {
+        for recipe in PACKAGES.iter().filter(|it| it.is_service) {
             let (_temp_dir, files) = build_and_extract(recipe);
             let text = |path: &str| {
                 std::fs::read_to_string(files.join(path)).unwrap_or_else(|_| panic!("no {path}"))
