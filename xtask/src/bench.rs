@@ -15,6 +15,9 @@ pub(crate) struct Arguments {
     /// Measure between pods on two nodes of a new cluster, beside mutual TLS proxies
     #[arg(long, conflicts_with_all = ["requests", "peers", "chosen"])]
     pods: bool,
+    /// With --pods, compare only pair keys with group keys, on idle nodes
+    #[arg(long, requires = "pods")]
+    keying: bool,
     /// Measure HTTP and Redis requests beside mutual TLS proxies, instead of streams and datagrams
     #[arg(long)]
     requests: bool,
@@ -72,6 +75,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         command.arg("--quick");
     }
     if arguments.pods {
+        command.args(arguments.keying.then_some("--keying"));
         return run_on_cluster(command.arg("--pods"));
     }
     Err(command.exec()).context("cannot start getvpn-bench")

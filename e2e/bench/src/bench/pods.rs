@@ -25,8 +25,10 @@ use manifests::Role;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Runs all rounds on the running cluster. `bin_dir` holds `kubectl-getvpn`.
+/// Runs all rounds on the running cluster. `bin_dir` holds `kubectl-getvpn`. With `only_keying`, it
+/// compares only pair keys with group keys, on idle nodes.
 pub fn run(
+    only_keying: bool,
     rounds: u32,
     settings: &SampleSettings,
     bin_dir: &Path,
@@ -57,7 +59,12 @@ pub fn run(
     let nodes = nodes.map(|init| Ok(init?.pid.cast_unsigned()));
     let background = BackgroundLoad::excluding(&nodes.collect::<Result<Vec<_>>>()?);
 
-    let paths = PodPath::ALL.map(DataPath::Pods);
+    let chosen: &[_] = if only_keying {
+        &[PodPath::NodeAgent, PodPath::PairKeys]
+    } else {
+        &PodPath::ALL
+    };
+    let paths = Vec::from_iter(chosen.iter().copied().map(DataPath::Pods));
     let progress = &mut Progress::with_stderr_output();
     rounds::alternate(
         &paths,
@@ -65,7 +72,7 @@ pub fn run(
         progress,
         shutdown,
         |index, round, progress| {
-            let path = PodPath::ALL[index];
+            let path = chosen[index];
             let namespace = match path {
                 PodPath::NodeAgent => &node,
                 PodPath::PairKeys => &pairs,
@@ -73,7 +80,10 @@ pub fn run(
                 PodPath::Plain | PodPath::Proxies | PodPath::SmallProxies => &plain,
             };
             let measured = Pair::start(namespace, path, Role::Measured)?;
-            for load in PodLoad::ALL {
+            for load in PodLoad::ALL
+                .into_iter()
+                .filter(|it| !only_keying || it.neighbours == Neighbours::Idle)
+            {
                 check_interrupted(shutdown)?;
                 progress.update_step_text(&format!("({})", load.title));
                 busy_loops.set_running(load.neighbours == Neighbours::Busy)?;

@@ -33,6 +33,9 @@ struct Arguments {
     /// Measure between pods of the running cluster, beside mutual TLS proxies
     #[arg(long, conflicts_with_all = ["requests", "peers", "chosen"])]
     pods: bool,
+    /// With --pods, compare only pair keys with group keys, on idle nodes
+    #[arg(long, requires = "pods")]
+    keying: bool,
     /// Measure HTTP and Redis requests beside mutual TLS proxies, instead of streams and datagrams
     #[arg(long)]
     requests: bool,
@@ -107,7 +110,13 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     };
     let machine = Machine::detect(shutdown)?;
     let rounds = if arguments.pods {
-        pods::run(plan.rounds, &plan.settings, &plan.bin_dir, shutdown)?
+        pods::run(
+            arguments.keying,
+            plan.rounds,
+            &plan.settings,
+            &plan.bin_dir,
+            shutdown,
+        )?
     } else {
         rounds::run(&plan, &mut Progress::with_stderr_output(), shutdown)?
     };
@@ -121,7 +130,12 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
         let json = serde_json::to_string_pretty(&report)?;
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         if arguments.pods {
-            write(directory, "pods.json", &format!("{json}\n"))?;
+            let name = if arguments.keying {
+                "keying.json"
+            } else {
+                "pods.json"
+            };
+            write(directory, name, &format!("{json}\n"))?;
         } else if arguments.requests {
             write(directory, "requests.json", &format!("{json}\n"))?;
         } else {

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs three key servers with the default timers, and returns one line for each signal.
 pub fn run() -> Result<String> {
-    let mut rig = Rig::up_scaled("quickstart.yaml", "load-failover", Some(2), "1")?;
+    let mut rig = e2e::rig::up_scaled("quickstart.yaml", "load-failover", Some(2), "1")?;
     let mut report = String::new();
     for signal in [Signal::SIGTERM, Signal::SIGKILL, Signal::SIGSTOP] {
         let times = (0..ROUNDS).map(|_| measure(&mut rig, signal));
