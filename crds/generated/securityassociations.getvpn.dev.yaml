@@ -365,7 +365,20 @@ spec:
                         'ChaCha20Poly1305', which are AEAD ciphers; GDOI-only groups may use CBC with an explicit HMAC,
                         such as 'AES256CBC-SHA256'
                       rule: "!self.endsWith('CBC')"
+                  keying:
+                    description: |-
+                      `Group`, the default: all members share the keys. `Pairs`: each pair of members derives its
+                      own, so a member can read and send only its own traffic. `Pairs` needs `AES256GCM`, and
+                      `between: Members` in every Permit rule.
+                    enum:
+                    - Group
+                    - Pairs
+                    type: string
                 type: object
+                x-kubernetes-validations:
+                - fieldPath: .encryption
+                  message: must be 'AES256GCM' if `keying` is 'Pairs'
+                  rule: "!has(self.keying) || self.keying != 'Pairs' || self.encryption == 'AES256GCM'"
             required:
             - groupRef
             - order
@@ -375,6 +388,9 @@ spec:
             - fieldPath: .groupRef.namespace
               message: "may not be set: this object must be in the namespace of the group that it names"
               rule: "!has(self.groupRef.__namespace__)"
+            - fieldPath: .rules
+              message: "`keying` 'Pairs' needs `between: Members` in every Permit rule; move rules for networks and multicast to another SecurityAssociation"
+              rule: "!has(self.transform.keying) || self.transform.keying != 'Pairs' || self.rules.all(rule, rule.action != 'Permit' || has(rule.between))"
           status:
             default:
               observedGeneration: -1
