@@ -248,6 +248,7 @@ impl Feed {
         health: Health,
         data_path: &Handle,
     ) {
+        self.preload_keys(data_path);
         self.update(|state| {
             let (mut roster, mut changes) = (
                 RosterReader::new(&config.name),
@@ -271,9 +272,6 @@ impl Feed {
                 state.elements.resets = Arc::new(roster.read_resets().unwrap_or_default());
             }
             state.configured_services = FeedState::from(&config.services);
-            // In a handover, the data path must have the keys when it takes over.
-            state.keys.update(&state.replicas, &changes);
-            state.keys.install(state.keys.revision());
             state.running = Some(Running {
                 kernel,
                 health,

@@ -74,8 +74,13 @@ impl Fixture<'_> {
         let lines = metrics.lines().filter(|it| {
             it.contains("\"no_peer_key\"") || it.contains("\"authentication_failed\"")
         });
-        let counts =
-            Vec::from_iter(lines.filter_map(|it| it.rsplit(' ').next()?.parse::<u64>().ok()));
+        let counts = Vec::from_iter(lines.filter_map(|it| {
+            it.rsplit(' ')
+                .next()?
+                .trim_end_matches(".0")
+                .parse::<u64>()
+                .ok()
+        }));
         assert!(!counts.is_empty(), "{metrics}");
         counts.iter().sum()
     }

@@ -12,6 +12,7 @@ use gm_core::ip::flow::Flow;
 use gm_core::sad::PeerTable;
 
 use super::{Feed, State};
+use crate::datapath::Handle;
 use crate::kernel::Kernel;
 use crate::netfilter::conntrack;
 use crate::netfilter::layout::ENCRYPTED_FLOW;
@@ -20,6 +21,20 @@ impl Feed {
     /// Call this before the member starts.
     pub(crate) fn set_private_key(&self, key: PrivateKey) {
         self.lock_state().keys = KeyRing::new(PeerTable::new(key));
+    }
+
+    /// Gives the data path the known keys. In a handover, it handles packets before the feed starts.
+    pub(crate) fn preload_keys(&self, data_path: &Handle) {
+        let State { keys, replicas, .. } = &mut *self.lock_state();
+        keys.update(
+            replicas,
+            &ReplicaChanges {
+                everything: true,
+                ..ReplicaChanges::default()
+            },
+        );
+        keys.install(keys.revision());
+        data_path.peer_handle().store(keys.table());
     }
 
     pub(crate) fn public_key(&self) -> Option<PublicKey> {

@@ -137,6 +137,7 @@ impl Runner {
             }
         };
         self.install_data_plane();
+        self.feed.preload_keys(&self.data_path);
         self.data_path.activate();
         let _ = (&predecessor.0).write_all(ACTIVE);
         let _ = predecessor.0.shutdown(Shutdown::Write);
