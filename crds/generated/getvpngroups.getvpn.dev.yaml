@@ -1987,6 +1987,14 @@ spec:
                     maximum: 1000
                     minimum: 0
                     type: integer
+                  pairKeys:
+                    description: Names of the SecurityAssociations for which the key servers serve pair keys.
+                    items:
+                      maxLength: 253
+                      type: string
+                    maxItems: 1000
+                    type: array
+                    x-kubernetes-list-type: atomic
                   permitRules:
                     description: >-
                       Number of Permit rules, including the reverse rules that are generated for

@@ -1319,9 +1319,12 @@ spec:
                           description: The preset, bypass or Deny rule that exempts the traffic.
                           maxLength: 400
                           type: string
-                        pairKeys:
-                          description: Whether the member encrypted the traffic with pair keys.
-                          type: boolean
+                        keying:
+                          description: "`Pairs` if the member encrypted the traffic with pair keys."
+                          enum:
+                          - Group
+                          - Pairs
+                          type: string
                         peer:
                           description: The peer's `NAMESPACE/NAME` or address. Empty for `Node` and `Overflow`.
                           maxLength: 317

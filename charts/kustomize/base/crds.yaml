@@ -1996,6 +1996,14 @@ spec:
                     maximum: 1000
                     minimum: 0
                     type: integer
+                  pairKeys:
+                    description: Names of the SecurityAssociations for which the key servers serve pair keys.
+                    items:
+                      maxLength: 253
+                      type: string
+                    maxItems: 1000
+                    type: array
+                    x-kubernetes-list-type: atomic
                   permitRules:
                     description: >-
                       Number of Permit rules, including the reverse rules that are generated for
@@ -3411,9 +3419,12 @@ spec:
                           description: The preset, bypass or Deny rule that exempts the traffic.
                           maxLength: 400
                           type: string
-                        pairKeys:
-                          description: Whether the member encrypted the traffic with pair keys.
-                          type: boolean
+                        keying:
+                          description: "`Pairs` if the member encrypted the traffic with pair keys."
+                          enum:
+                          - Group
+                          - Pairs
+                          type: string
                         peer:
                           description: The peer's `NAMESPACE/NAME` or address. Empty for `Node` and `Overflow`.
                           maxLength: 317

@@ -65,9 +65,9 @@ pub struct Edge {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 400))]
     pub exception: Option<String>,
-    /// Whether the member encrypted the traffic with pair keys.
+    /// `Pairs` if the member encrypted the traffic with pair keys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
-    pub pair_keys: bool,
+    pub keying: super::Keying,
     /// The size of the IP packets in both directions, before encryption.
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub bytes: i64,
@@ -80,7 +80,7 @@ constructors! {
     Edge(
         workload: impl Into<String>, direction: FlowDirection, peer_kind: PeerKind,
         peer: impl Into<String>, protocol_number: i32, port: i32, treatment: Treatment, bytes: i64,
-    ) { exception, pair_keys }
+    ) { exception, keying }
 }
 
 /// The kind of a workload's peer.

@@ -106,7 +106,9 @@ pub struct Transform {
 }
 
 /// Which members share a key.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
 pub enum Keying {
     /// All members of the group.
     #[default]

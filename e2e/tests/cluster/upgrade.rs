@@ -339,7 +339,41 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
     assert_eq!(&installed_tag(&cluster), new);
     if !has_roster {
         rule_between_members_waits_for_old_sidecars(&namespace);
+    } else if old.starts_with("0.2.") {
+        wait_for_key_server_image(&namespace, &format!("keyserver:{new}"));
+        pair_keys_wait_for_old_sidecars(&namespace, &pair);
     }
+}
+
+fn pair_keys_wait_for_old_sidecars(namespace: &Namespace<'_>, pair: &MemberPair<'_>) {
+    let waiting = pair.measure_during(|| {
+        let patch = r#"--patch={"spec":{"transform":{"keying":"Pairs"}}}"#;
+        namespace
+            .kubectl(&["patch", "gvsa", "pods", "--type=merge", patch])
+            .expect("patched");
+        Cluster::wait_for("a condition that names the old sidecar", TIMEOUT, || {
+            let conditions =
+                namespace.json(&["getvpngroup", "wan"])?["status"]["conditions"].to_string();
+            ensure!(
+                conditions.contains("too old") && conditions.contains("left`"),
+                "{conditions}"
+            );
+            Ok(Some(()))
+        })
+        .expect("named");
+    });
+    assert_no_loss("while pair keys wait", waiting);
+    namespace
+        .kubectl(&["delete", "pod", "left"])
+        .expect("deleted");
+    Cluster::wait_for("pair keys", TIMEOUT, || {
+        Ok(namespace
+            .member_state("right")?
+            .to_string()
+            .contains("Aes256GcmPairs")
+            .then_some(()))
+    })
+    .expect("switched");
 }
 
 /// Compares the nftables and routing rules of the upgraded pod `right` with those of a new pod.

@@ -25,7 +25,7 @@ pub(crate) fn command_with_grouped_help() -> Command {
             let about = command.find_subcommand(name).and_then(Command::get_about);
             let about = about.map(ToString::to_string).unwrap_or_default();
             let first_sentence = about.split(". ").next().unwrap_or_default();
-            template += &format!("  {name:18}{first_sentence}\n");
+            template += &format!("  {name:19}{first_sentence}\n");
         }
     }
     command.help_template(format!(

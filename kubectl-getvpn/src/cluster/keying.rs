@@ -1,12 +1,13 @@
 //! Changes a group's keying, and checks whether its key servers have the change.
 
-use crds::v1alpha1::{Action, SecurityAssociation};
+use crds::v1alpha1::{Action, Keying, SecurityAssociation};
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 
 use super::connection::Connection;
 use super::error::ClusterError;
+use super::table::array_items;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
 pub enum KeyingMode {
@@ -65,12 +66,9 @@ pub async fn set(
     Ok(())
 }
 
-/// Returns whether a group's `status` describes a policy with this version of `association`.
+/// Returns whether the policy in a group's `status` has the keying of `association`.
 pub fn is_in_policy(association: &SecurityAssociation, status: &Value) -> bool {
-    let own = association
-        .status
-        .iter()
-        .filter(|it| Some(it.observed_generation) == association.metadata.generation);
-    own.flat_map(|it| &it.accepted_by)
-        .any(|it| status["policy"]["revision"] == it.policy_revision)
+    let has_pair_keys =
+        array_items(&status["policy"]["pairKeys"]).any(|it| *it == association.name_any());
+    has_pair_keys == (association.spec.transform.keying == Keying::Pairs)
 }

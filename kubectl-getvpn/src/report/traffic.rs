@@ -5,7 +5,7 @@ use std::fmt;
 
 use crds::feed::{FlowDirection, Treatment, Verdict};
 use crds::text::to_single_line;
-use crds::v1alpha1::{Edge, GroupMember, PeerKind, TrafficStatus};
+use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, TrafficStatus};
 use kube::ResourceExt;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -97,7 +97,7 @@ impl Conversation {
             port,
             verdict: treatment.verdict(),
             treatment,
-            pair_keys: edge.pair_keys,
+            pair_keys: edge.keying == Keying::Pairs,
             exceptions: BTreeSet::new(),
             bytes: 0,
         }

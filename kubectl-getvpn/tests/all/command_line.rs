@@ -199,7 +199,7 @@ fn broken_pipe_is_not_an_error() {
 fn a_wrong_command_line_is_a_usage_error() {
     for arguments in [
         &["lab"][..],
-        &["lab", "up"],
+        &["lab", "apply"],
         &["lab", "ping", "m-1"],
         &["lab", "ping", "m-1", "m-2", "--all"],
         &["lab", "capture", "--seconds", "0"],

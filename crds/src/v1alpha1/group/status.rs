@@ -302,6 +302,11 @@ pub struct PolicyStatus {
     #[serde(default)]
     #[schemars(range(min = 0, max = 1000))]
     pub implicit_rules: i32,
+    /// Names of the SecurityAssociations for which the key servers serve pair keys.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 1000), inner(length(max = 253)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub pair_keys: Vec<String>,
 }
 
 /// Status of the group's active keys.

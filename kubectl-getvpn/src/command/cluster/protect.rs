@@ -111,7 +111,7 @@ impl ClusterSession {
         let subject = format!("group {}", plan.group);
         let is_ready = async || {
             let status = fetch_current_status::<GetVpnGroup>(&group_connection, name).await?;
-            if arguments.keying.is_some() {
+            if arguments.keying.is_some() && progress::check_group_serves(&status).is_ok() {
                 let associations = keying::list_changeable(&group_connection, name).await?;
                 if !associations
                     .iter()

@@ -99,13 +99,11 @@ impl ClusterSession {
                 table::format_json_value(&json!(it.spec.transform.encryption))
             })));
         let status = &object["status"];
-        let is_accepted = array_items(&status["conditions"])
-            .any(|it| it["type"] == "PolicyAccepted" && it["status"] == "True");
         summary["keying"] =
             json!(sorted_unique(associations.iter().map(
                 |it| match it.spec.transform.keying {
                     Keying::Group => "Group",
-                    Keying::Pairs if is_accepted && keying::is_in_policy(it, status) => "Pairs",
+                    Keying::Pairs if keying::is_in_policy(it, status) => "Pairs",
                     Keying::Pairs => "Pairs (not in effect yet)",
                 }
             )));

@@ -84,7 +84,13 @@ pub fn compute_status_with_conditions(
         policy: inputs
             .policy
             .as_ref()
-            .map(build_policy_status)
+            .map(|it| {
+                build_policy_status(
+                    it,
+                    inputs.policy_active == Some(true),
+                    previous.policy.as_ref(),
+                )
+            })
             .or(previous.policy),
         migration: previous.migration,
         keys: match key_server_view {
@@ -252,12 +258,20 @@ fn build_members_status(
     }
 }
 
-fn build_policy_status(summary: &PolicySummary) -> PolicyStatus {
+fn build_policy_status(
+    summary: &PolicySummary,
+    is_active: bool,
+    previous: Option<&PolicyStatus>,
+) -> PolicyStatus {
     PolicyStatus {
         permit_rules: saturating_i32(summary.permit_rules),
         security_associations: saturating_i32(summary.security_associations),
         revision: summary.revision.clone(),
         implicit_rules: saturating_i32(summary.implicit_rules),
+        pair_keys: match is_active {
+            true => summary.pair_keys.clone(),
+            false => previous.map(|it| it.pair_keys.clone()).unwrap_or_default(),
+        },
     }
 }
 

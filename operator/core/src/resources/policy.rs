@@ -124,6 +124,8 @@ pub struct PolicySummary {
     pub security_associations: usize,
     /// Number of rules that the operator added.
     pub implicit_rules: usize,
+    /// The security associations that have pair keys.
+    pub pair_keys: Vec<String>,
     /// The policy's fingerprint.
     pub revision: String,
     /// The security properties that the policy gives up by allowing GDOI.
@@ -141,6 +143,10 @@ pub fn summarize(policy: &GroupPolicy) -> PolicySummary {
             .rules()
             .filter(|rule| rule.name.starts_with(IMPLICIT_RULE_NAME_PREFIX))
             .count(),
+        pair_keys: policy
+            .pair_associations()
+            .map(|it| it.name.clone())
+            .collect(),
         revision: compute_revision_hash(policy),
         gdoi_losses: policy.gdoi_losses(),
     }

@@ -127,6 +127,7 @@ fn reports_sa_and_implicit_rule_counts() {
         permit_rules: 100,
         security_associations: 200,
         implicit_rules: 1,
+        pair_keys: Vec::new(),
         revision: "abc".to_owned(),
         gdoi_losses: Vec::new(),
     };

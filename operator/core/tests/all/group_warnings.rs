@@ -35,6 +35,7 @@ fn accepted_message_with_members(spec: &str, members: usize) -> String {
             permit_rules: 1,
             security_associations: 2,
             implicit_rules: 0,
+            pair_keys: Vec::new(),
             revision: "abc".to_owned(),
             gdoi_losses: Vec::new(),
         }),

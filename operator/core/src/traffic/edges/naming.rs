@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use crds::feed::{CountedFlow, FlowDirection, Treatment};
 use crds::policy::{Action, GroupPolicy};
-use crds::v1alpha1::{Edge, GroupMember, PeerKind, Preset};
+use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, Preset};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 
@@ -125,7 +125,11 @@ impl PeerDirectory {
         };
         Edge {
             workload: format!("{:.MAX_NAME_CHARS$}", workload_name(pod)),
-            pair_keys: flow.pair_keys,
+            keying: if flow.pair_keys {
+                Keying::Pairs
+            } else {
+                Keying::Group
+            },
             direction: flow.direction,
             peer_kind,
             peer,
