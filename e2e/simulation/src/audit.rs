@@ -11,6 +11,7 @@ use gikev2::exchange::datagram::strip_non_esp_marker;
 use gikev2::rekey::RESET_MESSAGE_ID;
 use gm_core::DataPlane;
 use gm_core::data_plane::SecurityAssociation;
+use gm_core::esp::Algorithm;
 use keyserver_core::log_time::LogTime;
 use keyserver_core::outcome::Outcome;
 use keyserver_core::state::command::{Action, Command, Rekey};
@@ -115,6 +116,8 @@ pub(super) struct InvariantChecker {
     keys: HashMap<KeyId, CommittedKey>,
     /// The key that each site last installed for a group and SPI.
     installed_keys: HashMap<(usize, u32, u32), KeyId>,
+    /// The same for pair keys, whose rules also take the flows of other groups.
+    installed_pair_keys: HashMap<(usize, u32), KeyId>,
     /// Commits so far, including those that a restore removed from the log.
     commits: usize,
     /// For each evicted site, the log index and the commit number of its eviction.
@@ -363,6 +366,7 @@ impl InvariantChecker {
         let key = self
             .installed_keys
             .get(&(site, group_id, spi))
+            .or(self.installed_pair_keys.get(&(site, spi)))
             .copied()
             .unwrap_or_default();
         let iv = u64::from(read_u32(packet, 8)) << 32 | u64::from(read_u32(packet, 12));
@@ -408,6 +412,9 @@ impl InvariantChecker {
             };
             self.installed_keys
                 .insert((site, committed.group_id, spi), key);
+            if association.key.algorithm() == Algorithm::Aes256GcmPairs {
+                self.installed_pair_keys.insert((site, spi), key);
+            }
             if self.is_key_after_eviction(site, association) {
                 let details = format!(
                     "site {site} holds SPI {spi:08x}, which was created after its eviction"
