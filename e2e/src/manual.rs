@@ -53,6 +53,53 @@ pub fn section(page: &str, first: &str, next: &str, language: &str) -> String {
     code
 }
 
+/// Splits `console` blocks into commands and the output that they show.
+pub fn commands_with_output(blocks: &str) -> Vec<(String, String)> {
+    let mut found = Vec::<(String, String)>::new();
+    for line in blocks.lines() {
+        match (line.strip_prefix("$ "), found.last_mut()) {
+            (Some(command), _) => found.push((command.to_owned(), String::new())),
+            (None, Some((_, output))) => *output += &format!("{line}\n"),
+            (None, None) => panic!("output without a command: {line}"),
+        }
+    }
+    found
+}
+
+/// Compares a command's output with a page, apart from generated names, times and sizes. A line
+/// `...` on the page stands for any number of lines.
+pub fn matches_shown_output(shown: &str, actual: &str) -> bool {
+    fn matches(shown: &[Vec<&str>], actual: &[Vec<&str>]) -> bool {
+        match shown.split_first() {
+            None => actual.is_empty(),
+            Some((line, rest)) if *line == ["..."] => {
+                (0..=actual.len()).any(|skipped| matches(rest, &actual[skipped..]))
+            }
+            Some((line, rest)) => actual.first() == Some(line) && matches(rest, &actual[1..]),
+        }
+    }
+    matches(&stable_words(shown), &stable_words(actual))
+}
+
+fn stable_words(text: &str) -> Vec<Vec<&str>> {
+    let mut lines = Vec::new();
+    for line in text.lines().filter(|it| !it.trim().is_empty()) {
+        let mut words = Vec::new();
+        for word in line.split_whitespace() {
+            let bare = word.trim_end_matches([',', '.', ';', ':', ')']);
+            if ["s", "min", "B", "kB", "MB", "%"].contains(&bare) {
+                words.pop();
+            } else if bare.contains(char::is_numeric) && bare.contains(['-', ':', '.']) {
+                words.push("*");
+            } else {
+                words.push(word);
+            }
+        }
+        lines.push(words);
+    }
+    lines
+}
+
 /// Runs `script` until a command fails, and returns its output. `bash` is the command that starts
 /// Bash. The script runs in an empty directory that has a copy of `examples`, with the built
 /// binaries on its `PATH` and the repository in `$REPOSITORY`.
@@ -74,4 +121,26 @@ pub fn run_script(bash: &mut Command, script: &str) -> Result<String> {
     println!("{output}");
     ensure!(status.success(), "a command failed with {status}");
     Ok(output)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shown_output_ignores_only_names_times_and_sizes() {
+        let shown = "...\nweb-5d9f  4/4  820 B  encrypted\n";
+        assert!(matches_shown_output(
+            shown,
+            "one\ntwo\nweb-77c 4/4 1.7 kB encrypted"
+        ));
+        for other in [
+            "web-1 3/4 1 B encrypted",
+            "web-1 4/4 1 B plaintext",
+            "web-1 4/4 1 B encrypted\nerror",
+            "",
+        ] {
+            assert!(!matches_shown_output(shown, other), "{other}");
+        }
+    }
 }

@@ -1,9 +1,10 @@
 //! Runs the manual's pages for Kubernetes, in order and from their text.
 
 use std::process::Command;
+use std::time::Duration;
 
 use e2e::cluster::{Cluster, TOOLS_IMAGE};
-use e2e::manual::{run_script, section};
+use e2e::manual::{commands_with_output, matches_shown_output, run_script, section};
 use e2e_cluster::kubectl::{helm_path, kubectl_path};
 
 const INSTALL_PAGE: &str = include_str!("../../../docs/how-to/install-with-helm.md");
@@ -13,20 +14,70 @@ const NODE_PAGE: &str = include_str!("../../../docs/how-to/pods-without-privileg
 
 const TYPE_PASSPHRASE: &str = "exec <<<'the passphrase of the signing key'\n";
 
+fn run(cluster: &Cluster, script: &str) -> anyhow::Result<String> {
+    let mut bash = Command::new("bash");
+    bash.env("KUBECONFIG", cluster.paths.kubeconfig())
+        .env("KUBECTL", kubectl_path(&cluster.paths)?)
+        .env("HELM", helm_path(&cluster.paths)?);
+    // The test cluster cannot pull images, and has its own CNI directories.
+    let script = [
+        "PATH=${KUBECTL%/*}:${HELM%/*}:$PATH",
+        &format!("sed -i 's|busybox:.*|{TOOLS_IMAGE}|' examples/kubernetes/shop/*.yaml"),
+        &script.replace("nodeAgent.enabled=true", e2e_cluster::CHART_VALUES),
+    ];
+    run_script(&mut bash, &script.join("\n"))
+}
+
+/// Runs a part of the quickstart, and checks the output that it shows.
+fn follow_quickstart(cluster: &Cluster, first: &str, next: &str) {
+    for (command, shown) in commands_with_output(&section(QUICKSTART_PAGE, first, next, "console"))
+    {
+        // The page says that the traffic counts take a minute.
+        let seconds = if command.contains("getvpn edges") {
+            90
+        } else {
+            0
+        };
+        Cluster::wait_for(&command, Duration::from_secs(seconds), || {
+            let output = run(cluster, &format!("set +x; {command}"))?;
+            let (_, output) = output.split_once("+ set +x\n").expect("a trace");
+            anyhow::ensure!(
+                matches_shown_output(&shown, output),
+                "the page shows\n{shown}but got\n{output}"
+            );
+            Ok(Some(()))
+        })
+        .expect("the output on the page");
+    }
+}
+
 /// Installs getvpn on a cluster that does not have it, and ends with running node agents.
 pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
     // The quickstart repeats the commands of the installation page, so they need to run only once.
-    for command in section(QUICKSTART_PAGE, "Install", "Encrypt an application", "sh").lines() {
+    for command in section(QUICKSTART_PAGE, "Install", "Rehearse", "sh").lines() {
         assert!(INSTALL_PAGE.contains(command.trim()), "{command}");
     }
-    let script = [
-        r#"PATH=${KUBECTL%/*}:${HELM%/*}:$PATH
-        helm package "$REPOSITORY/charts/getvpn"
-        "#,
-        // The test cluster cannot pull images.
-        &format!("sed -i 's|busybox:.*|{TOOLS_IMAGE}|' examples/kubernetes/shop/*.yaml\n"),
+    let install = [
+        "helm package \"$REPOSITORY/charts/getvpn\"\n",
         &section(INSTALL_PAGE, "Helm", "Without Helm", "sh"),
-        &section(QUICKSTART_PAGE, "Encrypt an application", "Clean up", "sh"),
+        &section(
+            NODE_PAGE,
+            "1. Install the agents",
+            "2. Choose the pods",
+            "sh",
+        ),
+    ];
+    run(cluster, &install.concat()).expect("installed");
+    follow_quickstart(cluster, "Install", "Unprotect");
+    let script = [
+        r#"kubectl getvpn diagnose -n shpo 2>errors && exit 1
+        grep 'there is no namespace' errors
+        for command in status members sa keyservers migration logs 'rsa show' 'rekey --dry-run' 'reregister --dry-run --group'; do
+          kubectl getvpn $command cluster -n shop
+        done
+        kubectl getvpn protect namespace front shop data --keying pairs --timeout 2m
+        kubectl getvpn status -n shop | grep 'Keying *Pairs$'
+        "#,
         // These options must produce the same output as kubectl's.
         r#"kubectl -n getvpn-system label getvpngroup cluster team=a
         for options in '-l team=a -o jsonpath={.items[*].spec.groupID}' '-l team=b -o name' '--no-headers -o custom-columns=N:.metadata.name'; do
@@ -43,19 +94,7 @@ pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
         TYPE_PASSPHRASE,
         &section(RESTORE_PAGE, "Restore the signing key", "", "sh"),
         "kubectl getvpn connectivity-test -n shop\n",
-        &section(QUICKSTART_PAGE, "Clean up", "", "sh"),
-        // The test cluster has its own CNI directories.
-        &section(
-            NODE_PAGE,
-            "1. Install the agents",
-            "2. Choose the pods",
-            "sh",
-        )
-        .replace("nodeAgent.enabled=true", e2e_cluster::CHART_VALUES),
     ];
-    let mut bash = Command::new("bash");
-    bash.env("KUBECONFIG", cluster.paths.kubeconfig())
-        .env("KUBECTL", kubectl_path(&cluster.paths).expect("kubectl"))
-        .env("HELM", helm_path(&cluster.paths).expect("helm"));
-    run_script(&mut bash, &script.concat()).expect("all commands succeed");
+    run(cluster, &script.concat()).expect("all commands succeed");
+    follow_quickstart(cluster, "Unprotect", "");
 }

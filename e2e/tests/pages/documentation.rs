@@ -195,7 +195,17 @@ fn find_invocations(line: &str) -> Vec<(Command, Vec<String>)> {
 fn commands_in_pages_are_accepted() {
     let mut checked = 0;
     for (path, text) in markdown_pages() {
-        for (line, block) in code_blocks(&text, "sh") {
+        let typed = |(line, block): (usize, String)| {
+            (
+                line,
+                block
+                    .split_inclusive('\n')
+                    .filter(|it| it.starts_with("$ "))
+                    .collect(),
+            )
+        };
+        let consoles = code_blocks(&text, "console").into_iter().map(typed);
+        for (line, block) in code_blocks(&text, "sh").into_iter().chain(consoles) {
             for (command, arguments) in block.lines().flat_map(find_invocations) {
                 checked += 1;
                 let command_line = arguments.join(" ");
