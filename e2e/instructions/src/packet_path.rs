@@ -281,6 +281,16 @@ pub fn seal_and_open_workload(
     gso: bool,
     provider: &dyn AeadProvider,
 ) -> impl FnMut() + use<> {
+    let mut exchange = exchange_workload(features, gso, provider);
+    move || exchange(None)
+}
+
+/// Works like [`seal_and_open_workload`], but each call can name the peer, in `2..features.peers`.
+pub fn exchange_workload(
+    features: Features,
+    gso: bool,
+    provider: &dyn AeadProvider,
+) -> impl FnMut(Option<u32>) + use<> {
     let now = Instant::now();
     let [sender, receiver] = [1, 2].map(|id| install(features, id, now, provider));
     let mut outbound = Outbound::new(Arc::new(DropCounters::default()), 1);
@@ -303,8 +313,15 @@ pub fn seal_and_open_workload(
         bytes: Vec::with_capacity(65_536),
         segment_size: 0,
     };
-    move || {
+    let source_offset = template
+        .windows(4)
+        .position(|it| it == SOURCE.octets())
+        .expect("an IP header");
+    move |peer| {
         buffer.copy_from_slice(&template);
+        if let Some(peer) = peer {
+            buffer[source_offset..][..8].copy_from_slice([peer.to_be_bytes(); 2].as_flattened());
+        }
         outbound.process_packet(&sender, now, &mut buffer, &mut wire);
         outbound.flush(now, &mut wire);
         let route = wire.route.expect("sent");
