@@ -139,12 +139,13 @@ mod alone {
         })
         .expect("its network")
         .expect("a socket");
-        // The pod connects at once, and sends its TCP statistics.
+        // The pod connects at once, and sends its TCP statistics. Only retransmitted SYNs count,
+        // because the member's own connections are in the same network namespace.
         let address = server.address.ip().to_string();
         let command = [
             "sh",
             "-c",
-            "nc $0 7000 -e grep ^Tcp: /proc/net/snmp; exec sleep 60",
+            "nc $0 7000 -e grep ^TcpExt: /proc/net/netstat; exec sleep 60",
             &address,
         ];
         for (keying, count) in [("Group", 20), ("Pairs", 100)] {
@@ -163,7 +164,7 @@ mod alone {
                     names
                         .split(' ')
                         .zip(values.split(' '))
-                        .any(|it| it == ("RetransSegs", "0")),
+                        .any(|it| it == ("TCPSynRetrans", "0")),
                     "{name}: {text}"
                 );
                 fixture

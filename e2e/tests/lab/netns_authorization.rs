@@ -149,10 +149,14 @@ impl Fixture {
                 self.issue_expired("ike", "m-4.member.getvpn"),
                 "m-4.member.getvpn",
             ),
-            "a reader" => Actor::new(from_tls_files(read_only_tls_paths(lab)), "reader.getvpn"),
-            "an administrator" => {
-                Actor::new(from_tls_files(admin_tls_paths(lab)), "administrator.getvpn")
-            }
+            "a reader" => Actor::new(
+                from_tls_files(read_only_tls_paths(lab)),
+                "CN=reader,O=getvpn lab",
+            ),
+            "an administrator" => Actor::new(
+                from_tls_files(admin_tls_paths(lab)),
+                "CN=administrator,O=getvpn lab",
+            ),
             "an administrator whose certificate has ended" => {
                 Actor::new(self.issue_expired("tls", "administrator"), "administrator")
             }
@@ -206,7 +210,12 @@ impl Fixture {
         std::fs::copy(key, directory.join("ike.key"))?;
         let text = std::fs::read_to_string(&node.configuration)?;
         let mut configuration: serde_json::Value = serde_saphyr::from_str(&text)?;
-        configuration["identity"]["value"] = name.as_str().into();
+        let kind = if name.contains('=') {
+            "DistinguishedName"
+        } else {
+            "FQDN"
+        };
+        configuration["identity"] = serde_json::json!({ "type": kind, "value": name });
         std::fs::write(&node.configuration, configuration.to_string())?;
         self.rig.start_until(
             "m-2",

@@ -248,7 +248,8 @@ fn metrics_in_pages_are_exported() {
         for word in words.filter(|word| word.starts_with("getvpn_")) {
             // Skip nftables table names, which share the `getvpn_` prefix.
             let table = word == "getvpn_" || word.ends_with("_services");
-            if !table && !exported.contains(word) {
+            let package = word["getvpn_".len()..].starts_with(char::is_numeric);
+            if !table && !package && !exported.contains(word) {
                 unknown.push(format!("{}: {word}", relative_path(&path)));
             }
         }
