@@ -156,7 +156,7 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
     ])?;
     Cluster::wait_for("the bypass", TIMEOUT, || {
         Ok(run(cluster, "encrypt-status db-0 -n data")?
-            .contains("ports 9000")
+            .contains("port 9000")
             .then_some(()))
     })?;
 
