@@ -10,7 +10,7 @@ macro_rules! constructors {
     )*) => {$(
         impl $name {
             /// Creates a value whose other fields have their defaults.
-            #[allow(clippy::new_without_default)]
+            #[allow(clippy::new_without_default, clippy::too_many_arguments)]
             pub fn new($($required: $type),*) -> Self {
                 Self {
                     $($required: $required.into(),)*
