@@ -61,7 +61,7 @@ pub(super) struct Change {
 pub(super) enum Action {
     /// Changes only elements.
     Keep,
-    /// Replaces the chains and empties the listed sets. Counters and other sets stay.
+    /// Replaces the chains and empties the listed sets. Counters and the other sets of `body` stay.
     Rewrite {
         body: String,
         flush: Vec<String>,

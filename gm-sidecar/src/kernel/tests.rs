@@ -188,7 +188,8 @@ fn a_new_process_removes_old_rules_and_keeps_what_was_learned() {
         assert_eq!(pod.send(&socket(), OUTSIDER), Plaintext);
         pod.stop();
         nft(
-            "table inet getvpn_pod_roster { chain obsolete { type filter hook output priority 0; drop; }; }; table netdev getvpn_pod_esp",
+            "table inet getvpn_pod_roster { set obsolete_set { type ipv4_addr; }; map obsolete_map { type ipv4_addr : mark; }; \
+             chain obsolete { type filter hook output priority 0; ip daddr != @obsolete_set drop; }; }; table netdev getvpn_pod_esp",
         );
         pod.restart(|_| {});
         let listing = run_nft_list("ruleset").expect("nft");

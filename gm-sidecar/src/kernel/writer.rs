@@ -9,7 +9,7 @@ use super::Kernel;
 use super::events::RulesetWatcher;
 use super::plan::{Action, Backend, Change};
 use crate::netfilter::layout::{TableId, TableName};
-use crate::netfilter::messages::{list_chains, read_generation};
+use crate::netfilter::messages::{list_chains, list_sets, read_generation};
 use crate::netfilter::nft::{FirewallError, apply_nft_script, format_deletion};
 use crate::netfilter::set_elements::SetElementClient;
 use crate::network::{NetworkError, RoutingManager};
@@ -104,6 +104,42 @@ impl Writer {
         Ok(())
     }
 
+    /// Deletes the sets and chains of `table` that `body` does not declare.
+    fn render_obsolete_deletions(
+        &self,
+        table: &TableName,
+        body: &str,
+    ) -> Result<String, FirewallError> {
+        let sets = list_sets(&self.socket).map_err(FirewallError::Netlink)?;
+        let chains = list_chains(&self.socket).map_err(FirewallError::Netlink)?;
+        let own = sets
+            .iter()
+            .chain(&chains)
+            .filter(|it| it.table() == Some(&table.name));
+        let mut script = String::new();
+        for message in own {
+            let is_declared = |kind, name| body.contains(&format!("{kind} {name} {{"));
+            let (kind, name) = match (message.set(), message.chain()) {
+                (Some(name), _) if !is_declared("set", name) && !is_declared("map", name) => {
+                    ("set", name)
+                }
+                (_, Some(name)) if !is_declared("chain", name) => ("chain", name),
+                _ => continue,
+            };
+            // Another program may have chosen the name, so it stays out of the script.
+            if !name
+                .bytes()
+                .all(|it| it.is_ascii_alphanumeric() || it == b'_')
+            {
+                return Err(FirewallError::Rejected(format!(
+                    "{table} has an unknown {kind}"
+                )));
+            }
+            let _ = writeln!(script, "delete {kind} {table} {name}");
+        }
+        Ok(script)
+    }
+
     fn render(&self, name: &TableName, action: &Action) -> Result<String, FirewallError> {
         Ok(match action {
             Action::Keep => String::new(),
@@ -125,22 +161,7 @@ impl Writer {
             }
             Action::Rewrite { body, flush } => {
                 let mut script = format!("table {name}\nflush table {name}\n");
-                let chains = list_chains(&self.socket).map_err(FirewallError::Netlink)?;
-                let chains = chains.iter().filter(|it| it.table() == Some(&name.name));
-                for chain in chains.filter_map(|it| it.chain()) {
-                    if !body.contains(&format!("chain {chain} {{")) {
-                        // Another program may have chosen the name, so it stays out of the script.
-                        if !chain
-                            .bytes()
-                            .all(|it| it.is_ascii_alphanumeric() || it == b'_')
-                        {
-                            return Err(FirewallError::Rejected(format!(
-                                "{name} has an unknown chain"
-                            )));
-                        }
-                        let _ = writeln!(script, "delete chain {name} {chain}");
-                    }
-                }
+                script += &self.render_obsolete_deletions(name, body)?;
                 let _ = writeln!(script, "table {name} {{\n{body}}}");
                 script.extend(flush.iter().map(|set| format!("flush set {name} {set}\n")));
                 script

@@ -25,6 +25,7 @@ const NFTA_CHAIN_NAME: u16 = 3;
 const NFTA_CHAIN_HOOK: u16 = 4;
 const NFTA_CHAIN_TYPE: u16 = 7;
 const NFTA_HOOK_HOOKNUM: u16 = 1;
+const NFTA_SET_NAME: u16 = 2;
 const NFTA_GEN_ID: u16 = 1;
 const NFTA_OBJ_NAME: u16 = 2;
 const NFTA_OBJ_DATA: u16 = 4;
@@ -90,6 +91,11 @@ pub(crate) fn list_chains(socket: &Socket) -> io::Result<Vec<Message>> {
     request(socket, libc::NFT_MSG_GETCHAIN, NLM_F_DUMP)
 }
 
+/// Returns the sets and maps of all tables.
+pub(crate) fn list_sets(socket: &Socket) -> io::Result<Vec<Message>> {
+    request(socket, libc::NFT_MSG_GETSET, NLM_F_DUMP)
+}
+
 /// Returns the packet counts by counter name, or an empty map if `table` does not exist.
 pub(crate) fn read_packet_counts(
     socket: &Socket,
@@ -134,6 +140,12 @@ impl Message {
     pub(crate) fn chain(&self) -> Option<&str> {
         let is_chain = matches!(self.kind, libc::NFT_MSG_NEWCHAIN | libc::NFT_MSG_DELCHAIN);
         is_chain.then(|| self.text(NFTA_CHAIN_NAME))?
+    }
+
+    /// Returns the name of a set or map, unless it is an anonymous one that belongs to a rule.
+    pub(crate) fn set(&self) -> Option<&str> {
+        self.text(NFTA_SET_NAME)
+            .filter(|it| self.kind == libc::NFT_MSG_NEWSET && !it.starts_with("__"))
     }
 
     /// Returns the hook number of a base chain, if its type is `kind`.
