@@ -203,10 +203,6 @@ impl Responder {
     }
 
     /// Removes a phase 1 SA and sends a Delete message to the member, without retransmission.
-    pub fn close_sa(&mut self, association: Phase1SaHandle, entropy: &mut dyn Entropy) {
-        self.delete_sa(association.0, entropy);
-    }
-
     fn delete_sa(&mut self, cookie: IkeSpi, entropy: &mut dyn Entropy) {
         let Some(mut association) = self.take_sa(cookie) else {
             return;

@@ -31,9 +31,7 @@ pub use config::{Config, StartError};
 pub use events::{IkeDatagram, UnknownSpi};
 pub use fds::DatapathFds;
 pub(crate) use handle::TunWriter;
-pub use handle::{
-    CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics, SenderStatistics,
-};
+pub use handle::{CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics};
 pub use shared_state::MulticastReplication;
 pub(crate) use shared_state::PeerHandle;
 pub(crate) use sys::{join_source_specific_multicast, send_ike, set_nice};

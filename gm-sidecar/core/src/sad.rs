@@ -30,7 +30,7 @@ pub use outer_header::OuterHeader;
 pub use packet_too_big::IcmpPacketTooBig;
 pub use path_mtu::PathMtuCache;
 pub use peer_table::PeerTable;
-pub use replay::{ReplaySaId, ReplayTable, SenderWindow};
+pub use replay::{ReplaySaId, ReplayTable};
 pub use replay_windows::{QueueCount, ReplayWindowUsage, ReplayWindows};
 pub use route::{PacketSink, Route, SendOutcome};
 pub use sa_counters::{

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 
 use gm_core::drop_sources::DropSource;
-use gm_core::esp::{Encapsulation, SenderId, Spi};
+use gm_core::esp::{Encapsulation, Spi};
 use gm_core::ip::virtio;
 pub use gm_core::sad::InstallError;
 use gm_core::sad::{
@@ -102,17 +102,6 @@ pub struct SaStatistics {
     pub totals: TrafficTotals,
     /// Number of IVs remaining for our Sender-ID, or `None` if the SA is not used for sending.
     pub remaining_ivs: Option<u64>,
-}
-
-/// Receive statistics for one sender on one SA.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SenderStatistics {
-    pub spi: Spi,
-    pub sender_id: SenderId,
-    pub highest_counter: u64,
-    pub accepted_packets: u64,
-    /// Packets rejected as duplicates or as older than the anti-replay window.
-    pub replayed_packets: u64,
 }
 
 impl Handle {
@@ -381,20 +370,6 @@ impl Handle {
     /// Returns the number of current and evicted anti-replay windows.
     pub fn replay_window_usage(&self) -> ReplayWindowUsage {
         self.shared.windows.usage()
-    }
-
-    /// Returns receive statistics per sender. Briefly blocks the receive threads, so avoid calling
-    /// it on hot paths.
-    pub fn sender_statistics(&self) -> Vec<SenderStatistics> {
-        self.shared
-            .windows
-            .map(|spi, sender_id, window| SenderStatistics {
-                spi,
-                sender_id,
-                highest_counter: window.highest_counter(),
-                accepted_packets: window.accepted_packets(),
-                replayed_packets: window.replayed_packets(),
-            })
     }
 
     /// Takes the receiver for unknown-SPI events (at most one per second). Returns `None` if

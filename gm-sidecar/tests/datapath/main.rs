@@ -128,14 +128,6 @@ fn rejects_replayed_packet() {
     wait_until("the packet to be refused", || {
         pair.right.drops(DropReason::Replayed) == 1
     });
-    let senders = pair.right.handle.sender_statistics();
-    assert_eq!(
-        senders
-            .iter()
-            .map(|sender| sender.replayed_packets)
-            .sum::<u64>(),
-        1
-    );
     let offenders: Vec<_> = pair
         .right
         .handle

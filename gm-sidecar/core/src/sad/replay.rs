@@ -19,12 +19,10 @@ pub(super) const WINDOW_SIZE: u64 = (BITMAP_WORD_COUNT as u64 - 1) * WORD_BITS;
 
 /// The replay window of one sender on one SA.
 #[derive(Debug, Clone)]
-pub struct SenderWindow {
+struct SenderWindow {
     ring: [u64; BITMAP_WORD_COUNT],
     highest: u64,
     started: bool,
-    accepted: u64,
-    replayed: u64,
 }
 
 impl SenderWindow {
@@ -33,21 +31,7 @@ impl SenderWindow {
             ring: [0; BITMAP_WORD_COUNT],
             highest: 0,
             started: false,
-            accepted: 0,
-            replayed: 0,
         }
-    }
-
-    pub fn highest_counter(&self) -> u64 {
-        self.highest
-    }
-
-    pub fn accepted_packets(&self) -> u64 {
-        self.accepted
-    }
-
-    pub fn replayed_packets(&self) -> u64 {
-        self.replayed
     }
 
     fn bit_position(counter: u64) -> (usize, u64) {
@@ -59,7 +43,7 @@ impl SenderWindow {
 
     /// Returns whether `counter` is neither a duplicate nor older than the window.
     #[inline]
-    pub fn passes_replay_check(&self, counter: u64) -> bool {
+    fn passes_replay_check(&self, counter: u64) -> bool {
         if !self.started || counter > self.highest {
             return true;
         }
@@ -67,12 +51,10 @@ impl SenderWindow {
         self.highest - counter < WINDOW_SIZE && self.ring[word] & bit == 0
     }
 
-    /// Records an authenticated packet. Returns `false` and counts a replay if the counter is a
-    /// duplicate or too old.
+    /// Records an authenticated packet. Returns `false` if the counter is a duplicate or too old.
     #[inline]
-    pub fn accept(&mut self, counter: u64) -> bool {
+    fn accept(&mut self, counter: u64) -> bool {
         if !self.passes_replay_check(counter) {
-            self.replayed += 1;
             return false;
         }
         if !self.started {
@@ -88,7 +70,6 @@ impl SenderWindow {
         }
         let (word, bit) = Self::bit_position(counter);
         self.ring[word] |= bit;
-        self.accepted += 1;
         true
     }
 }
@@ -192,8 +173,7 @@ impl ReplayTable {
         }
     }
 
-    /// Returns whether `counter` passes the replay check, without advancing the window. Counts a
-    /// replay on failure.
+    /// Returns whether `counter` passes the replay check, without advancing the window.
     #[inline]
     pub fn check_replay(
         &mut self,
@@ -205,11 +185,9 @@ impl ReplayTable {
             return true;
         };
         self.recent = index;
-        self.entries.get_mut(index).is_none_or(|entry| {
-            let new = entry.window.passes_replay_check(counter);
-            entry.window.replayed += u64::from(!new);
-            new
-        })
+        self.entries
+            .get(index)
+            .is_none_or(|entry| entry.window.passes_replay_check(counter))
     }
 
     /// Records an authenticated packet. Returns `false` if it is a replay.
@@ -283,11 +261,11 @@ impl ReplayTable {
         self.evicted
     }
 
-    /// Iterates over all windows with their SPI and Sender-ID.
-    pub fn iter(&self) -> impl Iterator<Item = (Spi, SenderId, &SenderWindow)> {
+    /// Returns the SPI and Sender-ID of each window.
+    pub fn iter(&self) -> impl Iterator<Item = (Spi, SenderId)> {
         self.entries
             .iter()
-            .map(|entry| (entry.key.0.spi(), entry.key.1.sender(), &entry.window))
+            .map(|entry| (entry.key.0.spi(), entry.key.1.sender()))
     }
 }
 
@@ -366,13 +344,6 @@ mod tests {
             assert!(!table.check_replay(Spi(1), SenderId(sender), 7));
         }
         assert!(table.accept(Spi(2), SenderId(0), 7));
-        assert_eq!(
-            table
-                .iter()
-                .map(|(.., window)| window.replayed_packets())
-                .sum::<u64>(),
-            4
-        );
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use super::{ReplaySaId, ReplayTable, SenderWindow};
+use super::{ReplaySaId, ReplayTable};
 use crate::esp::{SenderId, Spi};
 
 /// The number of packet queues, a power of two from 1 to 16. Each queue has one send thread and one
@@ -76,15 +76,11 @@ impl ReplayWindows {
 
     /// Applies a function to every anti-replay window and collects the results. Briefly blocks the
     /// receive threads.
-    pub fn map<T>(&self, read: impl Fn(Spi, SenderId, &SenderWindow) -> T) -> Vec<T> {
+    pub fn map<T>(&self, read: impl Fn(Spi, SenderId) -> T) -> Vec<T> {
         let mut all = Vec::new();
         for queue in 0..self.tables.len() {
             let table = self.lock_table(queue);
-            all.extend(
-                table
-                    .iter()
-                    .map(|(spi, sender, window)| read(spi, sender, window)),
-            );
+            all.extend(table.iter().map(|(spi, sender)| read(spi, sender)));
         }
         all
     }
@@ -134,9 +130,9 @@ mod tests {
                 }
             });
         });
-        assert_eq!(windows.map(|_, sender, _| sender).len(), 8);
+        assert_eq!(windows.map(|_, sender| sender).len(), 8);
         windows.retain(1, |_| false);
-        let mut left = windows.map(|_, sender, _| sender.0);
+        let mut left = windows.map(|_, sender| sender.0);
         left.sort_unstable();
         assert_eq!(left, [0, 2, 3, 4, 6, 7]);
     }

@@ -150,7 +150,7 @@ fn ten_thousand_senders_share_one_sa_with_one_window_each() {
     }
     // The receiver still has only one SA per IP version.
     assert_eq!(receiver.installed.security_associations().len(), 2);
-    let mut used = windows.map(|spi, _, _| spi);
+    let mut used = windows.map(|spi, _| spi);
     assert_eq!(used.len(), SENDERS as usize);
     used.dedup();
     assert_eq!(used, [Spi(0x4001)]);
