@@ -17,6 +17,7 @@ use super::{Section, keys};
 use crate::cluster::addresses::namespaced_name;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
+use crate::cluster::keying;
 use crate::cluster::resources::{self, to_json};
 use crate::cluster::table::{array_items, format_cell};
 
@@ -274,8 +275,12 @@ fn list_algorithms(group: &GetVpnGroup, associations: &[SecurityAssociation]) ->
         return vec![json!([name, "all", "chosen by the external key servers"])];
     }
     for it in associations {
+        let pending = match keying::is_in_policy(it, &to_json(&group.status)) {
+            true => "",
+            false => " (this keying is not in effect yet)",
+        };
         let algorithm = format!(
-            "{}, anti-replay {}",
+            "{}{pending}, anti-replay {}",
             describe_fields(&it.spec.transform),
             describe_fields(&it.spec.anti_replay)
         );
