@@ -213,7 +213,7 @@ impl Cluster {
         timeout: Duration,
         poll: impl FnMut() -> Result<Option<T>>,
     ) -> Result<T> {
-        crate::waiting::wait_for(description, timeout, Duration::from_millis(500), poll)
+        crate::wait::wait_for(description, timeout, Duration::from_millis(500), poll)
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tempfile::TempDir;
 
-use crate::waiting::wait_for;
+use crate::wait::wait_for;
 
 /// The pre-shared key that the scripts use by default.
 pub const DEFAULT_PSK: &str = "a-secret-for-tests";

@@ -14,4 +14,4 @@ pub mod rig;
 pub mod strongswan;
 pub mod wire;
 
-pub use testbed::{traffic, waiting};
+pub use testbed::{traffic, wait};

@@ -79,7 +79,7 @@ impl Recording {
     /// Starts recording. The capture is active when this function returns.
     pub fn start(lab: &Lab) -> anyhow::Result<Self> {
         let classifier = PacketClassifier::new(lab);
-        let core = lab.lab_name().core_router_netns_name();
+        let core = lab.name.core_router_netns_name();
         let packets = Arc::new(Mutex::new(Vec::new()));
         let recorded = Arc::clone(&packets);
         let capture = LiveCapture::start(&core, (), move |(), frame| {

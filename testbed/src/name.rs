@@ -24,7 +24,8 @@ pub const MAX_NAME_LEN: usize = 30;
 
 /// A validated lab name: 1 to 30 characters from `a-z`, `0-9` and `-`, starting with a letter or
 /// digit.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+#[serde(try_from = "String")]
 pub struct LabName(String);
 
 /// The error returned for an invalid lab name.
@@ -48,6 +49,14 @@ impl FromStr for LabName {
         } else {
             Err(InvalidLabName(text.to_owned()))
         }
+    }
+}
+
+impl TryFrom<String> for LabName {
+    type Error = InvalidLabName;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
     }
 }
 

@@ -27,4 +27,3 @@ pub mod traffic;
 pub mod up;
 pub mod user_namespace;
 pub mod wait;
-pub mod waiting;

@@ -122,7 +122,7 @@ pub(crate) fn wait_for_convergence(world: &World, since: f64) -> Result<()> {
         ensure!(output.status.success(), "{text}");
         Ok(Some(()))
     };
-    e2e::waiting::wait_for(
+    e2e::wait::wait_for(
         "`diagnose` to be quiet",
         Duration::from_secs(120),
         Duration::from_secs(5),

@@ -94,7 +94,7 @@ fn perform(world: &World, events: &[Event], are_events_over: &AtomicBool) -> Res
     protection::protect(world, None)?;
     health::wait_for_convergence(world, end)?;
     let compare = || before.compare(&Usage::measure(world)?).map(Some);
-    let usage = e2e::waiting::wait_for(
+    let usage = e2e::wait::wait_for(
         "the usage to return",
         Duration::from_secs(90),
         Duration::from_secs(5),

@@ -223,7 +223,7 @@ impl World {
 
 /// Polls until `poll` returns a value. The timeout exceeds the kubelet's longest restart delay.
 pub(crate) fn wait_for<T>(description: &str, poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    e2e::waiting::wait_for(
+    e2e::wait::wait_for(
         description,
         Duration::from_secs(420),
         Duration::from_secs(1),

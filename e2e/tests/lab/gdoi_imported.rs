@@ -50,7 +50,7 @@ fn router_joins_imported_group_with_generated_commands() {
         fs::write(&path, format!("{}\n{}", keys.trim_end(), read("psk.yaml"))).expect("written");
     }
     let router = GdoiPeer::start_member(
-        &rig.lab.lab_name().core_router_netns_name(),
+        &rig.lab.name.core_router_netns_name(),
         link.gateway_ipv4,
         word_after("\n server address ipv4 "),
         1234,

@@ -46,7 +46,7 @@ fn admit_routers_only(rig: &Rig, change: impl FnOnce(&mut GroupPolicy)) {
     let mut policy = rig.lab.groups[0].policy.clone();
     policy.registration.proposals.clear();
     change(&mut policy);
-    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("an administrator");
+    let admin = LabAdminClient::new(&rig.lab.name).expect("an administrator");
     Rig::wait_for("the policy", TIMEOUT, || {
         let put = admin.call_primary_key_server(&rig.lab, "wan", async |client| {
             client.put_group(&policy).await
@@ -73,7 +73,7 @@ pub(crate) fn current_spi(rig: &Rig) -> u32 {
 
 /// Starts capturing every frame that enters the lab's core network namespace.
 pub(crate) fn start_capture(rig: &Rig) -> LiveCapture<Vec<Vec<u8>>> {
-    let core = rig.lab.lab_name().core_router_netns_name();
+    let core = rig.lab.name.core_router_netns_name();
     let capture = LiveCapture::start(&core, Vec::new(), |frames, frame| {
         frames.push(frame.bytes.to_vec());
         Ok(())
@@ -320,7 +320,7 @@ mod alone {
         let request = EvictRequest {
             member: format!("Address:{}", hosts[1].address),
         };
-        let admin = LabAdminClient::new(rig.lab.lab_name()).expect("an administrator");
+        let admin = LabAdminClient::new(&rig.lab.name).expect("an administrator");
         Rig::wait_for("the eviction", TIMEOUT, || {
             let evicted = admin.call_primary_key_server(&rig.lab, "wan", async |client| {
                 client.evict("wan", &request).await

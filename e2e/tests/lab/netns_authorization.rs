@@ -26,7 +26,7 @@ use testbed::namespace;
 use testbed::state::Node;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const THREAT_MODEL_PAGE: &str = "docs/explanation/threat-model.md";
+const THREAT_MODEL_PAGE: &str = "docs/reference/access.md";
 const MATRIX_HEADING: &str = "## Key server access by certificate";
 
 /// The paths of a certificate and its private key.
@@ -89,7 +89,7 @@ struct Fixture {
 
 impl Fixture {
     fn lab_file(&self, owner: &str, name: &str) -> PathBuf {
-        self.rig.lab.lab_name().directory().join(owner).join(name)
+        self.rig.lab.name.directory().join(owner).join(name)
     }
 
     fn node_certificate(&self, node: &str, kind: &str) -> CertificateFiles {
@@ -134,7 +134,7 @@ impl Fixture {
     }
 
     fn actor(&self, actor_name: &str) -> Actor {
-        let lab = self.rig.lab.lab_name();
+        let lab = &self.rig.lab.name;
         let from_tls_files = |files: TlsFiles| CertificateFiles(files.certificate, files.key);
         match actor_name {
             "nobody: no certificate" => Actor {
@@ -145,7 +145,7 @@ impl Fixture {
             "an evicted member" => {
                 Actor::new(self.node_certificate("m-1", "ike"), "m-1.member.getvpn")
             }
-            "a member whose certificate has ended" => Actor::new(
+            "a member whose certificate has expired" => Actor::new(
                 self.issue_expired("ike", "m-4.member.getvpn"),
                 "m-4.member.getvpn",
             ),
@@ -157,7 +157,7 @@ impl Fixture {
                 from_tls_files(admin_tls_paths(lab)),
                 "CN=administrator,O=getvpn lab",
             ),
-            "an administrator whose certificate has ended" => {
+            "an administrator whose certificate has expired" => {
                 Actor::new(self.issue_expired("tls", "administrator"), "administrator")
             }
             "a key server" => Actor {
@@ -167,7 +167,7 @@ impl Fixture {
                     "ks-0.keyserver.getvpn".to_owned(),
                 ),
             },
-            "somebody with another authority" => self.untrusted_actor(),
+            "a client of an untrusted CA" => self.untrusted_actor(),
             other => panic!(
                 "{THREAT_MODEL_PAGE} lists the actor `{other}`, which this test does not implement"
             ),
@@ -232,7 +232,7 @@ impl Fixture {
 
     /// Builds a TLS client configuration with the actor's certificate.
     fn tls_config(&self, actor: &Actor) -> Result<Arc<ClientConfig>> {
-        let trust = admin_tls_paths(self.rig.lab.lab_name()).trust;
+        let trust = admin_tls_paths(&self.rig.lab.name).trust;
         let config = match &actor.tls {
             Some(CertificateFiles(certificate, key)) => {
                 runtime::tls::build_client_config(&TlsFiles {
@@ -319,7 +319,7 @@ impl Fixture {
 
     /// Runs `work` in the lab's core network namespace, from which the administrator connects.
     fn run_in_core<T: Send>(&self, work: impl AsyncFnOnce() -> T + Send) -> Result<T> {
-        let core = self.rig.lab.lab_name().core_router_netns_name();
+        let core = self.rig.lab.name.core_router_netns_name();
         Ok(namespace::run_in(&core, || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()

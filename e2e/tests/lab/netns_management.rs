@@ -66,7 +66,7 @@ fn ssh_session_survives_while_member_is_unregistered() {
     let address = SocketAddr::from((node.addresses.ipv4, 22));
     let listener = run_in_netns(&node.namespace, || TcpListener::bind(address));
     // The administrator connects from outside the group.
-    let core = rig.lab.lab_name().core_router_netns_name();
+    let core = rig.lab.name.core_router_netns_name();
     let mut administrator = run_in_netns(&core, || TcpStream::connect_timeout(&address, TIMEOUT));
     let (mut session, _) = listener.accept().expect("accepted");
     assert_round_trip(&mut administrator, &mut session, b"registered");
@@ -123,7 +123,7 @@ fn ospf_hellos_pass_bypass_while_member_is_unregistered() {
         ));
         let mut rig = Rig::up_from_yaml(&text, "adjacency", None).expect("lab");
         let node = rig.lab.node("m-1").expect("node").clone();
-        let core = rig.lab.lab_name().core_router_netns_name();
+        let core = rig.lab.name.core_router_netns_name();
         let (member_address, gateway) = (node.addresses.ipv4, node.addresses.gateway_ipv4);
         // Use a short timeout only if the packet is expected to be dropped.
         let timeout = if passes {

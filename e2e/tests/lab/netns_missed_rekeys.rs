@@ -53,7 +53,7 @@ fn unresponsive_member_is_removed_and_rejoins_after_partition_heals() {
     wait_until_listed(true);
     let before = group_counter(&rig, "m-2", "registrations");
     let cut = || PartitionScope::Node("m-2");
-    network::add_partition(rig.lab.lab_name(), cut()).expect("cut");
+    network::add_partition(&rig.lab.name, cut()).expect("cut");
     for _ in 0..3 {
         rig.rekey(&RekeyRequest::default()).expect("rekey");
         Rig::wait_for("the rekey to be over", TIMEOUT, || {
@@ -63,7 +63,7 @@ fn unresponsive_member_is_removed_and_rejoins_after_partition_heals() {
         .expect("delivered");
     }
     wait_until_listed(false);
-    network::remove_partition(rig.lab.lab_name(), cut()).expect("healed");
+    network::remove_partition(&rig.lab.name, cut()).expect("healed");
     wait_until_listed(true);
     // The member receives the registration response only after the key servers have listed it.
     Rig::wait_for("m-2 to complete its registration", TIMEOUT, || {

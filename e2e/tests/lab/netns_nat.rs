@@ -93,7 +93,7 @@ fn containers_behind_nat_are_encrypted_and_accept_nothing_unencrypted() {
 
     // A non-member sends plaintext to the published port from a protected address.
     run_on_node(&rig, "core", "ip address add 10.1.250.1/32 dev lo");
-    let core = rig.lab.lab_name().core_router_netns_name();
+    let core = rig.lab.name.core_router_netns_name();
     let outsider = run_in_netns(&core, || UdpSocket::bind("10.1.250.1:0"));
     outsider
         .send_to(b"unencrypted", (member_address, 8080))

@@ -26,10 +26,10 @@ fn key_server_without_quorum_creates_no_keys() {
         .filter(|name| *name != primary)
         .collect();
     for other in &others {
-        network::add_partition(rig.lab.lab_name(), PartitionScope::Node(other)).expect("cut");
+        network::add_partition(&rig.lab.name, PartitionScope::Node(other)).expect("cut");
     }
     // A rekey on the isolated key server must fail, even if it still considers itself the primary.
-    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
+    let admin = LabAdminClient::new(&rig.lab.name).expect("administrator");
     let isolated = rig.lab.node(&primary).expect("node").clone();
     let group = rig.group();
     let result = admin.send_request(&[&isolated], Duration::from_secs(5), async |client| {
@@ -64,7 +64,7 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
     let text = read_example("quickstart.yaml").replace("replicas: 3", "replicas: 5");
     let mut rig = Rig::up_from_yaml(&text, "split", Some(2)).expect("lab");
     let (primary, _) = rig.primary().expect("primary");
-    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
+    let admin = LabAdminClient::new(&rig.lab.name).expect("administrator");
     let servers: Vec<Node> = rig.lab.key_servers().cloned().collect();
     let mut minority: Vec<Node> = servers.clone();
     minority.retain(|node| node.name != primary);
@@ -90,8 +90,7 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
         .chain(["m-2"])
     {
         for outer in server_names().filter(|name| !in_minority(name)) {
-            network::add_partition(rig.lab.lab_name(), PartitionScope::Pair(inner, outer))
-                .expect("cut");
+            network::add_partition(&rig.lab.name, PartitionScope::Pair(inner, outer)).expect("cut");
         }
     }
     rig.kill("m-2").expect("kill");
@@ -121,7 +120,7 @@ fn minority_partition_serves_existing_keys_and_converges_after_healing() {
 
     // The majority can still rekey.
     rig.rekey(&RekeyRequest::default()).expect("rekey");
-    network::remove_all_partitions(rig.lab.lab_name()).expect("join");
+    network::remove_all_partitions(&rig.lab.name).expect("join");
     Rig::wait_for("one set of keys everywhere", TIMEOUT, || {
         let (_, primary_group) = rig.primary()?;
         let mut in_sync = rig.active_spi("m-1")? == rig.active_spi("m-2")?;
@@ -155,7 +154,7 @@ mod alone {
         let traffic = rig.start_traffic("m-1", "m-2", 2_000).expect("traffic");
         let (old, before) = rig.primary().expect("primary");
 
-        network::add_partition(rig.lab.lab_name(), PartitionScope::Node(&old)).expect("cut");
+        network::add_partition(&rig.lab.name, PartitionScope::Node(&old)).expect("cut");
         let (new, _) = Rig::wait_for("another primary", TIMEOUT, || {
             let (name, group) = rig.primary()?;
             Ok((name != old).then_some((name, group)))
@@ -165,7 +164,7 @@ mod alone {
         rig.rekey_and_wait(&RekeyRequest::default()).expect("rekey");
 
         rig.heal(&old).expect("heal");
-        let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
+        let admin = LabAdminClient::new(&rig.lab.name).expect("administrator");
         let node = rig.lab.node(&old).expect("node").clone();
         Rig::wait_for("the old primary to follow", TIMEOUT, || {
             let status = admin.fetch_status(&node)?;

@@ -38,7 +38,7 @@ fn udp_association(
 }
 
 fn put_policy(rig: &Rig, policy: &GroupPolicy) {
-    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("credentials");
+    let admin = LabAdminClient::new(&rig.lab.name).expect("credentials");
     // Retry, because an election can leave the outcome unknown. Putting the same policy again has
     // no effect.
     Rig::wait_for("the policy to be accepted", TIMEOUT, || {

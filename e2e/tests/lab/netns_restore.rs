@@ -65,7 +65,7 @@ fn restart_member(rig: &mut Rig, member: &str) {
 /// rejected when it registers again.
 fn assert_still_evicted(rig: &mut Rig) {
     let (admin, group) = (
-        LabAdminClient::new(rig.lab.lab_name()).expect("admin"),
+        LabAdminClient::new(&rig.lab.name).expect("admin"),
         rig.group(),
     );
     Rig::wait_for("the eviction to be listed", TIMEOUT, || {
@@ -118,7 +118,7 @@ fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
     }
     start_key_servers(&mut rig, &KEY_SERVERS);
     let (admin, policy) = (
-        LabAdminClient::new(rig.lab.lab_name()).expect("admin"),
+        LabAdminClient::new(&rig.lab.name).expect("admin"),
         &rig.lab.groups[0].policy,
     );
     let put = admin.call_primary_key_server(&rig.lab, &policy.name, async |client| {
@@ -196,7 +196,7 @@ mod alone {
         })
         .expect("reported");
         // The client contacts ks-0 first.
-        let admin = LabAdminClient::new(rig.lab.lab_name()).expect("admin");
+        let admin = LabAdminClient::new(&rig.lab.name).expect("admin");
         admin
             .call_primary_key_server(&rig.lab, &rig.group(), async |client| {
                 client.recover(&RecoverRequest::default()).await

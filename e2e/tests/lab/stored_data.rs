@@ -15,7 +15,7 @@ const MEMBERS: [&str; 2] = ["m-1", "m-2"];
 
 /// Returns the groups of the key server `server` in the format of `groups.json`.
 fn groups_json(rig: &Rig, server: &str) -> anyhow::Result<Value> {
-    let admin = LabAdminClient::new(rig.lab.lab_name())?;
+    let admin = LabAdminClient::new(&rig.lab.name)?;
     let mut groups = Vec::new();
     for group in admin.fetch_status(rig.lab.node(server)?)?.groups {
         let evicted = admin.call_primary_key_server(&rig.lab, "branch", async |client| {
@@ -40,7 +40,7 @@ fn loads_data_and_configuration_of_every_release() {
         // Start a new lab to get a network and unexpired certificates.
         let mut rig = Rig::up(&example_path("quickstart.yaml"), "stored", Some(2)).expect("lab");
         rig.kill_key_servers().expect("killed");
-        let directory = rig.lab.lab_name().directory();
+        let directory = rig.lab.name.directory();
         for member in MEMBERS {
             rig.kill(member).expect("killed");
         }

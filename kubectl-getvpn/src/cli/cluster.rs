@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use crds::v1alpha1::Keying;
 use operator_core::pods::namespace_protection::GroupName;
 
 use super::member::MemberCommand;
 use crate::cluster::arguments::parse_duration;
-use crate::cluster::keying::KeyingMode;
 use crate::cluster::object_reference;
 use crate::cluster::protect_preflight::{Placement, PolicyMode};
 
@@ -81,8 +82,8 @@ pub struct ProtectArgs {
     pub hold_seconds: Option<u16>,
     /// Which members share a key. With `pairs`, a member can read and send only its own traffic.
     /// Applies to the whole group, which keeps its keying by default
-    #[arg(long, value_enum, ignore_case = true)]
-    pub keying: Option<KeyingMode>,
+    #[arg(long, value_parser = keying_parser(), ignore_case = true)]
+    pub keying: Option<Keying>,
     /// Whether members apply NetworkPolicies to encrypted traffic. Defaults to `enforce`; use
     /// `ignore` if the cluster's network does not enforce them either
     #[arg(long, value_enum, ignore_case = true, value_name = "MODE")]
@@ -403,4 +404,11 @@ pub enum RsaCommand {
         #[arg(long)]
         overwrite: bool,
     },
+}
+
+fn keying_parser() -> impl TypedValueParser<Value = Keying> {
+    PossibleValuesParser::new(["group", "pairs"]).map(|it| match it.eq_ignore_ascii_case("pairs") {
+        true => Keying::Pairs,
+        false => Keying::Group,
+    })
 }

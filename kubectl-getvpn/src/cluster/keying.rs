@@ -9,14 +9,6 @@ use super::connection::Connection;
 use super::error::ClusterError;
 use super::table::array_items;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
-pub enum KeyingMode {
-    /// All members share the keys
-    Group,
-    /// Each pair of members derives its own keys
-    Pairs,
-}
-
 /// Returns whether all that `association` encrypts is between members.
 pub fn can_use_pair_keys(association: &SecurityAssociation) -> bool {
     association
@@ -36,18 +28,14 @@ pub async fn list_changeable(
     Ok(all)
 }
 
-pub async fn set(
-    connection: &Connection,
-    group: &str,
-    keying: KeyingMode,
-) -> Result<(), ClusterError> {
+pub async fn set(connection: &Connection, group: &str, keying: Keying) -> Result<(), ClusterError> {
     let all = list_changeable(connection, group).await?;
-    if all.is_empty() && keying == KeyingMode::Pairs {
+    if all.is_empty() && keying == Keying::Pairs {
         return Err(ClusterError::Usage(format!(
             "--keying pairs needs a SecurityAssociation of group {group} whose Permit rules all have `between: Members`; move the other rules to a new one"
         )));
     }
-    let differs = |it: &SecurityAssociation| json!(it.spec.transform.keying) != json!(keying);
+    let differs = |it: &SecurityAssociation| it.spec.transform.keying != keying;
     let patch = Patch::Merge(json!({ "spec": { "transform": { "keying": keying } } }));
     for association in all.into_iter().filter(differs) {
         let api = connection.namespaced_api::<SecurityAssociation>();

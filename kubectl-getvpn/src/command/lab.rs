@@ -294,7 +294,7 @@ fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, 
 
 fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError> {
     let namespace = if node == "core" {
-        lab.lab_name().core_router_netns_name()
+        lab.name.core_router_netns_name()
     } else {
         lab.find_node_or_lan_host(node)?.namespace.clone()
     };
@@ -330,7 +330,7 @@ fn create_network_partition(
         Some(other) => PartitionScope::Pair(node, on_core(other)?),
         None => PartitionScope::Node(node),
     };
-    network::add_partition(lab.lab_name(), cut)?;
+    network::add_partition(&lab.name, cut)?;
     try_println!(
         "{node} is disconnected from {}; reconnect it with `lab heal {node}`",
         from.unwrap_or("all other nodes")
@@ -351,11 +351,10 @@ fn rekey_group(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCo
         replace,
         ..RekeyRequest::default()
     };
-    let accepted = LabAdminClient::new(lab.lab_name())?.call_primary_key_server(
-        lab,
-        &group,
-        async |client| client.rekey(&group, &request).await,
-    )?;
+    let accepted =
+        LabAdminClient::new(&lab.name)?.call_primary_key_server(lab, &group, async |client| {
+            client.rekey(&group, &request).await
+        })?;
     try_println!(
         "rekey of {group} is committed (generation {}); it goes to {}",
         accepted.generation,
@@ -370,11 +369,10 @@ fn wait_for_rekey_acks(
     group: &str,
     accepted: RekeyAccepted,
 ) -> Result<ExitCode, LabError> {
-    let mut delivery = LabAdminClient::new(lab.lab_name())?.call_primary_key_server(
-        lab,
-        group,
-        async |client| RekeyProgress::start_tracking(client, group, &accepted).await,
-    )?;
+    let mut delivery =
+        LabAdminClient::new(&lab.name)?.call_primary_key_server(lab, group, async |client| {
+            RekeyProgress::start_tracking(client, group, &accepted).await
+        })?;
     while delivery.is_waiting_for_acks() {
         std::thread::sleep(POLL_INTERVAL);
         if let Some(primary) = node_control::fetch_primary_status(lab, group)? {

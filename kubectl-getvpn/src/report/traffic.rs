@@ -7,6 +7,7 @@ use crds::feed::{FlowDirection, Treatment, Verdict};
 use crds::text::to_single_line;
 use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, TrafficStatus};
 use kube::ResourceExt;
+use operator_core::objects::list_utils::counted;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -157,10 +158,6 @@ pub(super) fn format_bytes(bytes: i64) -> String {
     )
 }
 
-fn count(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}
-
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct MissingData {
@@ -196,7 +193,7 @@ fn describe_missing_data(member: &GroupMember) -> Option<String> {
         return (silent > 0).then(|| {
             format!(
                 "{} did not report: {}{more}",
-                count(silent, "member"),
+                counted(silent, "member", "members"),
                 traffic.silent_names.join(", ")
             )
         });
@@ -300,7 +297,7 @@ impl Traffic {
             [Verdict::Encrypted, Verdict::Plaintext].map(|it| self.bytes(it));
         let (total, members) = (
             encrypted.saturating_add(plaintext),
-            count(self.reporting, "member"),
+            counted(self.reporting, "member", "members"),
         );
         // Rounds down, so that 100 % is exact.
         let share = match (i128::from(encrypted) * 1000).checked_div(total.into()) {
@@ -314,11 +311,11 @@ impl Traffic {
         };
         let unexplained = format!(
             "{} carried plaintext that no exception explains",
-            count(self.unexplained(), "edge")
+            counted(self.unexplained(), "edge", "edges")
         );
         let missing = format!(
             "Data of {} is missing",
-            count(self.missing.len(), "GroupMember")
+            counted(self.missing.len(), "GroupMember", "GroupMembers")
         );
         match (self.missing.len(), self.unexplained()) {
             (0, 0) if plaintext == 0 => format!("{share}."),

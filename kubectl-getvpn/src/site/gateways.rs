@@ -1,7 +1,6 @@
 //! Generates the `gm.yaml` of a site's gateways, and compares it with the one in the directory.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use crds::identity::IdentityKind;
 use crds::member_config::{AuthenticationConfig, FailureMode, FlowEntry, MemberConfig, Protocol};
@@ -9,6 +8,7 @@ use crds::pod::{self, STANDARD_IKE_PORT};
 use crds::v1alpha1::{AuthenticationMode, GroupMember, MulticastDelivery};
 use kube::ResourceExt;
 use operator_core::objects::names;
+use operator_core::pods::member_configuration::order_key_servers;
 use operator_core::resources::ignored_fields;
 use serde_json::json;
 use testbed::resources::{UNUSED_SECRET_NAME, ValidatedManifests};
@@ -226,19 +226,9 @@ impl Site {
             ));
         }
 
-        let mut numbered = Vec::from_iter(self.numbered_key_servers());
-        let order = &member.spec.key_server_order;
-        numbered.sort_by_key(|(number, _)| {
-            order
-                .iter()
-                .position(|it| usize::try_from(it.0) == Ok(*number))
-                .unwrap_or(usize::MAX)
-        });
-        let key_servers = Vec::from_iter(
-            numbered
-                .iter()
-                .map(|it| SocketAddr::new(it.1, STANDARD_IKE_PORT)),
-        );
+        let numbered = self.numbered_key_servers();
+        let numbered = numbered.map(|(number, ip)| (number, (ip, STANDARD_IKE_PORT).into()));
+        let key_servers = order_key_servers(numbered, None, &member.spec, &name);
         let mut config = gateway_config::build_config(member, group, group_name, &key_servers)
             .map_err(|error| error.to_string())?;
         config.control_socket = None;

@@ -13,7 +13,7 @@ use super::error::LabError;
 use super::name::LabName;
 use super::namespace;
 use super::state::{Lab, Node};
-use super::wait::{self, PollOutcome};
+use super::wait;
 
 /// Default timeout of an admin request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,10 +131,7 @@ impl LabAdminClient {
             .find(|candidate| candidate.policy.name == group)
             .map(|candidate| &candidate.key_servers)
             .ok_or_else(|| LabError::Usage(format!("lab `{}` has no group `{group}`", lab.name)))?;
-        let running: Vec<&Node> = lab
-            .key_servers()
-            .filter(|node| names.contains(&node.name) && node.is_running())
-            .collect();
+        let running = Vec::from_iter(lab.key_servers_of(group).filter(|it| it.is_running()));
         if running.is_empty() {
             return Err(LabError::Usage(format!(
                 "no key server of group `{group}` is running: start the key servers with `lab heal`"
@@ -146,10 +143,8 @@ impl LabAdminClient {
             || match self.try_send_request(&running, REQUEST_TIMEOUT, async |client| {
                 request(client).await
             })? {
-                Ok(response) => Ok(PollOutcome::Done(response)),
-                Err(error) if is_retryable(&error) => {
-                    Ok(PollOutcome::Pending(runtime::format_error_chain(&error)))
-                }
+                Ok(response) => Ok(Ok(response)),
+                Err(error) if is_retryable(&error) => Ok(Err(runtime::format_error_chain(&error))),
                 Err(error) => Err(LabError::Admin {
                     node: names.join(", "),
                     message: runtime::format_error_chain(&error),

@@ -22,7 +22,7 @@ use super::provision::{Provisioner, to_yaml};
 use super::resources::ValidatedManifests;
 use super::state::{Lab, Node, write_owner_only_file};
 use super::up::{push_policy, start_multicast_router};
-use super::wait::{self, PollOutcome};
+use super::wait;
 
 /// Time allowed for members to receive a new policy or to become ready after a restart.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ pub fn apply(
     let plan = LabPlan::new(&resources, members)?;
     check_topology_unchanged(lab, &plan)?;
     let binaries = preflight::check_host_requirements()?;
-    let name = lab.lab_name().clone();
+    let name = lab.name.clone();
     let provisioner = Provisioner::from_running_lab(&name, &plan)?;
     let (existing, new): (Vec<&MemberPlan>, Vec<&MemberPlan>) = plan
         .members
@@ -111,11 +111,11 @@ pub fn apply(
             .members()
             .find(|node| node.is_running() && !has_expected_policy_revisions(node, &revisions));
         Ok(match outdated {
-            Some(node) => PollOutcome::Pending(format!(
+            Some(node) => Err(format!(
                 "{} still has a different policy revision; check that it can reach the key servers, or run `lab heal`",
                 node.name
             )),
-            None => PollOutcome::Done(()),
+            None => Ok(()),
         })
     })?;
     progress.finish_step("have the policy");

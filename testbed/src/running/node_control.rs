@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crds::admin::status::ServerStatus;
+use crds::admin::status::{ServerRole, ServerStatus};
 use nix::sys::signal::Signal;
 
 use processes::{ProcessRecord, build_netns_command};
@@ -12,7 +12,7 @@ use super::control;
 use super::error::LabError;
 use super::network;
 use super::state::{Lab, Node, NodeRole};
-use super::wait::{self, PollOutcome};
+use super::wait;
 
 /// Time allowed for a process to exit after SIGTERM.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -47,7 +47,7 @@ pub fn kill(lab: &Lab, name: &str, force: bool) -> Result<(), LabError> {
 /// Removes a node's network partitions, restarts the node if it is stopped, and waits until it is
 /// ready.
 pub fn recover_node(lab: &mut Lab, name: &str) -> Result<(), LabError> {
-    let lab_name = lab.lab_name().clone();
+    let lab_name = lab.name.clone();
     let others: Vec<String> = lab.nodes.iter().map(|node| node.name.clone()).collect();
     let node = lab.node_mut(name)?;
     network::remove_partition(&lab_name, network::PartitionScope::Node(name))?;
@@ -63,7 +63,7 @@ pub fn recover_node(lab: &mut Lab, name: &str) -> Result<(), LabError> {
 
 /// Removes all partitions, restarts all stopped nodes, and waits until they are ready.
 pub fn recover_all_nodes(lab: &mut Lab) -> Result<(), LabError> {
-    network::remove_all_partitions(lab.lab_name())?;
+    network::remove_all_partitions(&lab.name)?;
     for node in &mut lab.nodes {
         if !node.is_running() {
             start(node)?;
@@ -90,7 +90,7 @@ fn wait_ready_unless_evicted(lab: &Lab, name: &str) -> Result<(), LabError> {
 /// Returns whether the member was evicted (banned) from one of its groups, according to a key
 /// server.
 fn is_evicted(lab: &Lab, member: &Node) -> Result<bool, LabError> {
-    let admin = LabAdminClient::new(lab.lab_name())?;
+    let admin = LabAdminClient::new(&lab.name)?;
     Ok(member.groups.iter().any(|group| {
         admin
             .call_primary_key_server(lab, group, async |client| client.evicted(group).await)
@@ -105,16 +105,16 @@ pub fn wait_ready(lab: &Lab, name: &str, timeout: Duration) -> Result<(), LabErr
     match node.role {
         NodeRole::Host => Ok(()),
         NodeRole::KeyServer => {
-            let admin = LabAdminClient::new(lab.lab_name())?;
+            let admin = LabAdminClient::new(&lab.name)?;
             let waiting_for = format!("key server {name} to know the primary");
             wait::until(&waiting_for, timeout, || {
                 wait::ensure_running([node], &waiting_for)?;
                 Ok(match admin.fetch_status(node) {
                     Ok(ServerStatus {
                         primary: Some(_), ..
-                    }) => PollOutcome::Done(()),
-                    Ok(status) => PollOutcome::Pending(format!("its role is {:?}", status.role)),
-                    Err(error) => PollOutcome::Pending(error.to_string()),
+                    }) => Ok(()),
+                    Ok(status) => Err(format!("its role is {:?}", status.role)),
+                    Err(error) => Err(error.to_string()),
                 })
             })
         }
@@ -122,10 +122,7 @@ pub fn wait_ready(lab: &Lab, name: &str, timeout: Duration) -> Result<(), LabErr
             let waiting_for = format!("member {name} to be registered");
             wait::until(&waiting_for, timeout, || {
                 wait::ensure_running([node], &waiting_for)?;
-                Ok(match control::check_ready(node) {
-                    Ok(()) => PollOutcome::Done(()),
-                    Err(reason) => PollOutcome::Pending(reason),
-                })
+                Ok(control::check_ready(node))
             })
         }
     }
@@ -133,18 +130,10 @@ pub fn wait_ready(lab: &Lab, name: &str, timeout: Duration) -> Result<(), LabErr
 
 /// Queries a group's running key servers and returns the primary's status, if there is a primary.
 pub fn fetch_primary_status(lab: &Lab, group: &str) -> Result<Option<ServerStatus>, LabError> {
-    let admin = LabAdminClient::new(lab.lab_name())?;
-    let servers = lab
-        .key_servers()
-        .filter(|node| node.groups.iter().any(|name| name == group) && node.is_running());
-    for server in servers {
-        if let Ok(status) = admin.fetch_status(server)
-            && status.role == crds::admin::status::ServerRole::Primary
-        {
-            return Ok(Some(status));
-        }
-    }
-    Ok(None)
+    let admin = LabAdminClient::new(&lab.name)?;
+    let running = lab.key_servers_of(group).filter(|node| node.is_running());
+    let mut statuses = running.filter_map(|node| admin.fetch_status(node).ok());
+    Ok(statuses.find(|status| status.role == ServerRole::Primary))
 }
 
 /// Returns the lab's groups that are missing on the primary key server. For example, groups go

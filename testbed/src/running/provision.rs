@@ -73,12 +73,6 @@ impl NodeIkeIdentity {
         };
         IdentityPattern { kind, value }
     }
-
-    /// Formats the identity as shown in the key server's member list.
-    fn to_display_string(&self) -> String {
-        let IdentityPattern { kind, value } = self.to_identity_pattern();
-        format!("{kind}:{value}")
-    }
 }
 
 /// Generator of the credentials and configuration files of one lab.
@@ -148,7 +142,9 @@ impl<'a> Provisioner<'a> {
                 let groups = self.plan.groups.iter();
                 let admin = (planned.addresses.ipv4, key_server::ADMIN_PORT);
                 nodes.push(Node {
-                    identity: Self::key_server_identity(&planned.name).to_display_string(),
+                    identity: Self::key_server_identity(&planned.name)
+                        .to_identity_pattern()
+                        .to_string(),
                     groups: groups
                         .filter(|group| group.cluster == index)
                         .map(|group| group.policy.name.clone())
@@ -177,7 +173,10 @@ impl<'a> Provisioner<'a> {
         let memberships = planned.memberships.iter();
         let directory = self.lab.directory().join(&planned.name);
         Ok(Node {
-            identity: self.member_identity(planned).to_display_string(),
+            identity: self
+                .member_identity(planned)
+                .to_identity_pattern()
+                .to_string(),
             groups: memberships
                 .map(|(group, _)| self.plan.groups[*group].policy.name.clone())
                 .collect(),

@@ -12,7 +12,6 @@ use serde_json::Value;
 
 use crate::admin::LabAdminClient;
 use crate::capture::{AuditReport, LiveCapture, TrafficAuditor};
-use crate::name::LabName;
 use crate::progress::Progress;
 use crate::state::{Lab, Node};
 use crate::traffic::{CANARY, Traffic, TrafficConfig};
@@ -31,7 +30,6 @@ const STATUS_RETRIES: usize = 3;
 /// A lab that is torn down on drop.
 pub struct Rig {
     pub lab: Lab,
-    name: LabName,
 }
 
 /// A running capture that audits the packets crossing the lab's core network.
@@ -64,16 +62,14 @@ impl Rig {
         members: Option<u16>,
         progress: &mut Progress,
     ) -> Result<Self> {
-        let name: LabName = name.parse()?;
         let options = UpOptions {
             files,
-            name: Some(name.clone()),
+            name: Some(name.parse()?),
             members,
             keep: false,
         };
         Ok(Self {
             lab: bring_up(&options, progress)?,
-            name,
         })
     }
 
@@ -111,7 +107,7 @@ impl Rig {
     /// Starts capturing and auditing the packets on the core network.
     pub fn start_audit(&self) -> Result<AuditCapture> {
         let audit = TrafficAuditor::new(&self.lab, CANARY);
-        let core = self.name.core_router_netns_name();
+        let core = self.lab.name.core_router_netns_name();
         let live = LiveCapture::start(&core, audit, |audit, frame| {
             audit.inspect_frame(frame.bytes);
             Ok(())
@@ -123,7 +119,7 @@ impl Rig {
     /// selects the core network.
     pub fn run(&self, node: &str, program: &[&str]) -> Result<String> {
         let namespace = match node {
-            "core" => self.name.core_router_netns_name(),
+            "core" => self.lab.name.core_router_netns_name(),
             node => self.lab.find_node_or_lan_host(node)?.namespace.clone(),
         };
         let (program, arguments) = program.split_first().context("the command is empty")?;
@@ -134,11 +130,13 @@ impl Rig {
     /// Returns the first group's member list from the admin API.
     pub fn member_rows(&self) -> Result<Vec<MemberRow>> {
         let group = self.group();
-        Ok(LabAdminClient::new(&self.name)?.call_primary_key_server(
-            &self.lab,
-            &group,
-            async |client| client.members(&group).await,
-        )?)
+        Ok(
+            LabAdminClient::new(&self.lab.name)?.call_primary_key_server(
+                &self.lab,
+                &group,
+                async |client| client.members(&group).await,
+            )?,
+        )
     }
 
     /// Starts sending sequence-numbered UDP packets from one member to another.
@@ -232,7 +230,7 @@ impl Rig {
     ) -> Result<T> {
         // Each status query makes a member run `nft`, so polling without a delay would starve the
         // member.
-        crate::waiting::wait_for(description, timeout, Duration::from_millis(50), poll)
+        crate::wait::wait_for(description, timeout, Duration::from_millis(50), poll)
     }
 }
 
@@ -243,7 +241,7 @@ impl Drop for Rig {
                 runtime::print_error!("--- end of {}'s log\n{}", node.name, node.log_tail(15));
             }
         }
-        if let Err(error) = down::tear_down(&self.name) {
+        if let Err(error) = down::tear_down(&self.lab.name) {
             runtime::print_error!("failed to tear down the lab: {error}");
         }
     }

@@ -99,11 +99,8 @@ impl Node {
     /// Returns the last lines of the node's log, indented.
     pub fn log_tail(&self, lines: usize) -> String {
         let text = fs::read(&self.log).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let all: Vec<&str> = text.lines().collect();
-        let first = all.len().saturating_sub(lines);
-        let tail = all.get(first..).unwrap_or_default();
-        tail.iter().map(|line| format!("  {line}\n")).collect()
+        let tail = processes::last_lines(&String::from_utf8_lossy(&text), lines);
+        tail.lines().map(|line| format!("  {line}\n")).collect()
     }
 }
 
@@ -120,7 +117,7 @@ pub struct Group {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Lab {
     format: u32,
-    pub name: String,
+    pub name: LabName,
     /// The first manifest file that the lab was created from; `-` for stdin.
     pub source: PathBuf,
     /// Number of member nodes per GroupMember, if set on the command line. Overrides the
@@ -134,8 +131,6 @@ pub struct Lab {
     pub hosts: Vec<Node>,
     /// The multicast routing process on the core router.
     pub multicast_router: Option<ProcessRecord>,
-    #[serde(skip)]
-    recorded_name: Option<LabName>,
 }
 
 impl Lab {
@@ -172,14 +167,13 @@ impl Lab {
     pub fn new(name: &LabName, source: PathBuf, groups: Vec<Group>, nodes: Vec<Node>) -> Self {
         Self {
             format: FORMAT_VERSION,
-            name: name.to_string(),
+            name: name.clone(),
             source,
             members_wanted: None,
             groups,
             nodes,
             hosts: Vec::new(),
             multicast_router: None,
-            recorded_name: Some(name.clone()),
         }
     }
 
@@ -204,9 +198,7 @@ impl Lab {
                 "lab `{name}` was started by another version of this program: remove it with `kubectl getvpn lab down --name {name}`"
             )));
         }
-        let mut lab: Self = serde_json::from_value(record).map_err(malformed)?;
-        lab.recorded_name = Some(name.clone());
-        Ok(lab)
+        serde_json::from_value(record).map_err(malformed)
     }
 
     /// Returns the sorted names of all labs that have a state directory.
@@ -220,19 +212,9 @@ impl Lab {
         names
     }
 
-    /// Returns the lab's validated name.
-    ///
-    /// # Panics
-    /// Does not panic if the lab came from `new` or `load`, which both set the name.
-    pub fn lab_name(&self) -> &LabName {
-        self.recorded_name
-            .as_ref()
-            .expect("set by `new` and by `load`")
-    }
-
     /// Writes the state file atomically.
     pub fn save(&self) -> Result<(), LabError> {
-        let path = self.lab_name().state_file();
+        let path = self.name.state_file();
         let text = serde_json::to_string_pretty(self)
             .map_err(|error| LabError::wrap_file_error("write", &path)(error.into()))?;
         let temp_path = path.with_extension("json.new");
@@ -257,7 +239,7 @@ impl Lab {
         let index = self.nodes.iter().position(|node| node.name == name);
         let known = self.nodes.iter().chain(&self.hosts);
         index.ok_or_else(|| LabError::UnknownNode {
-            lab: self.name.clone(),
+            lab: self.name.to_string(),
             node: name.to_owned(),
             known: Vec::from_iter(known.map(|node| node.name.as_str())).join(", "),
         })
@@ -281,6 +263,11 @@ impl Lab {
         self.nodes
             .iter()
             .filter(|node| node.role == NodeRole::KeyServer)
+    }
+
+    pub fn key_servers_of<'a>(&'a self, group: &str) -> impl Iterator<Item = &'a Node> {
+        self.key_servers()
+            .filter(move |node| node.groups.iter().any(|it| it == group))
     }
 
     pub fn members(&self) -> impl Iterator<Item = &Node> {

@@ -16,7 +16,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::SockRef;
 
 use crate::namespace;
-use crate::waiting::wait_for;
+use crate::wait::wait_for;
 
 /// A marker included in every test packet. If it appears in a capture, traffic was sent
 /// unencrypted.

@@ -25,7 +25,7 @@ use super::provision::Provisioner;
 use super::resources::ValidatedManifests;
 use super::site_network;
 use super::state::{Group, Lab, Node, NodeRole};
-use super::wait::{self, PollOutcome};
+use super::wait;
 
 /// Time allowed for the key servers to respond, and to elect a primary.
 const KEY_SERVER_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -160,7 +160,7 @@ pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(),
     if interfaces.len() > super::multicast_router::MAX_INTERFACES {
         return Ok(());
     }
-    let directory = lab.lab_name().directory();
+    let directory = lab.name.directory();
     let ready = directory.join("multicast-router.ready");
     if let Some(previous) = lab.multicast_router.take() {
         previous.send_signal(Signal::SIGKILL)?;
@@ -168,7 +168,7 @@ pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(),
         std::fs::remove_file(&ready).map_err(LabError::wrap_file_error("remove", &ready))?;
     }
     let log = directory.join("multicast-router.log");
-    let core = lab.lab_name().core_router_netns_name();
+    let core = lab.name.core_router_netns_name();
     let mut router = build_netns_command(&core, plugin);
     router
         .args(["lab", "multicast-router", "--ready"])
@@ -179,10 +179,10 @@ pub(super) fn start_multicast_router(lab: &mut Lab, plugin: &Path) -> Result<(),
     lab.save()?;
     wait::until("the multicast router", MULTICAST_ROUTER_TIMEOUT, || {
         if ready.exists() {
-            return Ok(PollOutcome::Done(()));
+            return Ok(Ok(()));
         }
         if process.is_alive() {
-            return Ok(PollOutcome::Pending("it is starting".to_owned()));
+            return Ok(Err("it is starting".to_owned()));
         }
         let text = std::fs::read_to_string(&log).unwrap_or_default();
         Err(LabError::ProcessExited {
@@ -221,7 +221,7 @@ fn wait_for_nodes(
         let mut last = None;
         waiting.retain(|node| ready(node).map_err(|reason| last = Some(reason)).is_err());
         progress.update_step_text(&count(waiting.len()));
-        Ok(last.map_or(PollOutcome::Done(()), PollOutcome::Pending))
+        Ok(last.map_or(Ok(()), Err))
     })?;
     progress.finish_step(&count(0));
     Ok(())
@@ -254,20 +254,20 @@ fn wait_for_primary_key_server(
     progress: &mut Progress,
 ) -> Result<(), LabError> {
     progress.begin_step("primary");
-    let servers = key_servers_for_group(lab, group);
+    let servers = Vec::from_iter(lab.key_servers_of(&group.policy.name));
     let primary: ServerStatus = wait::until("a primary", KEY_SERVER_STARTUP_TIMEOUT, || {
         wait::ensure_running(servers.iter().copied(), "a primary was being elected")?;
         let mut roles = Vec::new();
         for server in &servers {
             match admin.fetch_status(server) {
                 Ok(status) if status.role == ServerRole::Primary => {
-                    return Ok(PollOutcome::Done(status));
+                    return Ok(Ok(status));
                 }
                 Ok(status) => roles.push(format!("{} is {:?}", server.name, status.role)),
                 Err(error) => roles.push(error.to_string()),
             }
         }
-        Ok(PollOutcome::Pending(roles.join(", ")))
+        Ok(Err(roles.join(", ")))
     })?;
     progress.finish_step(&format!("{} in term {}", primary.name, primary.term));
     if servers.len() == 2 {
@@ -287,7 +287,7 @@ pub(super) fn push_policy(
 ) -> Result<GroupStatus, LabError> {
     let policy = &group.policy;
     progress.begin_step(&format!("policy of {}", policy.name));
-    let servers = key_servers_for_group(lab, group);
+    let servers = Vec::from_iter(lab.key_servers_of(&group.policy.name));
     let accepted = wait::until(
         "the policy to be accepted",
         POLICY_ACCEPTANCE_TIMEOUT,
@@ -298,12 +298,12 @@ pub(super) fn push_policy(
                     client.put_group(policy).await
                 })?;
             match pushed {
-                Ok(status) => Ok(PollOutcome::Done(status)),
+                Ok(status) => Ok(Ok(status)),
                 Err(error) if is_permanent_error(&error) => Err(LabError::Admin {
                     node: group.key_servers.join(", "),
                     message: runtime::format_error_chain(&error),
                 }),
-                Err(error) => Ok(PollOutcome::Pending(runtime::format_error_chain(&error))),
+                Err(error) => Ok(Err(runtime::format_error_chain(&error))),
             }
         },
     )?;
@@ -321,7 +321,7 @@ fn wait_for_traffic_keys(
 ) -> Result<(), LabError> {
     let name = &group.policy.name;
     progress.begin_step(&format!("keys of {name}"));
-    let servers = key_servers_for_group(lab, group);
+    let servers = Vec::from_iter(lab.key_servers_of(&group.policy.name));
     let keys = wait::until("the first keys", POLICY_ACCEPTANCE_TIMEOUT, || {
         wait::ensure_running(servers.iter().copied(), "the keys were being generated")?;
         let status =
@@ -330,10 +330,10 @@ fn wait_for_traffic_keys(
             })?;
         Ok(match status {
             Ok(status) if status.traffic_keys.is_empty() => {
-                PollOutcome::Pending("the group has no traffic keys yet".to_owned())
+                Err("the group has no traffic keys yet".to_owned())
             }
-            Ok(status) => PollOutcome::Done(status.traffic_keys.len()),
-            Err(error) => PollOutcome::Pending(runtime::format_error_chain(&error)),
+            Ok(status) => Ok(status.traffic_keys.len()),
+            Err(error) => Err(runtime::format_error_chain(&error)),
         })
     })?;
     progress.finish_step(&format!("generated: {keys} traffic keys"));
@@ -349,12 +349,6 @@ fn is_permanent_error(error: &ClientError) -> bool {
         body.code,
         ErrorCode::NotPrimary | ErrorCode::NoQuorum | ErrorCode::Superseded | ErrorCode::Unknown
     )
-}
-
-fn key_servers_for_group<'a>(lab: &'a Lab, group: &Group) -> Vec<&'a Node> {
-    lab.key_servers()
-        .filter(|node| group.key_servers.contains(&node.name))
-        .collect()
 }
 
 fn wait_for_members(lab: &Lab, progress: &mut Progress) -> Result<(), LabError> {

@@ -22,7 +22,7 @@ use processes::ProcessRecord;
 
 use super::down;
 use super::error::LabError;
-use super::wait::{self, PollOutcome};
+use super::wait;
 
 /// Timeout for starting or stopping the `sleep` process that keeps the user namespace alive.
 const NAMESPACE_HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -134,9 +134,9 @@ fn find_or_start_namespace_holder(directory: &Path) -> Result<ProcessRecord, Lab
         .map_err(LabError::wrap_file_error("write", &path))?;
     wait::until("the user namespace", NAMESPACE_HOLDER_TIMEOUT, || {
         if Path::new(&format!("/proc/{}/root{READY_FILE}", holder.pid)).exists() {
-            Ok(PollOutcome::Done(holder))
+            Ok(Ok(holder))
         } else if holder.is_alive() {
-            Ok(PollOutcome::Pending("`unshare` is starting".to_owned()))
+            Ok(Err("`unshare` is starting".to_owned()))
         } else {
             Err(user_namespace_unavailable_error(
                 processes::tail_file(&log, 1).trim(),

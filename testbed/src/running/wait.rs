@@ -12,37 +12,49 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of log lines shown when a process exits unexpectedly.
 const LOG_TAIL_LINES: usize = 15;
 
-/// The result of polling a condition once.
-pub enum PollOutcome<T> {
-    Done(T),
-    /// The condition is not met yet. Contains the observed state, for the timeout error.
-    Pending(String),
-}
-
-/// Calls `poll` repeatedly until it returns a value.
-///
-/// Fails with [`LabError::Deadline`] after `timeout`, with [`LabError::Interrupted`] on a signal,
-/// or with the error from `poll`.
+/// Calls `poll` until it returns a value, an error or a signal occurs, or `timeout` expires.
+/// `Ok(Err(state))` means "not yet", and the timeout error reports the last such state.
 pub fn until<T>(
     waiting_for: &str,
     timeout: Duration,
-    mut poll: impl FnMut() -> Result<PollOutcome<T>, LabError>,
+    poll: impl FnMut() -> Result<Result<T, String>, LabError>,
+) -> Result<T, LabError> {
+    poll_every(POLL_INTERVAL, waiting_for, timeout, poll)
+}
+
+/// Like [`until`], but also retries after errors.
+pub fn wait_for<T>(
+    waiting_for: &str,
+    timeout: Duration,
+    interval: Duration,
+    mut poll: impl FnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
+    Ok(poll_every(interval, waiting_for, timeout, || {
+        let found = poll().map_err(|error| format!("{error:#}"));
+        Ok(found.and_then(|it| it.ok_or_else(|| "not yet".to_owned())))
+    })?)
+}
+
+fn poll_every<T>(
+    interval: Duration,
+    waiting_for: &str,
+    timeout: Duration,
+    mut poll: impl FnMut() -> Result<Result<T, String>, LabError>,
 ) -> Result<T, LabError> {
     let start = Instant::now();
     loop {
         interrupt::fail_if_interrupted()?;
-        let observed = match poll()? {
-            PollOutcome::Done(value) => return Ok(value),
-            PollOutcome::Pending(observed) => observed,
-        };
-        if start.elapsed() >= timeout {
-            return Err(LabError::Deadline {
-                waiting_for: waiting_for.to_owned(),
-                after: timeout,
-                last: observed,
-            });
+        match poll()? {
+            Ok(value) => return Ok(value),
+            Err(_) if start.elapsed() < timeout => std::thread::sleep(interval),
+            Err(last) => {
+                return Err(LabError::Deadline {
+                    waiting_for: waiting_for.to_owned(),
+                    after: timeout,
+                    last,
+                });
+            }
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

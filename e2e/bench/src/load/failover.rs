@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use crds::admin::status::ServerRole;
 use e2e::rig::Rig;
-use e2e::waiting::wait_for;
+use e2e::wait::wait_for;
 use nix::sys::signal::Signal;
 use testbed::admin::LabAdminClient;
 
@@ -32,7 +32,7 @@ pub fn run() -> Result<String> {
 }
 
 fn measure(rig: &mut Rig, signal: Signal) -> Result<Duration> {
-    let admin = LabAdminClient::new(rig.lab.lab_name())?;
+    let admin = LabAdminClient::new(&rig.lab.name)?;
     let (old, _) = rig.primary()?;
     let started = Instant::now();
     rig.send_signal(&old, signal)?;

@@ -13,7 +13,7 @@ struct PlaintextSender(Child);
 
 impl PlaintextSender {
     fn start(rig: &Rig, to: &str) -> Self {
-        let core = rig.lab.lab_name().core_router_netns_name();
+        let core = rig.lab.name.core_router_netns_name();
         let address = rig.lab.node(to).expect("node").addresses.ipv4.to_string();
         let ping = Command::new("ip")
             .args(["netns", "exec", &core, "ping", "-q", "-i", "0.2", &address])

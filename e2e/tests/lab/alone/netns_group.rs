@@ -118,7 +118,7 @@ impl PrimaryFailure {
             Self::Killed => rig.kill(name),
             Self::Frozen => rig.send_signal(name, Signal::SIGSTOP),
             Self::Partitioned => Ok(network::add_partition(
-                rig.lab.lab_name(),
+                &rig.lab.name,
                 PartitionScope::Node(name),
             )?),
         }
@@ -139,7 +139,7 @@ fn failover_elects_highest_priority_survivor_without_packet_loss() {
     // Use unscaled timers, because zero loss is only guaranteed if the activation delay is longer
     // than a failover.
     let mut rig = e2e::rig::up_scaled("quickstart.yaml", "failover", Some(2), "1").expect("lab");
-    let admin = LabAdminClient::new(rig.lab.lab_name()).expect("administrator");
+    let admin = LabAdminClient::new(&rig.lab.name).expect("administrator");
     let registrations = rig.registrations().expect("status");
     let watch = rig.start_audit().expect("capture");
     let traffic = rig

@@ -54,7 +54,7 @@ impl GeneratedHost {
     pub(super) fn new(rig: &Rig) -> Self {
         let host = Self {
             netns: Host::new("generated-host"),
-            core_netns: rig.lab.lab_name().core_router_netns_name(),
+            core_netns: rig.lab.name.core_router_netns_name(),
             peer_netns: rig.lab.node("m-2").expect("a member").namespace.clone(),
             features: BTreeMap::new(),
         };

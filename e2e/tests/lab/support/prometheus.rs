@@ -37,7 +37,7 @@ pub(crate) struct Prometheus {
 impl Prometheus {
     /// Starts Prometheus, and waits until it has scraped every target.
     pub(crate) fn start(rig: &Rig) -> Self {
-        let core = rig.lab.lab_name().core_router_netns_name();
+        let core = rig.lab.name.core_router_netns_name();
         let directory = tempfile::tempdir().expect("a directory");
         let rules = directory.path().join("rules.json");
         fs::write(

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
 use operator_core::objects::labels;
+use operator_core::objects::list_utils::counted;
 use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::resources::group_member::pods::{is_orphaned, uninjected_pod_names};
 use operator_core::resources::pod_selection::{SelectorIndex, injected_member_names};
@@ -50,7 +51,7 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
         if !pods.is_empty() {
             let message = format!(
                 "the GroupMember selects {} without a sidecar, whose traffic is unencrypted: {}",
-                format_pod_count(pods.len()),
+                counted(pods.len(), "pod", "pods"),
                 pods.join(", ")
             );
             let remedy = format!(
@@ -85,7 +86,7 @@ fn check_orphaned_pods(
     for (member, pods) in orphans {
         let message = format!(
             "the GroupMember was deleted, but every new key is still sent to {} that joined through it: {}",
-            format_pod_count(pods.len()),
+            counted(pods.len(), "pod", "pods"),
             pods.join(", ")
         );
         let remedy = "create a GroupMember of any name that selects them, or they lose access to Services whose pods change. To remove them from the group instead, restart them (`kubectl rollout restart`) or, with `placement: Node`, label them `getvpn.dev/inject=disabled`; their traffic is then unencrypted. Afterwards run `kubectl getvpn rekey GROUP --replace`";
@@ -94,14 +95,6 @@ fn check_orphaned_pods(
             &message,
             remedy,
         );
-    }
-}
-
-fn format_pod_count(pods: usize) -> String {
-    if pods == 1 {
-        "1 pod".to_owned()
-    } else {
-        format!("{pods} pods")
     }
 }
 

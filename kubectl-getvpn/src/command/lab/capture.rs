@@ -28,7 +28,7 @@ impl PcapngRecorder {
     fn new(lab: &Lab, path: &Path) -> Result<Self, LabError> {
         let names = lab.core_router_interface_names();
         let interface_ids =
-            namespace::interface_indices(&lab.lab_name().core_router_netns_name(), &names)?
+            namespace::interface_indices(&lab.name.core_router_netns_name(), &names)?
                 .into_iter()
                 .zip(0_u32..)
                 .collect();
@@ -67,7 +67,7 @@ pub(super) fn capture_packets(
     let state = (TrafficAuditor::new(lab, &[]), recording);
     let mut seen = 0;
     let live = LiveCapture::start(
-        &lab.lab_name().core_router_netns_name(),
+        &lab.name.core_router_netns_name(),
         state,
         move |(audit, recording), frame| {
             if seen == count {

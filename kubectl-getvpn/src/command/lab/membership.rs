@@ -29,7 +29,7 @@ pub(super) fn readmit_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError
     let request = AdmitRequest {
         member: node.identity.clone(),
     };
-    let admin = LabAdminClient::new(lab.lab_name())?;
+    let admin = LabAdminClient::new(&lab.name)?;
     for group in &node.groups {
         admin.call_primary_key_server(lab, group, async |client| {
             client.admit(group, &request).await
@@ -49,7 +49,7 @@ pub(super) fn evict_member(lab: &Lab, name: &str) -> Result<ExitCode, LabError> 
     let request = EvictRequest {
         member: node.identity.clone(),
     };
-    let admin = LabAdminClient::new(lab.lab_name())?;
+    let admin = LabAdminClient::new(&lab.name)?;
     let mut code = ExitCode::SUCCESS;
     for group in &node.groups {
         let accepted = admin.call_primary_key_server(lab, group, async |client| {

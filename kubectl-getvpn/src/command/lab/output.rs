@@ -12,7 +12,7 @@ use testbed::state::{Lab, Node};
 
 /// Prints the status of a lab's key servers and members.
 pub(crate) fn print_status(lab: &Lab, output: OutputFormat) -> Result<(), LabError> {
-    let admin = LabAdminClient::new(lab.lab_name())?;
+    let admin = LabAdminClient::new(&lab.name)?;
     let key_servers: Vec<Value> = lab
         .key_servers()
         .map(|node| fetch_key_server_status(&admin, node))

@@ -23,8 +23,7 @@ use crds::member_config::{
 use crds::pod as pod_layout;
 use crds::services::Services;
 use crds::v1alpha1::{
-    AuthenticationMode, Flow, GetVpnGroup, GroupMember, GroupMemberSpec, KeyProtocol,
-    KeyServerSelection, Ordinal, Preset,
+    AuthenticationMode, Flow, GetVpnGroup, GroupMember, GroupMemberSpec, KeyProtocol, Preset,
 };
 
 use crate::objects::fingerprint;
@@ -37,7 +36,7 @@ use crate::resources::flow::FlowParseError;
 use crate::resources::group_sharing::GroupKey;
 pub use common::{
     LocalGroupSettings, build_group_config, build_host_config, external_key_servers,
-    key_server_identity, member_ike_identity,
+    key_server_identity, member_ike_identity, order_key_servers,
 };
 use common::{
     are_all_fail_closed, build_base_member_config, extend_unique, fqdn_identity, group_name,
@@ -337,26 +336,13 @@ fn multicast_receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
 
 /// Returns the key server addresses in order of preference.
 ///
-/// The GroupMember's `keyServerOrder` overrides the group's default order. Unlisted key servers
-/// follow, sorted by pod ordinal. The registration Service comes last. Addresses in the pod's IP
-/// family are preferred.
+/// The registration Service comes last. Addresses in the pod's IP family are preferred.
 fn key_servers_by_preference(
     pod: PodIdentity<'_>,
     primary: &IpAddr,
     membership: &Membership<'_>,
 ) -> Result<Vec<SocketAddr>, ConfigNotReadyError> {
     let host = membership.host.spec.key_servers.as_ref();
-    let member_order = &membership.member.spec.key_server_order;
-    let order: &[Ordinal] = match host {
-        Some(host) if member_order.is_empty() => &host.registration.default_order,
-        _ => member_order,
-    };
-    let rank = |ordinal: usize| {
-        order
-            .iter()
-            .position(|listed| usize::try_from(listed.0) == Ok(ordinal))
-            .unwrap_or(usize::MAX)
-    };
     // Use the Service's port number for the key server pods too, because they listen on the same
     // port.
     let port = host
@@ -368,18 +354,14 @@ fn key_servers_by_preference(
             .find(|address| address.is_ipv4() == primary.is_ipv4());
         same_family.or(addresses.first()).copied()
     };
-    let mut servers: Vec<&KeyServerPod> = membership.key_servers.iter().collect();
-    servers.sort_by_key(|server| (rank(server.ordinal), server.ordinal));
-    let spread = host.is_some_and(|host| host.registration.selection == KeyServerSelection::Spread);
-    if spread && member_order.is_empty() && !servers.is_empty() {
-        let first = fingerprint::hash_u64(&(pod.namespace, pod.name)) % servers.len() as u64;
-        servers.rotate_left(usize::try_from(first).unwrap_or(0));
-    }
-    let mut found: Vec<SocketAddr> = servers
-        .into_iter()
-        .filter_map(|server| preferred_address(&server.addresses))
-        .map(|address| SocketAddr::new(address, port))
-        .collect();
+    let servers = membership.key_servers.iter().map(|it| (it.ordinal, it));
+    let name = (pod.namespace, pod.name);
+    let mut found: Vec<SocketAddr> =
+        order_key_servers(servers, host, &membership.member.spec, &name)
+            .into_iter()
+            .filter_map(|server| preferred_address(&server.addresses))
+            .map(|address| SocketAddr::new(address, port))
+            .collect();
     let port_on_service = registration_service_port(port, membership.member.spec.nat_traversal);
     let service_address = preferred_address(&membership.service_addresses)
         .map(|address| SocketAddr::new(address, port_on_service));

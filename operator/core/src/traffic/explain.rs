@@ -107,7 +107,8 @@ pub fn find_matching_rule<'a>(policy: &'a GroupPolicy, flow: &Flow) -> PolicyMat
     }
 }
 
-fn rule_matches(rule: &Rule, flow: &Flow) -> bool {
+/// Returns whether `rule` covers `flow`, assuming that both addresses belong to members.
+pub fn rule_matches(rule: &Rule, flow: &Flow) -> bool {
     let port_matches = |ranges: &[(u16, u16)], port: Option<u16>| {
         ranges.is_empty()
             || port.is_some_and(|port| {

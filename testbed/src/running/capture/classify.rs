@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use crds::policy::{Action, GroupPolicy, Rule};
+use crds::policy::{Action, Rule};
+use operator_core::traffic::explain::{Flow, rule_matches, rules_in_order};
 
 use super::frame::{Packet, protocol, read_be_u16};
 use crate::state::{Lab, Node};
@@ -72,8 +73,10 @@ impl PacketClassifier {
                 rules: member
                     .bypass
                     .iter()
+                    .chain(policies.flat_map(rules_in_order).map(|(_, rule)| rule))
+                    // A lab has no roster.
+                    .filter(|rule| !rule.is_between_members())
                     .cloned()
-                    .chain(policies.flat_map(collect_rules_in_order))
                     .collect(),
             }
         };
@@ -136,41 +139,18 @@ impl PacketClassifier {
             .senders
             .iter()
             .find(|sender| sender.addresses.contains(&packet.source));
+        let flow = Flow {
+            source: packet.source,
+            destination: packet.destination,
+            protocol: packet.protocol,
+            ports: packet.ports(),
+        };
         let first_match = sender
             .into_iter()
             .flat_map(|sender| &sender.rules)
-            .find(|rule| rule_matches(rule, packet));
+            .find(|rule| rule_matches(rule, &flow));
         first_match.is_some_and(|rule| rule.action == Action::Permit)
     }
-}
-
-/// Returns a group's rules in evaluation order.
-fn collect_rules_in_order(policy: &GroupPolicy) -> Vec<Rule> {
-    let mut associations: Vec<_> = policy.security_associations.iter().collect();
-    associations.sort_by_key(|association| association.order);
-    associations
-        .into_iter()
-        .flat_map(|association| association.rules.iter().cloned())
-        .collect()
-}
-
-fn rule_matches(rule: &Rule, packet: &Packet<'_>) -> bool {
-    let protocol = rule.protocol.is_none_or(|number| number == packet.protocol);
-    let addresses =
-        rule.source.contains(&packet.source) && rule.destination.contains(&packet.destination);
-    let within = |ranges: &[(u16, u16)], port: u16| {
-        ranges.is_empty()
-            || ranges
-                .iter()
-                .any(|(first, last)| (*first..=*last).contains(&port))
-    };
-    let ports = match packet.ports() {
-        Some((source, destination)) => {
-            within(&rule.source_ports, source) && within(&rule.destination_ports, destination)
-        }
-        None => rule.source_ports.is_empty() && rule.destination_ports.is_empty(),
-    };
-    protocol && addresses && ports
 }
 
 /// Returns whether the packet is link-local control traffic, to which group policies do not apply.

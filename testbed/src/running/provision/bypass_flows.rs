@@ -1,12 +1,12 @@
 //! Lists the traffic that a gateway must forward unencrypted: key server traffic, and other
 //! members' registrations with the key servers.
 
+use crds::pod::STANDARD_IKE_PORT;
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};
 use operator_core::pods::presets::{MemberEnvironment, expand_all_presets};
 
 use super::Provisioner;
 use super::key_server::{ADMIN_PORT, RAFT_PORT};
-use super::member::REGISTRATION_PORT;
 use crate::plan::MemberPlan;
 use crate::site;
 
@@ -25,7 +25,7 @@ impl Provisioner<'_> {
         let cluster = &self.plan.clusters[self.plan.groups[group].cluster];
         let addresses = cluster.key_servers.iter().map(|node| node.addresses.ipv4);
         let environment = MemberEnvironment {
-            key_servers: addresses.map(|it| (it, REGISTRATION_PORT).into()).collect(),
+            key_servers: addresses.map(|it| (it, STANDARD_IKE_PORT).into()).collect(),
             ..MemberEnvironment::default()
         };
         let downstream_servers = cluster.key_servers.iter().filter(|node| {

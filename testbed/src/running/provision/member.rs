@@ -4,18 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use crds::member_config::{AuthenticationConfig, GroupConfig, MemberConfig};
-use crds::v1alpha1::{AuthenticationMode, GroupMember, KeyServerSelection};
-use operator_core::pods::member_configuration::{self, LocalGroupSettings};
+use crds::pod::STANDARD_IKE_PORT;
+use crds::v1alpha1::{AuthenticationMode, GroupMember};
+use operator_core::pods::member_configuration::{self, LocalGroupSettings, order_key_servers};
 
 use super::Provisioner;
 use crate::error::LabError;
 use crate::plan::MemberPlan;
 use crate::state::write_owner_only_file;
-
-/// UDP port on which key servers accept registrations.
-pub(super) const REGISTRATION_PORT: u16 = 848;
-/// File name of the control socket.
-pub(super) const CONTROL_SOCKET_FILE_NAME: &str = "control.sock";
 
 impl Provisioner<'_> {
     /// Writes a member's credentials and configuration. Returns the path of the configuration file.
@@ -58,29 +54,8 @@ impl Provisioner<'_> {
         let plan = &self.plan.groups[group];
         let cluster = &self.plan.clusters[plan.cluster];
         let own_key_servers = plan.resource.spec.key_servers.as_ref();
-        let registration = own_key_servers.map(|key_servers| &key_servers.registration);
-        let configured_order = match registration {
-            Some(registration) if spec.key_server_order.is_empty() => &registration.default_order,
-            _ => &spec.key_server_order,
-        };
-        let mut ordered: Vec<usize> = if configured_order.is_empty() {
-            (0..cluster.key_servers.len()).collect()
-        } else {
-            let ordinals = configured_order
-                .iter()
-                .map(|ordinal| usize::try_from(ordinal.0));
-            ordinals.filter_map(Result::ok).collect()
-        };
-        let spread = registration.is_some_and(|it| it.selection == KeyServerSelection::Spread);
-        if spread && spec.key_server_order.is_empty() && !ordered.is_empty() {
-            let first =
-                operator_core::objects::fingerprint::hash_u64(member) % ordered.len() as u64;
-            ordered.rotate_left(usize::try_from(first).unwrap_or(0));
-        }
-        let key_servers = ordered
-            .into_iter()
-            .filter_map(|ordinal| cluster.key_servers.get(ordinal))
-            .map(|node| SocketAddr::new(node.addresses.ipv4.into(), REGISTRATION_PORT));
+        let addresses = cluster.key_servers.iter().map(|it| it.addresses.ipv4);
+        let addresses = addresses.map(|it| SocketAddr::new(it.into(), STANDARD_IKE_PORT));
         let names = cluster.key_servers.iter().map(|node| &node.name);
         let authentication = match plan.resource.spec.authentication.mode {
             AuthenticationMode::PreSharedKey => AuthenticationConfig::pre_shared_key("psk.key"),
@@ -90,7 +65,7 @@ impl Provisioner<'_> {
         };
         let sources = cluster.key_servers.iter().flat_map(|it| it.addresses.ips());
         let local = LocalGroupSettings {
-            key_servers: key_servers.collect(),
+            key_servers: order_key_servers(addresses.enumerate(), own_key_servers, spec, &member),
             key_server_identities: names
                 .map(|name| Self::key_server_identity(name).to_identity_config())
                 .collect(),
@@ -116,5 +91,5 @@ impl Provisioner<'_> {
 
 /// Returns the path of the control socket in a member's directory.
 pub(super) fn control_socket_path(directory: &Path) -> PathBuf {
-    directory.join(CONTROL_SOCKET_FILE_NAME)
+    directory.join("control.sock")
 }

@@ -9,7 +9,7 @@ use e2e::cluster::{
     Cluster, ClusterCapture, NODES, Namespace, PodNetns, group_manifest, member_pod, pod_network,
 };
 use e2e::traffic::{Traffic, TrafficConfig};
-use e2e::waiting::wait_for;
+use e2e::wait::wait_for;
 use kube::api::{DeleteParams, LogParams};
 use serde_json::json;
 

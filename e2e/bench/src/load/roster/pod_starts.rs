@@ -162,7 +162,7 @@ impl AddressPool {
     fn wait_until_free(&self, address: IpAddr) -> Result<()> {
         let file = self.directory.join(address.to_string());
         let interval = Duration::from_millis(20);
-        e2e::waiting::wait_for("a free address", TIMEOUT, interval, || {
+        e2e::wait::wait_for("a free address", TIMEOUT, interval, || {
             Ok((!file.exists()).then_some(()))
         })
     }

@@ -7,6 +7,7 @@ use crds::v1alpha1::{GroupMember, MigrationStep};
 
 use crate::objects::conditions::{ConditionUpdate, find_condition};
 use crate::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
+use crate::objects::list_utils::counted;
 use crate::resources::group_member::status::CONDITION_INJECTION_ALLOWED;
 
 const REASON_WEBHOOK_DISABLED: &str = "WebhookDisabled";
@@ -114,14 +115,14 @@ pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> Condit
     if inputs.no_tun_device > 0 {
         let message = format!(
             "{} found no TUN device; the node must have /dev/net/tun and the container runtime must allow access to it",
-            format_pod_count(inputs.no_tun_device)
+            counted(inputs.no_tun_device, "pod", "pods")
         );
         return deny("NoTunDevice", message);
     }
     if inputs.host_network > 0 {
         let message = format!(
             "{} on the host network, without a sidecar: their traffic is not encrypted; if this is intended, label them `{}: {}`",
-            format_pod_count(inputs.host_network),
+            counted(inputs.host_network, "pod", "pods"),
             labels::POD_INJECT_LABEL,
             labels::INJECT_DISABLED
         );
@@ -132,14 +133,6 @@ pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> Condit
         return allow("Manual", message);
     }
     allow("Allowed", "new pods get a sidecar")
-}
-
-fn format_pod_count(count: usize) -> String {
-    if count == 1 {
-        "1 pod".to_owned()
-    } else {
-        format!("{count} pods")
-    }
 }
 
 #[cfg(test)]

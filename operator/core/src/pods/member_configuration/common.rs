@@ -10,13 +10,36 @@ use crds::pod as pod_layout;
 use crds::services::Services;
 use crds::v1alpha1::{
     ExternalKeyServers, FailureMode, Flow, GetVpnGroup, GroupMemberSpec, KeyProtocol,
-    MulticastDelivery, Ordinal,
+    KeyServerSelection, KeyServers, MulticastDelivery, Ordinal,
 };
 
 use crate::objects::list_utils::sorted_unique;
-use crate::objects::names;
+use crate::objects::{fingerprint, names};
 use crate::resources::flow::{self, FlowParseError};
 use crate::resources::policy::registration;
+
+/// Puts key servers, given with their ordinals, in the order in which the member `name` tries them.
+pub fn order_key_servers<T>(
+    servers: impl Iterator<Item = (usize, T)>,
+    group: Option<&KeyServers>,
+    member: &GroupMemberSpec,
+    name: &impl serde::Serialize,
+) -> Vec<T> {
+    let default = group.filter(|_| member.key_server_order.is_empty());
+    let order = default.map_or(&member.key_server_order, |it| {
+        &it.registration.default_order
+    });
+    let mut servers = Vec::from_iter(servers);
+    servers.sort_by_key(|(ordinal, _)| {
+        let rank = order.iter().position(|it| it.0.try_into() == Ok(*ordinal));
+        (rank.unwrap_or(usize::MAX), *ordinal)
+    });
+    if default.is_some_and(|it| it.registration.selection == KeyServerSelection::Spread) {
+        let first = fingerprint::hash_u64(name) % servers.len().max(1) as u64;
+        servers.rotate_left(usize::try_from(first).unwrap_or(0));
+    }
+    servers.into_iter().map(|(_, server)| server).collect()
+}
 
 /// A member's per-group settings that differ between pods, gateways and test labs.
 #[derive(Clone, Debug)]
