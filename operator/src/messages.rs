@@ -234,7 +234,7 @@ runtime::messages! {
         severity: Warning,
         text: "a protected namespace serves an admission webhook that must admit getvpn's own pods",
         advice: "If both are lost together, neither can start. The Event names the webhook. See \
-                 [start order](../requirements.md#start-order).",
+                 [start order](platforms.md#start-order).",
         cisco: "",
         kubernetes: "",
     }

@@ -123,12 +123,8 @@ fn every_alert_has_severity_description_and_runbook() {
         let text = fs::read_to_string(repo_root().join("docs/how-to/runbooks").join(page))
             .unwrap_or_else(|error| panic!("{name}: {page}: {error}"));
         assert!(text.contains(name), "{page} does not name {name}");
-        let (_, entry) = list
-            .split_once(&format!("\n### {name}\n"))
-            .unwrap_or_else(|| panic!("{name} has no section in monitor.md"));
-        let entry = entry.split("\n#").next().unwrap_or_default();
         assert!(
-            entry.contains(&format!("(runbooks/{page})")),
+            list.contains(&format!("[{name}](runbooks/{page})")),
             "{name} does not link to {page} in monitor.md"
         );
         pages.insert(page.to_owned());

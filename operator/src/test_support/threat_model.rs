@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// Path of the threat model document, relative to this crate.
-const THREAT_MODEL_PATH: &str = "../docs/explanation/threat-model.md";
+const THREAT_MODEL_PATH: &str = "../docs/reference/access.md";
 
 /// Parses the table under `heading`. Returns each row's first cell, and its remaining `yes`/`no`
 /// cells as booleans.

@@ -141,15 +141,15 @@ fn credentials_for(caller: &str) -> (Option<String>, &'static str) {
         "the agent of a node for a pod there that has no sidecar" => {
             (with_own_token("agent").0, "placed")
         }
-        "the same for a pod of another node" => (with_own_token("stranger").0, "placed"),
-        "a pod that asks as an agent would" => (with_own_token("web-0").0, "placed"),
-        "a pod that a GroupMember chooses" => with_own_token("web-0"),
-        "the same for the name of another pod" => (with_own_token("web-0").0, "web-1"),
-        "a pod that no GroupMember chooses" => with_own_token("other"),
+        "an agent, for a pod of another node" => (with_own_token("stranger").0, "placed"),
+        "a pod that poses as a node agent" => (with_own_token("web-0").0, "placed"),
+        "a pod that a GroupMember selects" => with_own_token("web-0"),
+        "a selected pod, in the name of another pod" => (with_own_token("web-0").0, "web-1"),
+        "a pod that no GroupMember selects" => with_own_token("other"),
         "a pod with the name of a gateway" => with_own_token("edge"),
-        "a chosen pod without a working sidecar" => with_own_token("bare"),
+        "a selected pod without a working sidecar" => with_own_token("bare"),
         "a pod whose member runs on its node, with its own token" => with_own_token("own-token"),
-        "a pod that has ended" => with_own_token("ended"),
+        "a pod that has terminated" => with_own_token("ended"),
         "a pod that was recreated since its token" => with_own_token("again"),
         "a pod with a token for the API server" => {
             let audience = "https://kubernetes.default.svc";

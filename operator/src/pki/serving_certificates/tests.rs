@@ -111,7 +111,7 @@ async fn webhook_client_auth_matches_threat_model() {
     for (caller, expected) in rows {
         let presented = match caller.as_str() {
             "the API server" => Some(&trusted),
-            "somebody with a certificate of another authority" => Some(&other),
+            "a client of an untrusted CA" => Some(&other),
             "somebody without a certificate" => None,
             other => panic!("no test case for threat model row `{other}`"),
         };
