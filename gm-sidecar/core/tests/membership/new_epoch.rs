@@ -55,3 +55,22 @@ fn old_epoch_keys_stay_in_use_until_new_keys_activate() {
     world.run_for(Duration::from_secs(3));
     assert_eq!(world.spis(), [0x5000]);
 }
+
+#[test]
+fn a_late_rekey_of_the_old_epoch_brings_no_key_for_the_new_sender_id() {
+    let mut world = World::registered(1);
+    let (now, group) = (world.now, &mut world.groups[0]);
+    group.add_tek(0x2000, now, Duration::from_secs(3600));
+    let late = group.rekey(now, &[0x1700, 0x2000], &RekeyOptions::default());
+    group.begin_epoch();
+    group.rekey_spi += 1;
+    group.message_id = 0;
+    group.add_tek(0x5000, now, Duration::from_secs(3600));
+    world.member.memberships_mut()[0].force_reregistration(now, false);
+    world.run_for(5 * TIME_STEP);
+    assert_eq!(world.status().registrations, 2);
+
+    world.deliver_rekey(&late);
+    assert!(!world.spis().contains(&0x2000), "{:x?}", world.spis());
+    assert_eq!(world.outbound_spis(), [0x5000]);
+}

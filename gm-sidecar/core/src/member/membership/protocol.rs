@@ -139,10 +139,10 @@ impl Registration {
     /// Installs the registration's Rekey SA in `receiver`, which processes rekey messages. On
     /// error, `receiver` is unchanged.
     ///
-    /// An existing receiver is normally updated in place. It is recreated if the registration
-    /// changes the protocol or the GDOI KEK, because the key servers may not be those of the
-    /// previous registration. It is also recreated if `behind` is set, which means that the key
-    /// servers rolled back to an older state.
+    /// The receiver is recreated if the Rekey SA changes. The new one may belong to another epoch
+    /// or to unrelated key servers. A late rekey on the old SA would then bring keys for which
+    /// another member has this registration's Sender-IDs, and both would use the same nonces. It is
+    /// also recreated if `behind` is set, which means that the key servers rolled back.
     pub(super) fn install_rekey_sa(
         &mut self,
         now: Instant,
@@ -151,14 +151,15 @@ impl Registration {
     ) -> Result<(), String> {
         let keep_receiver = self.has_rekey_sa() && !behind;
         match (self, &mut *receiver) {
-            (Self::GIkev2(it), Some(RekeyReceiver::GIkev2(known))) if keep_receiver => {
+            (Self::GIkev2(it), Some(RekeyReceiver::GIkev2(known)))
+                if keep_receiver
+                    && known.rekey_position().map(|it| it.spi)
+                        == it.gsa.rekey_sa_policy().map(|it| it.spi) =>
+            {
                 known
                     .handle_registration(now, it)
                     .map_err(error_to_string)?;
             }
-            // Keep the rekey state only if the KEK is unchanged. A new KEK might come from
-            // unrelated key servers. Their Sender-IDs are unsafe with the old TEKs, because another
-            // member might already use the same IDs and thus the same IVs.
             (Self::Gdoi(it, ..), Some(RekeyReceiver::Gdoi(known)))
                 if keep_receiver && known.has_same_kek_as(it) =>
             {
