@@ -185,7 +185,9 @@ impl MockCluster {
     fn run(&self, command: &str, expected_code: i32, parts: &[&str]) -> String {
         let mut plugin = Command::new(PLUGIN);
         plugin.args(command.split(' '));
-        plugin.args(["namespace", "shop"]);
+        plugin
+            .args((!command.contains("namespace")).then_some("namespace"))
+            .arg("shop");
         plugin.args((!command.contains("--timeout")).then_some("--timeout=1s"));
         let (code, output, error) =
             run_to_completion(plugin.env("KUBECONFIG", self.server.kubeconfig("")));
@@ -244,6 +246,28 @@ fn release_succeeds_only_after_the_agents_of_ready_nodes_confirm_it() {
         assert_eq!(metadata, expected);
         assert_eq!(pod["status"]["conditions"][0]["status"], "True");
     }
+}
+
+#[test]
+fn release_skips_unprotected_namespaces_and_names_hosts() {
+    let cluster = MockCluster::new();
+    cluster.set("namespaces/plain", json!({}));
+    let token = json!({ "sha256": "", "expiryTime": "2026-01-01T00:00:00Z" });
+    let host = json!({ "addresses": ["192.0.2.40/32"], "podNetworks": [], "token": token });
+    let spec = json!({ "podSelector": null, "host": host });
+    cluster.set("groupmembers/other", json!({ "spec": spec }));
+    let parts = [
+        "`plain` has no member pods",
+        "Releasing shop:",
+        "hosts (other) is dropped",
+    ];
+    let text = cluster.run("unprotect --now namespace plain", 0, &parts);
+    assert!(!text.contains("other namespaces"), "{text}");
+    assert!(cluster.get("namespaces/plain")["metadata"]["labels"].is_null());
+
+    cluster.set(NAMESPACE, json!({ "metadata": { "labels": null } }));
+    lock(&cluster.state).objects.remove(GROUP_MEMBER);
+    cluster.run("unprotect --now", 2, &["nothing to release"]);
 }
 
 #[test]

@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::objects::labels;
+use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_member::pods::runs_member;
 use operator_core::resources::group_sharing::GroupKey;
 use runtime::clock;
@@ -46,10 +47,15 @@ impl ClusterSession {
         let (connection, deadline) = (&self.connection, clock::now() + arguments.timeout);
         let names = BTreeSet::from_iter(arguments.namespaces);
         let targets = names.iter().map(|it| Target::read(connection, it));
-        let targets = try_join_all(targets).await?;
+        let targets = Vec::from_iter(try_join_all(targets).await?.into_iter().flatten());
+        if targets.is_empty() {
+            return Err(CommandError::usage_error(
+                "nothing to release.\nNothing was changed.",
+            ));
+        }
         permissions::check(&targets).await?;
-        let others = find_other_namespaces(connection, &targets).await?;
-        let names = Vec::from_iter(names);
+        let others = find_other_members(connection, &targets).await?;
+        let names = Vec::from_iter(targets.iter().map(|it| it.namespaced.namespace.clone()));
         try_println!("{}", describe_cost(&names, others.as_deref()));
 
         for member in targets.iter().flat_map(|it| &it.members) {
@@ -80,7 +86,8 @@ impl ClusterSession {
 }
 
 impl Target {
-    async fn read(connection: &Connection, name: &str) -> Result<Self, ClusterError> {
+    /// Returns `None` for a namespace that is not protected.
+    async fn read(connection: &Connection, name: &str) -> Result<Option<Self>, ClusterError> {
         let namespace = get_namespace(connection, name).await?;
         let namespaced = connection.with_namespace(name);
         let mut member_pods = list_eligible_pods(&namespaced).await?;
@@ -91,15 +98,14 @@ impl Target {
             && !labels::is_injection_enabled(namespace.labels())
             && members.iter().all(|it| it.spec.pod_selector.is_none())
         {
-            return Err(ClusterError::Usage(format!(
-                "nothing to release: namespace `{name}` has no member pods.\nNothing was changed."
-            )));
+            runtime::print_error!("note: namespace `{name}` has no member pods");
+            return Ok(None);
         }
-        Ok(Self {
+        Ok(Some(Self {
             namespaced,
             members,
             member_pods,
-        })
+        }))
     }
 }
 
@@ -111,33 +117,32 @@ async fn list_group_members(connection: &Connection) -> Result<Vec<GroupMember>,
     }
 }
 
-/// Returns the namespaces that share a group with `targets` and are not released. Returns `None` if
-/// the user may not list their GroupMembers.
-async fn find_other_namespaces(
+/// Returns the GroupMembers that share a group with `targets` and are not released. Returns `None`
+/// if the user may not list them.
+async fn find_other_members(
     connection: &Connection,
     targets: &[Target],
-) -> Result<Option<Vec<String>>, ClusterError> {
-    let all = match list_group_members(&connection.with_all_namespaces()).await {
+) -> Result<Option<Vec<GroupMember>>, ClusterError> {
+    let mut others = match list_group_members(&connection.with_all_namespaces()).await {
         Err(error) if error.is_forbidden() => return Ok(None),
         listed => listed?,
     };
     let own = targets.iter().flat_map(|it| &it.members);
     let groups: BTreeSet<_> = own.map(GroupKey::from_member).collect();
-    let mut others: BTreeSet<String> = (all.iter())
-        .filter(|it| groups.contains(&GroupKey::from_member(it)))
-        .filter_map(ResourceExt::namespace)
-        .filter(|name| targets.iter().all(|it| it.namespaced.namespace != *name))
-        .collect();
+    others.retain(|it| groups.contains(&GroupKey::from_member(it)));
     let released = ListParams::default().labels(RELEASED_LABEL);
     let namespaces = Api::<Namespace>::all(connection.client.clone());
     // Without this list, the warning merely names too many namespaces.
-    for namespace in namespaces.list(&released).await.into_iter().flatten() {
-        others.remove(&namespace.name_any());
-    }
-    Ok(Some(Vec::from_iter(others)))
+    let released = namespaces.list(&released).await.into_iter().flatten();
+    let mut released = BTreeSet::from_iter(released.map(|it| it.name_any()));
+    released.extend(targets.iter().map(|it| it.namespaced.namespace.clone()));
+    others.retain(|it| {
+        it.spec.host.is_some() || it.namespace().is_some_and(|it| !released.contains(&it))
+    });
+    Ok(Some(others))
 }
 
-fn describe_cost(names: &[String], others: Option<&[String]>) -> String {
+fn describe_cost(names: &[String], others: Option<&[GroupMember]>) -> String {
     let mut text = format!(
         "Releasing {}:
   Traffic is plaintext at once.
@@ -145,9 +150,20 @@ fn describe_cost(names: &[String], others: Option<&[String]>) -> String {
   NetworkPolicies are enforced only by the network plugin again.",
         names.join(", ")
     );
+    let (hosts, pods): (Vec<_>, Vec<_>) = others
+        .into_iter()
+        .flatten()
+        .partition(|it| it.spec.host.is_some());
+    if !hosts.is_empty() {
+        text += &format!(
+            "\n  Traffic with the group's hosts ({}) is dropped until an operator runs, or you run `gm-sidecar leave` on them.",
+            sorted_unique(hosts.into_iter().map(ResourceExt::name_any)).join(", ")
+        );
+    }
+    let namespaces = sorted_unique(pods.into_iter().filter_map(ResourceExt::namespace));
     let others = match others {
-        Some([]) => return text,
-        Some(others) => format!(" ({})", others.join(", ")),
+        Some(_) if namespaces.is_empty() => return text,
+        Some(_) => format!(" ({})", namespaces.join(", ")),
         None => String::new(),
     };
     text += &format!(
