@@ -219,7 +219,9 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
     assert_eq!(wait_for_single_pod(&db), before);
     assert_eq!(
         explain()["result"],
-        "no rule matches, so the packet is sent unencrypted"
+        format!(
+            "no rule matches, so the packet is sent unencrypted. The receiver is not a member of group {SIDECAR_NAMESPACE}/all"
+        )
     );
     let allowed =
         &web.json(&["getvpngroup", "all"]).expect("the group")["spec"]["allowedNamespaces"];

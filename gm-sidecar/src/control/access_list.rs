@@ -62,7 +62,7 @@ mod tests {
                     Selector::from_address_ranges(ten, ten),
                 ),
                 entry(
-                    RuleOrigin::Group(8),
+                    RuleOrigin::Group(u32::MAX),
                     both,
                     Selector::from_address_ranges(any, any),
                 ),
@@ -83,7 +83,11 @@ mod tests {
         assert_eq!(lines[0][..3], ["1", "local", "clear"], "{text}");
         assert!(lines[0].ends_with(&["OSPF"]), "{text}");
         assert_eq!(lines[1][..4], ["2", "group", "7", "encrypt"], "{text}");
-        assert_eq!(lines[2][..4], ["3", "group", "8", "encrypt"], "{text}");
+        assert_eq!(
+            lines[2][..4],
+            ["3", "group", "4294967295", "encrypt"],
+            "{text}"
+        );
         assert_eq!(
             report.access_list[1].flow,
             Selector::from_address_ranges(ten, ten).to_string()

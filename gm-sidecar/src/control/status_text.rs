@@ -64,7 +64,7 @@ pub fn render(report: &Report) -> String {
     for entry in &report.access_list {
         let (number, origin, action) = (entry.number, &entry.origin, &entry.action);
         let flow = format_flow(&entry.flow);
-        lines.push(format!("  {number:<5}{origin:<12}{action:<25}{flow}"));
+        lines.push(format!("  {number:<5}{origin:<18}{action:<25}{flow}"));
     }
     lines.extend(report.groups.iter().flat_map(format_group_section));
     lines.join("\n") + "\n"

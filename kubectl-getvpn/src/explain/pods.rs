@@ -114,6 +114,12 @@ pub(crate) fn explain_packet_between(
     } else {
         describe_packet_verdict(&policies, &members, query)
     }];
+    for (member, policy) in &sender.groups {
+        let (group, rules) = (GroupKey::from_member(member), rules_in_order(policy));
+        if !receiver.is_in_group(group) && rules.iter().any(|(_, it)| it.is_between_members()) {
+            sentences.push(format!("The receiver is not a member of group {group}"));
+        }
+    }
     sentences.extend(sender.collect_warnings(receiver, query));
     sentences.extend(receiver.collect_warnings(sender, query));
     let mut receiver_members = receiver.groups.iter().map(|(member, _)| member);

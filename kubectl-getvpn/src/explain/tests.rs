@@ -186,7 +186,7 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
     for receiver in [&other, &outsider] {
         assert_eq!(
             explain_packet_between(&web, receiver, &query),
-            "no rule matches, so the packet is sent unencrypted"
+            "no rule matches, so the packet is sent unencrypted. The receiver is not a member of group a/wan"
         );
     }
     assert_eq!(
