@@ -48,7 +48,7 @@ pub enum OutboundOutcome {
 /// The sending half of the packet path; owned by one thread.
 pub struct Outbound {
     batches: GsoBatchPool,
-    /// The verdict, and the rule with pair keys that overrides it.
+    /// The verdict, and the first rule with pair keys if any such rule could override it.
     verdicts: FlowCache<(Verdict, Option<(u16, u16)>)>,
     ciphers: PairCiphers,
     source_ports: u32,
@@ -274,18 +274,18 @@ impl Outbound {
     ) -> Result<SealContext<'a>, DropReason> {
         let mut flow = Flow::from_header(header);
         let peers = self.ciphers.peers();
+        let pair_rules = || installed.pair_rules(&flow, header.destination, peers);
         let search = || {
-            let (verdict, pair_rule) = (
-                installed.lookup(&flow),
-                installed.find_pair_rule(&flow, header.destination, peers),
-            );
+            let verdict = installed.lookup(&flow);
+            let overrides =
+                |(group, association)| verdict != Verdict::Protect { group, association };
             (
                 verdict,
-                pair_rule.filter(|&(group, association)| {
-                    verdict != Verdict::Protect { group, association }
-                }),
+                pair_rules().next().filter(|_| pair_rules().any(overrides)),
             )
         };
+        let has_switched =
+            |it: &(u16, u16)| installed.sends_with_pair_keys(*it, header.family, now);
         let (verdict, pair_rule) = self.verdicts.get_or_insert_with(
             installed.generation() + peers.revision(),
             &flow,
@@ -293,7 +293,11 @@ impl Outbound {
         );
         let (group, association) = match verdict {
             Verdict::Protect { group, association } => pair_rule
-                .filter(|it| installed.sends_with_pair_keys(*it, header.family, now))
+                .and_then(|it| {
+                    Some(it)
+                        .filter(has_switched)
+                        .or_else(|| pair_rules().find(has_switched))
+                })
                 .unwrap_or((group, association)),
             Verdict::Plaintext => return Err(DropReason::PolicyPlaintext),
             Verdict::NoRule => return Err(DropReason::NoPolicy),

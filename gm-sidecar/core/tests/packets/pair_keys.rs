@@ -252,6 +252,15 @@ fn the_key_for_multicast_carries_no_unicast_of_members() {
 }
 
 #[test]
+fn a_rule_that_has_left_pair_keys_does_not_hide_a_later_rule_with_them() {
+    let [mut from, mut to, _] = members(PAIRS);
+    from.plane.pair_associations.push((0, 2));
+    add_group_key(&mut from, 1, 0);
+    add_group_key(&mut to, 2, 0);
+    assert_eq!(send(&mut from, &mut to, &secret()), Ok(()));
+}
+
+#[test]
 fn expired_pair_keys_do_not_fall_back_to_another_rule() {
     let [mut from, mut to, _] = members(PAIRS);
     from.plane.associations.clear();

@@ -21,7 +21,7 @@ impl InstalledDataPlane {
             .filter(move |it| (it.group, it.association) == id)
     }
 
-    fn pair_rules(
+    pub(in crate::sad) fn pair_rules(
         &self,
         flow: &Flow,
         peer: IpAddr,
@@ -37,15 +37,6 @@ impl InstalledDataPlane {
                     .contains(&(usize::from(*group), *number))
                     && peers.find(self.group_id(*group), peer).is_some()
             })
-    }
-
-    pub(in crate::sad) fn find_pair_rule(
-        &self,
-        flow: &Flow,
-        peer: IpAddr,
-        peers: &PeerTable,
-    ) -> Option<Association> {
-        self.pair_rules(flow, peer, peers).next()
     }
 
     /// Returns `false` before an SA has switched to pair keys, and after it has switched back.
