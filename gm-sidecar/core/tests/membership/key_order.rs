@@ -128,3 +128,17 @@ fn an_early_key_sends_until_the_new_epoch_starts() {
     world.run_for(seconds(6));
     assert_eq!(world.outbound_spis(), [THIRD]);
 }
+
+#[test]
+fn a_registration_corrects_the_order_after_the_key_servers_clock_has_jumped() {
+    let mut world = World::registered(1);
+    stage(&mut world, SECOND, 3_500, 3_600);
+    world.groups[0].teks.remove(0);
+    let second = &mut world.groups[0].teks[0];
+    (second.activation, second.end) = (world.now, world.now + seconds(1_010));
+    stage(&mut world, THIRD, 1_000, 3_600);
+    world.member.memberships_mut()[0].force_reregistration(world.now, false);
+    world.run_for(seconds(20));
+    assert_eq!(world.spis(), [SECOND, THIRD]);
+    assert_eq!(world.outbound_spis(), [SECOND]);
+}

@@ -1,7 +1,7 @@
 //! The order of the keys of one SA and IP version.
 //!
-//! A key gets its position once, from the message that brings it. No later change of a time
-//! reorders the keys.
+//! A key gets its position from the message that brings it. Only a message that lists two keys in
+//! the other order moves one. No change of a time does.
 
 use std::time::{Duration, Instant};
 
@@ -56,8 +56,19 @@ impl KeyChain {
                         && old.times.announced.expires >= new.times.announced.expires)
             };
             let position = self.iter().position(follows).unwrap_or(self.0.len());
-            match self.0.iter_mut().find(|it| it.spi == new.spi) {
-                Some(known) => *known = new,
+            match self.0.iter().position(|it| it.spi == new.spi) {
+                Some(known) => {
+                    // The position was a guess if the key server's clock had jumped.
+                    let later = listed
+                        .as_slice()
+                        .iter()
+                        .filter(|it| it.times.announced.activates > new.times.announced.activates);
+                    let later =
+                        later.filter_map(|it| self.iter().position(|old| old.spi == it.spi));
+                    let position = later.fold(known, usize::min);
+                    self.0.remove(known);
+                    self.0.insert(position, new);
+                }
                 None => self.0.insert(position, new),
             }
         }
