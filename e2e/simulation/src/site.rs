@@ -5,7 +5,7 @@ use crds::member_config::{FailureMode, MemberDirection};
 use gm_core::esp::pair_keys::PrivateKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use etherparse::PacketBuilder;
@@ -41,6 +41,9 @@ use super::server;
 const LINK_MTU: u16 = 1500;
 /// The number of per-sender replay windows that a member keeps.
 const MAX_REPLAY_WINDOWS: usize = 256;
+
+/// Shared, because the selection runs a benchmark.
+static CIPHERS: LazyLock<CipherProvider> = LazyLock::new(CipherProvider::select_fastest);
 
 /// Returns the IP address and IKE port of a site's member.
 pub(super) fn address(site: usize) -> SocketAddr {
@@ -106,7 +109,6 @@ pub(super) struct Site {
     outbound: Outbound,
     inbound: Inbound,
     generation: u64,
-    provider: CipherProvider,
 }
 
 /// A carrier that collects the packets sent by the packet path.
@@ -158,7 +160,6 @@ impl Site {
             outbound: Outbound::new(Arc::default(), 1),
             inbound: Inbound::new(MAX_REPLAY_WINDOWS),
             generation: 0,
-            provider: CipherProvider::select_fastest(),
         }
     }
 
@@ -235,7 +236,7 @@ impl Site {
             self.generation,
             LINK_MTU,
             &mut self.registry,
-            &self.provider,
+            &*CIPHERS,
         );
         self.installed = installed.expect("the member builds a consistent data plane");
         if self.peers.own_key().is_none() && !plane.pair_associations.is_empty() {
