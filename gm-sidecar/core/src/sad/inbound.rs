@@ -15,9 +15,9 @@ use crate::drop_sources::{DropSource, InboundDropReason};
 use crate::esp::open::{EspHeader, open};
 use crate::esp::timestamp_header;
 use crate::esp::{SenderId, SequenceNumbering, Spi};
-use crate::ip::ecn;
 use crate::ip::flow::{Flow, address_to_u128};
 use crate::ip::header::Header;
+use crate::ip::{Family, ecn};
 use crate::spd::{FlowCache, Verdict};
 
 /// Details of a dropped inbound packet.
@@ -33,6 +33,9 @@ pub struct RejectedPacket {
 /// A group index, an SA number, and whether the SA has pair keys.
 type SaKind = (u16, u16, bool);
 
+/// The group index, SA number and IP version of a key, and the ID of its replay windows.
+type KeyId = ((u16, u16, Family), ReplaySaId);
+
 /// The receiving half of the packet path; owned by one thread.
 pub struct Inbound {
     windows: Arc<ReplayWindows>,
@@ -40,8 +43,10 @@ pub struct Inbound {
     /// The result of the selector check for the first SA that carried each flow.
     verdicts: FlowCache<(SaKind, Option<DropReason>)>,
     ciphers: PairCiphers,
-    /// The SAs with pair keys at the last pruning.
-    known_sas: Vec<ReplaySaId>,
+    /// The keys at the last pruning.
+    installed_keys: Vec<KeyId>,
+    /// The removed keys that still have replay windows.
+    removed_keys: Vec<KeyId>,
     /// Whether to accept multicast inner packets inside unicast ESP packets.
     unicast_copies: bool,
     pending_totals: Option<UnflushedTrafficTotals>,
@@ -71,7 +76,8 @@ impl Inbound {
             queue,
             verdicts: FlowCache::new(),
             ciphers: PairCiphers::default(),
-            known_sas: Vec::new(),
+            installed_keys: Vec::new(),
+            removed_keys: Vec::new(),
             unicast_copies: false,
             pending_totals: None,
             offender: None,
@@ -92,25 +98,28 @@ impl Inbound {
         self.ciphers.update(installed, peers);
     }
 
-    /// Removes the replay windows of SAs that are no longer installed. This is safe, because a
-    /// removed key is never reinstalled with the same SPI.
+    /// Removes the replay windows of old keys. A removed key keeps its windows until the next key
+    /// of its SA is removed, because key servers that were suspended can distribute it again.
     pub fn prune_replay_windows(&mut self, installed: &InstalledDataPlane) {
-        self.windows
-            .retain(self.queue, |owner| installed.contains_sa(owner));
+        let keys = installed.security_associations().iter();
+        let keys = keys.map(|it| ((it.group, it.association, it.family), it.windows));
+        let mut removed = std::mem::replace(&mut self.installed_keys, keys.collect());
+        removed.retain(|(_, id)| !installed.contains_sa(*id));
+        self.removed_keys
+            .retain(|(_, id)| !installed.contains_sa(*id));
+        let obsolete: Vec<_> = self
+            .removed_keys
+            .extract_if(.., |(sa, _)| removed.iter().any(|(other, _)| other == sa))
+            .map(|(_, id)| id)
+            .collect();
+        self.removed_keys.extend(removed);
+        self.windows.retain(self.queue, |id| {
+            installed.contains_sa(id) || self.removed_keys.iter().any(|(_, it)| *it == id)
+        });
         // All queues share these, and another queue may already use a newer SA.
-        let known = std::mem::take(&mut self.known_sas);
         for contact in self.ciphers.peers().contacts() {
-            contact
-                .lock_windows()
-                .retain(|it| installed.contains_sa(it) || !known.contains(&it));
+            contact.lock_windows().retain(|id| !obsolete.contains(&id));
         }
-        self.known_sas.extend(
-            installed
-                .security_associations()
-                .iter()
-                .filter(|it| it.pairs.is_some())
-                .map(|it| it.windows),
-        );
     }
 
     /// Adds the accepted traffic to the SAs' shared counters. Call after every batch. Updates are

@@ -11,7 +11,7 @@ use super::ReplayTable;
 use crate::esp::pair_keys::{PrivateKey, SharedSecret};
 use crate::shared_map::SharedMap;
 
-/// A peer with 16 queues and two keys can use eight traffic classes.
+/// A peer with 16 queues and three keys can use five traffic classes.
 const MAX_WINDOWS_PER_PEER: usize = 256;
 
 /// Clones share memory, so that an update costs little.

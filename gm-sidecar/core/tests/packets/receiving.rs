@@ -84,6 +84,23 @@ fn replay_window_survives_data_plane_update() {
 }
 
 #[test]
+fn a_removed_key_keeps_its_replay_window_until_the_next_is_removed() {
+    let mut pair = MemberPair::new();
+    let (outer, packet) = pair.seal(&PacketSpec::default());
+    let receiver = &mut pair.receiver;
+    let mut open_after = |spi_offsets: &[u32]| {
+        for offset in spi_offsets {
+            receiver.reinstall_sas(|sa| sa.spi.0 += offset);
+            receiver.inbound.prune_replay_windows(&receiver.installed);
+        }
+        receiver.open(&outer, &packet).map(drop)
+    };
+    assert_eq!(open_after(&[0]), Ok(()));
+    assert_eq!(open_after(&[1, 1, 0]), Err(DropReason::Replayed));
+    assert_eq!(open_after(&[1, 2, 0]), Ok(()));
+}
+
+#[test]
 fn a_forged_packet_does_not_move_the_window() {
     let mut pair = MemberPair::new();
     let (outer, mut packet) = pair.seal(&PacketSpec::default());
