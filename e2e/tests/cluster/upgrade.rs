@@ -368,7 +368,7 @@ fn pair_keys_wait_for_old_sidecars(namespace: &Namespace<'_>, pair: &MemberPair<
         .expect("deleted");
     Cluster::wait_for("pair keys", TIMEOUT, || {
         Ok(namespace
-            .member_state("right")?
+            .member_state(&application_pod(namespace))?
             .to_string()
             .contains("Aes256GcmPairs")
             .then_some(()))
