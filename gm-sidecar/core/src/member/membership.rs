@@ -207,6 +207,7 @@ impl Membership {
 
     /// Runs the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        self.restart_stalled_attempt(now);
         if let Some(session) = &mut self.session {
             session.initiator.handle_timeout(now, entropy);
         }

@@ -210,3 +210,15 @@ fn anti_replay_settings_are_per_sa() {
         ]
     );
 }
+
+#[test]
+fn a_response_that_waited_for_a_frozen_member_is_not_used() {
+    let mut world = World::new(1);
+    world.time_response_delay = seconds(3_600);
+    while world.reported_spis.is_empty() {
+        world.run_for(Duration::from_micros(100));
+    }
+    world.now += seconds(60);
+    world.run_for(seconds(1));
+    assert!(member_pseudotime(&world).abs_diff(key_server_pseudotime(&world)) < 1_000);
+}

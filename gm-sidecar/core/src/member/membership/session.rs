@@ -21,6 +21,9 @@ use crate::member::jitter;
 /// before the member sends the first check.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(20);
 
+/// A timer that fires later than this shows that the process was frozen.
+const MAX_TIMER_DELAY: Duration = Duration::from_secs(4);
+
 /// An IKE SA or GDOI phase 1 SA with a key server.
 pub(super) struct Session {
     pub(super) initiator: protocol::Initiator,
@@ -68,6 +71,7 @@ impl Membership {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
+        self.restart_stalled_attempt(now);
         let Some(session) = &mut self.session else {
             return;
         };
@@ -79,6 +83,18 @@ impl Membership {
             .initiator
             .handle_datagram(now, unix_time, local, remote, datagram, entropy);
         self.process_initiator_output(now, entropy);
+    }
+
+    /// Starts the registration again if the process was frozen during it. A queued or retransmitted
+    /// response would extend the keys' lifetimes by the time of the freeze.
+    pub(super) fn restart_stalled_attempt(&mut self, now: Instant) {
+        let has_stalled = |it: &mut Session| {
+            let is_overdue = |(due, _)| now > due + MAX_TIMER_DELAY;
+            it.attempt.is_some() && it.initiator.poll_timeout().is_some_and(is_overdue)
+        };
+        if self.session.take_if(has_stalled).is_some() {
+            self.retries.connect();
+        }
     }
 
     /// Sends an IKE SA liveness check if one is due. Only a member without a Rekey SA needs these
