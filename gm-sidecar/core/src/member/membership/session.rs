@@ -7,7 +7,7 @@ use crds::member_config::MemberDirection;
 use gdoi::wire::TekSelector;
 use gikev2::Entropy;
 use gikev2::initiator::{Event, Initiator, InitiatorError, RegistrationRejection};
-use gikev2::rekey::RekeyError;
+use gikev2::rekey::{REGISTRATION_CHECK_INTERVAL, RekeyError};
 
 use super::Membership;
 use super::protocol::{self, Registration, RekeyPosition};
@@ -17,9 +17,9 @@ use crate::member::jitter;
 
 /// Interval between IKE SA liveness checks (dead peer detection).
 ///
-/// The key server deletes an IKE SA that it no longer needs. This interval gives it time to do so
-/// before the member sends the first check.
-const LIVENESS_INTERVAL: Duration = Duration::from_secs(20);
+/// They replace the registration checks for a member without a Rekey SA. It must notice a cold
+/// start of its key server before the new keys activate.
+const LIVENESS_INTERVAL: Duration = REGISTRATION_CHECK_INTERVAL;
 
 /// A timer that fires later than this shows that the process was frozen.
 const MAX_TIMER_DELAY: Duration = Duration::from_secs(4);
