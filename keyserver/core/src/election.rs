@@ -57,13 +57,9 @@ impl Election {
     /// Keeps the keys if every possible majority has a witness that supports the candidate, or if
     /// a witness handed over to it. Returns `None` while a missing vote could change the result.
     pub fn verdict(&self, candidate: &Candidate) -> Option<Verdict> {
-        let supports = |id: &u64| match *id == candidate.id {
-            true => Some(candidate.is_witness),
-            false => self
-                .votes
-                .get(id)
-                .filter(|_| self.term == candidate.term)
-                .map(|it| it.granted && it.is_witness),
+        let supports = |id: &u64| {
+            self.vote(candidate, *id)
+                .map(|it| it.granted && it.is_witness)
         };
         let overlaps_every_majority = |voters: &BTreeSet<u64>| {
             2 * voters
@@ -82,6 +78,29 @@ impl Election {
         voters
             .all(|id| supports(id).is_some())
             .then_some(Verdict::ReplaceKeys)
+    }
+
+    /// Decides for a leader that regained its quorum and asked the voters whether they follow it.
+    ///
+    /// Returns `None` unless a majority does. The leader must then ask again, because slow voters
+    /// are no reason to replace the keys. It cannot wait for a minority, which may never respond.
+    pub fn confirmation(&self, leader: &Candidate) -> Option<Verdict> {
+        let follows = |id: &&u64| self.vote(leader, **id).is_some_and(|it| it.granted);
+        let has_majority =
+            |voters: &BTreeSet<u64>| 2 * voters.iter().filter(follows).count() > voters.len();
+        let is_confirmed = leader.voters.iter().all(has_majority);
+        is_confirmed.then(|| self.verdict(leader).unwrap_or_default())
+    }
+
+    fn vote(&self, candidate: &Candidate, voter: u64) -> Option<Vote> {
+        if voter == candidate.id {
+            return Some(Vote {
+                granted: true,
+                is_witness: candidate.is_witness,
+            });
+        }
+        let vote = self.votes.get(&voter).copied();
+        vote.filter(|_| self.term == candidate.term)
     }
 }
 
@@ -194,6 +213,29 @@ mod tests {
         assert_eq!(election.verdict(&candidate), None);
         election.record_vote(5, 1, Vote::default());
         assert_eq!(election.verdict(&candidate), Some(ReplaceKeys));
+    }
+
+    #[test]
+    fn a_leader_that_regains_its_quorum_decides_only_when_a_majority_follows_it() {
+        let (mut election, leader) = (Election::default(), candidate(true, &[&[0, 1, 2]]));
+        assert_eq!(election.confirmation(&leader), None);
+        for (granted, is_witness, expected) in [
+            (false, true, None),
+            (true, false, Some(ReplaceKeys)),
+            (true, true, Some(KeepKeys)),
+        ] {
+            election.record_vote(
+                5,
+                1,
+                Vote {
+                    granted,
+                    is_witness,
+                },
+            );
+            assert_eq!(election.confirmation(&leader), expected);
+        }
+        let changing = candidate(true, &[&[0, 1, 2], &[0, 3, 4]]);
+        assert_eq!(election.confirmation(&changing), None);
     }
 
     #[test]

@@ -47,9 +47,9 @@ pub(super) async fn watch_role<A: Application>(
                 if let Some(index) = confirm_leadership(raft, lease).await {
                     let verdict = match last_confirmed_term.replace(term) {
                         Some(last) if last == term => handle.confirm_election(term).await,
-                        _ => handle.evaluate_election(term).await,
+                        _ => Some(handle.evaluate_election(term).await),
                     };
-                    confirmed = Some((term, index, verdict));
+                    confirmed = verdict.map(|verdict| (term, index, verdict));
                 }
             }
             // Stay primary until the last acknowledgement from a quorum is two Raft leader leases

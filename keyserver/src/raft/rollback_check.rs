@@ -25,12 +25,12 @@ impl<A: Application> RaftHandle<A> {
             .unwrap_or_default()
     }
 
-    /// Asks the voters again whether they follow this node.
+    /// Asks the voters again whether they follow this node. Returns `None` if too few say so.
     ///
     /// While this node had no quorum, the other nodes may have elected a new leader. Voters that
     /// were then restored from a disk snapshot may have forgotten that election. An ordinary
     /// majority therefore does not prove that this node is still the leader.
-    pub(super) async fn confirm_election(&self, term: u64) -> Verdict {
+    pub(super) async fn confirm_election(&self, term: u64) -> Option<Verdict> {
         let own_id = self.store.node_id();
         // Query each peer's current vote by sending a vote request. This has no side effects,
         // because a follower rejects the request.
@@ -42,7 +42,7 @@ impl<A: Application> RaftHandle<A> {
                 election.record_vote(term, id, read_vote(&response));
             }
         }
-        election.verdict(&self.candidate(term)).unwrap_or_default()
+        election.confirmation(&self.candidate(term))
     }
 
     /// Sends a request to all nodes in `membership` except this one. A node's response is `None` if

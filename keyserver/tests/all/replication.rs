@@ -13,6 +13,7 @@ use futures::future::join_all;
 use keyserver::raft::transport::{CallError, PeerPool, PeerRejection};
 use keyserver::raft::{ProposeError, RaftTiming, Role};
 use keyserver::raft_types::{CommandBytes, RaftClusterId};
+use keyserver_core::election::Verdict;
 use prometheus_client::metrics::counter::Counter;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,6 +162,40 @@ async fn no_primary_and_no_commits_without_majority() {
         "{error}"
     );
     assert!(cluster.node(primary).journal.commands().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_that_regains_its_quorum_keeps_the_keys_if_its_peers_are_slow() {
+    let cluster = Cluster::start(3).await;
+    let primary = cluster.wait_for_primary().await;
+    propose_commands(&cluster, primary, 0..1).await;
+    cluster.wait_until_applied(&commands(0..1)).await;
+    let replicas = || cluster.running().filter(|(index, _)| *index != primary);
+    for (_, node) in replicas() {
+        node.consensus.handle.raft.runtime_config().tick(false);
+        *node.journal.vote_delay.lock().expect("not poisoned") =
+            Some(RELAXED_TIMING.election_maximum);
+    }
+    let handle = &cluster.node(primary).consensus.handle;
+    let verdict = || match *handle.role.borrow() {
+        Role::Primary { verdict, .. } => Some(verdict),
+        _ => None,
+    };
+
+    handle.raft.runtime_config().heartbeat(false);
+    wait_until("the primary loses its quorum", || {
+        verdict().is_none().then_some(())
+    })
+    .await;
+    handle.raft.runtime_config().heartbeat(true);
+
+    assert_eq!(
+        wait_until("the primary is back", verdict).await,
+        Verdict::KeepKeys
+    );
+    for (_, node) in replicas() {
+        assert_eq!(*node.journal.vote_delay.lock().expect("not poisoned"), None);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

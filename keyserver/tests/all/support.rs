@@ -9,6 +9,7 @@ pub(crate) mod waiting;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use keyserver::raft::state_machine::{Application, StateMachineError};
 use keyserver::raft_types::{
@@ -33,6 +34,8 @@ pub(crate) fn open(directory: &Path) -> Result<Store, StorageError> {
 pub(crate) struct Journal {
     /// The applied commands, oldest first.
     pub(crate) commands: Arc<Mutex<Vec<Vec<u8>>>>,
+    /// Delays the response to the next vote request.
+    pub(crate) vote_delay: Arc<Mutex<Option<Duration>>>,
 }
 
 impl Journal {
@@ -44,6 +47,11 @@ impl Journal {
 
 impl Application for Journal {
     fn is_witness(&self) -> bool {
+        let delay = self.vote_delay.lock().expect("no test panics here").take();
+        if let Some(delay) = delay {
+            #[expect(clippy::disallowed_methods, reason = "the delay is the fault")]
+            tokio::task::block_in_place(|| std::thread::sleep(delay));
+        }
         true
     }
 
