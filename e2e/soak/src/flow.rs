@@ -14,7 +14,7 @@ pub(crate) enum Kind {
     Replica,
     /// A new connection for a write to etcd.
     Etcd,
-    /// Datagrams from one socket to `echo`.
+    /// Datagrams from a few open sockets to `echo`.
     Udp,
     /// The CronJob, which calls `api` and the pool by name.
     Job,

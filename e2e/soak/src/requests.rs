@@ -12,6 +12,9 @@ use crate::flow::Kind;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// A datagram fits into one packet on every cluster.
 const DATAGRAM_BYTES: usize = 1000;
+/// Each UDP flow stays with a random endpoint. With several flows, both copies of the application
+/// use the same endpoints, so that their failures can be compared.
+const UDP_FLOWS: usize = 8;
 /// An HTTP request and its response need a full-size packet.
 const HTTP_PAYLOAD_BYTES: usize = 2000;
 
@@ -20,7 +23,7 @@ pub(crate) struct Client {
     server: SocketAddr,
     payload: String,
     session: Option<TcpStream>,
-    socket: Option<UdpSocket>,
+    sockets: [Option<UdpSocket>; UDP_FLOWS],
     sequence: u64,
 }
 
@@ -31,7 +34,7 @@ impl Client {
             server,
             payload,
             session: None,
-            socket: None,
+            sockets: Default::default(),
             sequence: 0,
         }
     }
@@ -74,7 +77,8 @@ impl Client {
     }
 
     fn echo(&mut self) -> Result<()> {
-        let socket = match &mut self.socket {
+        self.sockets.rotate_left(1);
+        let socket = match &mut self.sockets[0] {
             Some(socket) => socket,
             unset => {
                 let any: IpAddr = match self.server {
