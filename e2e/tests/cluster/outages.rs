@@ -6,7 +6,7 @@ pub(crate) mod fixture;
 use std::time::Instant;
 
 use anyhow::ensure;
-use e2e::cluster::{Cluster, OPERATOR_NAMESPACE};
+use e2e::cluster::{Cluster, OPERATOR_NAMESPACE, find_pod_pid};
 use serde_json::json;
 
 use crate::NODES;
@@ -161,6 +161,23 @@ impl Fixture<'_> {
         });
     }
 
+    /// The only key server replaces all keys when it restarts. New members get only the new ones.
+    fn roll_agents_during_key_reset(&self) {
+        self.without_loss("a rollout during a key reset", 2, || {
+            let pod = self.namespace.json(&["pod", "wan-ks-0"]);
+            let pid = pod.and_then(|it| find_pod_pid(&it, Some("keyserver")));
+            send_signal(pid.expect("its process"), "-KILL");
+            Cluster::wait_for("the key reset", TIMEOUT, || {
+                let log = self.namespace.kubectl(&["logs", "wan-ks-0"])?;
+                Ok(log.contains("keys_reset").then_some(()))
+            })
+            .expect("logged");
+            self.system(&["rollout", "restart", AGENTS])
+                .expect("restarted");
+            self.wait_for_agents();
+        });
+    }
+
     /// Rolls out agents whose members cannot start.
     fn roll_out_broken_agents(&self) {
         self.without_loss("a broken release", 2, || {
@@ -226,5 +243,12 @@ mod alone {
         fixture.roll_agents_without_key_server();
         fixture.kill_agent();
         fixture.check(capture);
+    }
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn an_agent_rollout_during_a_key_reset_loses_nothing() {
+        let cluster = Cluster::connect().expect("a cluster");
+        Fixture::new(&cluster, "e2e-key-reset").roll_agents_during_key_reset();
     }
 }

@@ -38,6 +38,8 @@ pub(crate) enum NodeError {
     },
     #[error("its member cannot register again, so a new one would get no keys: {reason}")]
     CannotRegister { reason: String },
+    #[error("its group is about to switch to new keys; the takeover continues afterwards")]
+    SwitchingKeys,
     #[error(
         "namespace `{0}` was released by `kubectl getvpn unprotect --now`; run that command again to free this pod"
     )]

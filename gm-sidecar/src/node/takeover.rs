@@ -10,7 +10,8 @@ use std::os::unix::net::UnixStream;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crds::member_report::Report;
+use crds::member_report::{GroupReport, KeyPhase, Report};
+use gikev2::rekey::COLD_START_ACTIVATION_DELAY;
 use runtime::log_event;
 
 use super::error::NodeError;
@@ -30,6 +31,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delays between trials of the first new member. After each, the old member registers again.
 const MIN_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
+const RESET_SECONDS: f64 = COLD_START_ACTIVATION_DELAY.as_secs_f64();
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -141,7 +143,10 @@ fn has_working_member(sandbox: &Sandbox) -> bool {
 fn check_registration(sandbox: &Sandbox) -> Result<(), NodeError> {
     let socket = state::control_socket(&sandbox.id);
     let failed = |reason: String| NodeError::CannotRegister { reason };
-    let status = || client::fetch_status(&socket).map_err(|it| failed(it.to_string()));
+    let status = || match client::fetch_status(&socket) {
+        Ok(it) if it.groups.iter().any(is_switching_all_keys) => Err(NodeError::SwitchingKeys),
+        result => result.map_err(|it| failed(it.to_string())),
+    };
     let before = status()?;
     client::reregister(&socket, false).map_err(|it| failed(it.to_string()))?;
     let deadline = Instant::now() + REGISTRATION_TIMEOUT;
@@ -155,6 +160,64 @@ fn check_registration(sandbox: &Sandbox) -> Result<(), NodeError> {
                 return Err(failed(group.last_error.unwrap_or_else(no_response)));
             }
             Some(_) => sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+/// Returns whether the group may be in a key reset. A new member would not get the keys in use.
+///
+/// An ordinary rekey can look the same. Short-lived keys always do, so they do not count.
+fn is_switching_all_keys(group: &GroupReport) -> bool {
+    let keys = |phase| {
+        group
+            .traffic_keys
+            .iter()
+            .filter(move |it| it.phase == phase)
+    };
+    let switches_soon = |association| {
+        keys(KeyPhase::Staged).any(|it| {
+            it.association == association
+                && it.activates_in_seconds <= RESET_SECONDS
+                && it.stops_in_seconds - it.activates_in_seconds > 2.0 * RESET_SECONDS
+        })
+    };
+    let mut active = keys(KeyPhase::Active).peekable();
+    active.peek().is_some() && active.all(|it| switches_soon(it.association))
+}
+
+#[cfg(test)]
+mod tests {
+    use crds::member_report::TrafficKeyReport;
+
+    use super::*;
+
+    #[test]
+    fn only_an_imminent_switch_of_all_keys_delays_a_takeover() {
+        for (keys, expected) in [
+            (&[(1, 0, 19), (1, 19, 3600)][..], true),
+            (&[(1, 0, 21), (1, 21, 3600)], false),
+            (&[(1, 0, 19), (1, 19, 3600), (2, 0, 900)], false),
+            (&[(1, 0, 19), (1, 19, 39)], false),
+            (&[], false),
+        ] {
+            let keys = keys
+                .iter()
+                .map(|&(association, start, stop)| TrafficKeyReport {
+                    association,
+                    phase: if start == 0 {
+                        KeyPhase::Active
+                    } else {
+                        KeyPhase::Staged
+                    },
+                    activates_in_seconds: start.into(),
+                    stops_in_seconds: stop.into(),
+                    ..TrafficKeyReport::default()
+                });
+            let group = GroupReport {
+                traffic_keys: keys.collect(),
+                ..GroupReport::default()
+            };
+            assert_eq!(is_switching_all_keys(&group), expected, "{group:?}");
         }
     }
 }

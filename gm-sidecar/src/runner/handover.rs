@@ -123,7 +123,9 @@ impl Runner {
         let deadline = clock::now() + REGISTRATION_TIMEOUT;
         let has_keys = loop {
             self.process_messages().await;
-            let has_keys = self.member.memberships().iter().all(|it| it.has_keys());
+            // After a key reset, only the previous process has the keys that are still in use.
+            let mut groups = self.member.memberships().iter();
+            let has_keys = groups.all(|it| it.has_keys() && !it.is_awaiting_key_activation());
             if has_keys || clock::now() >= deadline {
                 break has_keys;
             }
