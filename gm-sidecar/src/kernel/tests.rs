@@ -1,7 +1,9 @@
 //! Tests the reconciler against the real kernel.
 
 use std::net::{IpAddr, UdpSocket};
+use std::sync::mpsc::{self, TryRecvError};
 
+use crds::feed::MigrationStep::{InboundOnly, InboundOptional};
 use crds::services::ServiceProtocol::Udp;
 use gm_core::member::TrafficPlan;
 use test_support::wait_until;
@@ -11,7 +13,7 @@ use crate::netfilter::messages::{read_generation, read_packet_counts};
 use crate::nftables::EspFlow;
 use crate::test_support::test_netns::{in_new_netns, ip, nft, runtime};
 use crate::test_support::test_pod::Fate::{Dropped, Encrypted, Plaintext};
-use crate::test_support::test_pod::{TestPod, address, socket};
+use crate::test_support::test_pod::{OWN, TestPod, address, socket};
 
 const MEMBER: &str = "10.1.0.2";
 const OUTSIDER: &str = "10.1.0.3";
@@ -178,6 +180,59 @@ fn damage_to_one_table_sends_no_plaintext_even_without_a_repair() {
             assert_eq!(fates(&pod), [Encrypted, Encrypted, Plaintext], "{command}");
         }
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_packet_is_dropped_when_encryption_starts_or_stops() {
+    in_new_netns(|| {
+        let mut pod = start_with_service();
+        let output_chain_handle = || {
+            let listing = std::process::Command::new("nft")
+                .args(["-a", "list chain inet getvpn_pod output"])
+                .output();
+            let listing = String::from_utf8(listing.expect("nft").stdout).expect("text");
+            listing.lines().nth(1).expect("a chain").to_owned()
+        };
+        let handle = output_chain_handle();
+        let errors = [(MEMBER, 200), (OWN, 40)].map(|(migrating, rounds)| {
+            let (socket, (running, stopped)) = (socket(), mpsc::channel::<()>());
+            assert_eq!(pod.send(&socket, SERVICE), Encrypted);
+            let sender = std::thread::spawn(move || {
+                let mut errors = 0;
+                while stopped.try_recv() == Err(TryRecvError::Empty) {
+                    errors += usize::from(socket.send_to(b"", (SERVICE, 53)).is_err());
+                }
+                errors
+            });
+            for step in [InboundOnly, InboundOptional].repeat(rounds) {
+                pod.change(|it| it.steps = [(address(migrating), step)].into());
+            }
+            drop(running);
+            sender.join().expect("no panic")
+        });
+        assert_eq!(errors, [0, 0]);
+        assert_eq!(output_chain_handle(), handle);
+        assert!(pod.counts().iter().all(|it| *it > 0));
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn during_a_migration_the_firewall_passes_only_open_flows_that_were_never_encrypted() {
+    for migrating in [MEMBER, OWN] {
+        in_new_netns(move || {
+            let (mut pod, plain, encrypted) = (start_with_service(), socket(), socket());
+            pod.change(|it| it.steps = [(address(migrating), InboundOnly)].into());
+            assert_eq!(pod.send(&plain, MEMBER), Plaintext);
+            pod.change(|it| it.steps = [(address(migrating), InboundOptional)].into());
+            assert_eq!(pod.send(&encrypted, MEMBER), Encrypted);
+            pod.stop();
+            nft("flush table inet getvpn_pod_roster");
+            let fates = [&plain, &encrypted, &socket()].map(|it| pod.send(it, MEMBER));
+            assert_eq!(fates, [Plaintext, Dropped, Dropped]);
+        });
+    }
 }
 
 #[test]

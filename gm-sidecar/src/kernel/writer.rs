@@ -153,6 +153,7 @@ impl Writer {
                     let mut words = line.split_whitespace();
                     if let (Some(kind @ ("chain" | "set" | "map")), Some(object)) =
                         (words.next(), words.next())
+                        && !(kind == "chain" && keeps_hook(object, old_body, body))
                     {
                         let _ = writeln!(script, "delete {kind} {name} {object}");
                     }
@@ -168,4 +169,20 @@ impl Writer {
             }
         })
     }
+}
+
+/// Returns whether `chain` is a base chain with the same hook in both bodies.
+///
+/// The rules of such a chain are replaced atomically. If it were deleted instead, the kernel would
+/// still run its old rules for a moment after the other tables have changed.
+fn keeps_hook(chain: &str, old_body: &str, body: &str) -> bool {
+    let [old, new] = [old_body, body].map(|it| {
+        let (_, contents) = it.split_once(&format!("chain {chain} {{"))?;
+        contents
+            .trim_start()
+            .strip_prefix("type ")?
+            .split(';')
+            .next()
+    });
+    old.is_some() && old == new
 }

@@ -102,6 +102,16 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
             format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} return\nudp dport {HELLO_PORT} {mark}\n");
         // Nearly all packets match this rule, so it comes first unless peers must be recorded.
         let known_flow = format!("{was_encrypted} {mark}\n");
+        // Encryption can start while a packet is between the two tables. Until the next step, the
+        // firewall therefore passes open flows that have never been encrypted.
+        let is_open = "ct status confirmed return";
+        let open_flows = match step < Bidirectional {
+            true => format!("{is_open}\n"),
+            false => {
+                format!("{ip} daddr @accepts_plain_{version} {is_open}\n")
+                    + &hosts.network_rule(ip, "daddr", ..Bidirectional, is_open)
+            }
+        };
         let to_member = [
             only_if(step >= Bidirectional, known_flow.clone()),
             control.clone(),
@@ -110,6 +120,7 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
             only_if(step < Bidirectional, known_flow),
             format!("{ip} daddr @sends_plain_{version} {keep_plain}\n"),
             hosts.network_rule(ip, "daddr", ..=InboundOnly, keep_plain),
+            only_if(!is_roster, open_flows),
             // This rule does not match packets that conntrack considers invalid.
             only_if(
                 is_roster,
