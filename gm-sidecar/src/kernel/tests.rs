@@ -11,7 +11,7 @@ use test_support::wait_until;
 use super::*;
 use crate::netfilter::messages::{read_generation, read_packet_counts};
 use crate::nftables::EspFlow;
-use crate::test_support::test_netns::{in_new_netns, ip, nft, runtime};
+use crate::test_support::test_netns::{in_new_netns, ip, nft, nft_list, runtime};
 use crate::test_support::test_pod::Fate::{Dropped, Encrypted, Plaintext};
 use crate::test_support::test_pod::{OWN, TestPod, address, socket};
 
@@ -27,10 +27,7 @@ fn start_with_service() -> TestPod {
 
 /// Lists a table without its counter values. The words are sorted, because sets have no order.
 fn list(table: TableId) -> Vec<String> {
-    let listing = std::process::Command::new("nft")
-        .args(["--stateless", &format!("list table {}", table.name("pod"))])
-        .output();
-    let listing = String::from_utf8(listing.expect("nft").stdout).expect("text");
+    let listing = nft_list("--stateless", &format!("table {}", table.name("pod")));
     let mut words = Vec::from_iter(
         listing
             .replace(',', " ")
@@ -188,10 +185,7 @@ fn no_packet_is_dropped_when_encryption_starts_or_stops() {
     in_new_netns(|| {
         let mut pod = start_with_service();
         let output_chain_handle = || {
-            let listing = std::process::Command::new("nft")
-                .args(["-a", "list chain inet getvpn_pod output"])
-                .output();
-            let listing = String::from_utf8(listing.expect("nft").stdout).expect("text");
+            let listing = nft_list("-a", "chain inet getvpn_pod output");
             listing.lines().nth(1).expect("a chain").to_owned()
         };
         let handle = output_chain_handle();

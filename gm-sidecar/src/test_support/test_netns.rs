@@ -33,6 +33,12 @@ pub(crate) fn nft(script: &str) {
     crate::netfilter::nft::apply_nft_script(script).expect(script);
 }
 
+/// Returns the output of `nft list`, which is empty if `object` does not exist.
+pub(crate) fn nft_list(option: &str, object: &str) -> String {
+    let output = Command::new("nft").args([option, "list", object]).output();
+    String::from_utf8(output.expect("nft runs").stdout).expect("text")
+}
+
 /// A network namespace that forwards packets. Creating one moves the thread into it.
 pub(crate) struct Namespace(File);
 

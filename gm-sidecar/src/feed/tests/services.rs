@@ -7,6 +7,7 @@ use std::time::Duration;
 use crds::services::ServiceProtocol;
 
 use super::*;
+use crate::test_support::test_netns::nft_list;
 
 impl TestPod {
     /// Sets local endpoints, each given as the last byte of its address.
@@ -37,10 +38,7 @@ fn distribution(listener: &TcpListener, to: &str) -> BTreeMap<SocketAddr, usize>
 
 /// Returns the table's handle, which changes when the table is replaced.
 fn table_handle() -> String {
-    let output = std::process::Command::new("nft")
-        .args(["-a", "list table inet getvpn_pod_services"])
-        .output();
-    let text = String::from_utf8(output.expect("listed").stdout).expect("text");
+    let text = nft_list("-a", "table inet getvpn_pod_services");
     text.lines().next().expect("a line").to_owned()
 }
 
