@@ -78,6 +78,8 @@ pub struct Runner {
     application_status: watch::Sender<StateMachineStatus>,
     /// The Raft term in which this key server last became the primary (Raft leader).
     primary_term: u64,
+    /// The `required_resets` of the last primary role that `core` has received.
+    requested_resets: u64,
     /// Whether the store holds member bans (evictions) that must be proposed to Raft again. A key
     /// server that has to discard its Raft log saves the bans first, so that they are not lost.
     has_saved_evictions: bool,
@@ -139,6 +141,7 @@ impl Runner {
             signing_keys: watch::Sender::default(),
             application_status: watch::Sender::default(),
             primary_term: 0,
+            requested_resets: 0,
             has_saved_evictions: false,
         }
     }
@@ -222,12 +225,17 @@ impl Runner {
 
     fn update_role(&mut self, handle: &mut RaftHandle) {
         let role = handle.role.borrow_and_update().clone();
-        let mut verdict = Verdict::default();
+        let mut verdict = Verdict::KeepKeys;
         let role = match role {
             Role::Primary {
-                term, verdict: it, ..
+                term,
+                required_resets,
+                ..
             } => {
-                (self.primary_term, verdict) = (term, it);
+                if required_resets > self.requested_resets {
+                    verdict = Verdict::ReplaceKeys;
+                }
+                (self.primary_term, self.requested_resets) = (term, required_resets);
                 server::Role::Primary
             }
             Role::Replica {

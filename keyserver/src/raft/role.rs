@@ -6,8 +6,6 @@
 
 use std::fmt;
 
-use keyserver_core::election::Verdict;
-
 use crate::raft_types::KeyServerNode;
 
 /// The current role of this key server.
@@ -21,7 +19,9 @@ pub enum Role {
         term: u64,
         /// The applied Raft log index at the time this node became primary.
         index: u64,
-        verdict: Verdict,
+        /// How many elections have required new keys since this node started. A flag would get
+        /// lost if the role changed again before the event loop read it.
+        required_resets: u64,
     },
     /// A key server that is not the primary (Raft leader). It serves group members from the
     /// committed state.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use keyserver_core::election::Verdict;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::watch;
@@ -19,7 +20,8 @@ pub(super) async fn watch_role<A: Application>(
 ) {
     let (raft, lease) = (&handle.raft, handle.timing.election_maximum);
     let mut metrics = raft.metrics();
-    let mut confirmed: Option<(u64, u64, _)> = None;
+    let mut confirmed: Option<(u64, u64)> = None;
+    let mut required_resets = 0;
     let mut last_confirmed_term = None;
     let mut recovered = false;
     loop {
@@ -49,7 +51,8 @@ pub(super) async fn watch_role<A: Application>(
                         Some(last) if last == term => handle.confirm_election(term).await,
                         _ => Some(handle.evaluate_election(term).await),
                     };
-                    confirmed = verdict.map(|verdict| (term, index, verdict));
+                    required_resets += u64::from(verdict == Some(Verdict::ReplaceKeys));
+                    confirmed = verdict.map(|_| (term, index));
                 }
             }
             // Stay primary until the last acknowledgement from a quorum is two Raft leader leases
@@ -59,10 +62,10 @@ pub(super) async fn watch_role<A: Application>(
             let has_lease =
                 is_sole_voter || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
             match confirmed {
-                Some((term, index, verdict)) if has_lease => Role::Primary {
+                Some((term, index)) if has_lease => Role::Primary {
                     term,
                     index,
-                    verdict,
+                    required_resets,
                 },
                 _ => {
                     confirmed = None;

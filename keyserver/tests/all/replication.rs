@@ -3,6 +3,7 @@
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, RELAXED_TIMING, TestCa, constant_watch};
@@ -13,7 +14,6 @@ use futures::future::join_all;
 use keyserver::raft::transport::{CallError, PeerPool, PeerRejection};
 use keyserver::raft::{ProposeError, RaftTiming, Role};
 use keyserver::raft_types::{CommandBytes, RaftClusterId};
-use keyserver_core::election::Verdict;
 use prometheus_client::metrics::counter::Counter;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,38 +164,68 @@ async fn no_primary_and_no_commits_without_majority() {
     assert!(cluster.node(primary).journal.commands().is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_primary_that_regains_its_quorum_keeps_the_keys_if_its_peers_are_slow() {
+/// Starts three key servers whose replicas never start an election. Also returns the primary.
+async fn start_with_fixed_primary() -> (Cluster, usize) {
     let cluster = Cluster::start(3).await;
     let primary = cluster.wait_for_primary().await;
     propose_commands(&cluster, primary, 0..1).await;
     cluster.wait_until_applied(&commands(0..1)).await;
+    for (_, node) in cluster.running().filter(|(index, _)| *index != primary) {
+        node.consensus.handle.raft.runtime_config().tick(false);
+    }
+    (cluster, primary)
+}
+
+fn required_resets(cluster: &Cluster, primary: usize) -> Option<u64> {
+    match *cluster.node(primary).consensus.handle.role.borrow() {
+        Role::Primary {
+            required_resets, ..
+        } => Some(required_resets),
+        _ => None,
+    }
+}
+
+async fn lose_and_regain_quorum(cluster: &Cluster, primary: usize) {
+    let raft = &cluster.node(primary).consensus.handle.raft;
+    let resets = || required_resets(cluster, primary);
+    raft.runtime_config().heartbeat(false);
+    wait_until("the quorum is lost", || resets().is_none().then_some(())).await;
+    raft.runtime_config().heartbeat(true);
+    wait_until("the primary is back", resets).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_that_regains_its_quorum_keeps_the_keys_if_its_peers_are_slow() {
+    let (cluster, primary) = start_with_fixed_primary().await;
+    let before = required_resets(&cluster, primary).expect("a primary");
     let replicas = || cluster.running().filter(|(index, _)| *index != primary);
     for (_, node) in replicas() {
-        node.consensus.handle.raft.runtime_config().tick(false);
         *node.journal.vote_delay.lock().expect("not poisoned") =
             Some(RELAXED_TIMING.election_maximum);
     }
-    let handle = &cluster.node(primary).consensus.handle;
-    let verdict = || match *handle.role.borrow() {
-        Role::Primary { verdict, .. } => Some(verdict),
-        _ => None,
-    };
 
-    handle.raft.runtime_config().heartbeat(false);
-    wait_until("the primary loses its quorum", || {
-        verdict().is_none().then_some(())
-    })
-    .await;
-    handle.raft.runtime_config().heartbeat(true);
+    lose_and_regain_quorum(&cluster, primary).await;
 
-    assert_eq!(
-        wait_until("the primary is back", verdict).await,
-        Verdict::KeepKeys
-    );
+    assert_eq!(required_resets(&cluster, primary), Some(before));
     for (_, node) in replicas() {
         assert_eq!(*node.journal.vote_delay.lock().expect("not poisoned"), None);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_confirmation_does_not_hide_a_required_key_reset() {
+    let (cluster, primary) = start_with_fixed_primary().await;
+    let before = required_resets(&cluster, primary).expect("a primary");
+
+    for is_unconfirmed in [true, false] {
+        for (_, node) in cluster.running() {
+            let flag = &node.journal.is_unconfirmed;
+            flag.store(is_unconfirmed, Ordering::Relaxed);
+        }
+        lose_and_regain_quorum(&cluster, primary).await;
+    }
+
+    assert_eq!(required_resets(&cluster, primary), Some(before + 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]

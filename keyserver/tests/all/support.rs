@@ -8,6 +8,7 @@ pub(crate) mod process;
 pub(crate) mod waiting;
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -36,6 +37,7 @@ pub(crate) struct Journal {
     pub(crate) commands: Arc<Mutex<Vec<Vec<u8>>>>,
     /// Delays the response to the next vote request.
     pub(crate) vote_delay: Arc<Mutex<Option<Duration>>>,
+    pub(crate) is_unconfirmed: Arc<AtomicBool>,
 }
 
 impl Journal {
@@ -52,7 +54,7 @@ impl Application for Journal {
             #[expect(clippy::disallowed_methods, reason = "the delay is the fault")]
             tokio::task::block_in_place(|| std::thread::sleep(delay));
         }
-        true
+        !self.is_unconfirmed.load(Ordering::Relaxed)
     }
 
     fn accepts_commands(&self, _term: u64) -> bool {

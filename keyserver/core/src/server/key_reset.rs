@@ -25,9 +25,11 @@ use crate::state::group::Group;
 pub(super) enum Freshness {
     /// The state may come from an old disk or VM snapshot.
     Unconfirmed,
-    /// This primary commits nothing else until it has replaced all keys. If it fails, the next
-    /// primary starts again.
+    /// This primary commits nothing else until it has replaced all keys.
     Resetting(KeyReset),
+    /// This key server lost the primary role during a reset. It starts again if it regains the
+    /// role before another primary has confirmed its state.
+    ResetInterrupted,
     Witness,
 }
 
@@ -75,8 +77,9 @@ impl KeyReset {
 
 impl KeyServer {
     pub(super) fn distrust_state(&mut self, role: &Role) {
-        self.freshness = match role {
-            Role::Primary => Freshness::Resetting(KeyReset::default()),
+        self.freshness = match (role, &self.freshness) {
+            (Role::Primary, _) => Freshness::Resetting(KeyReset::default()),
+            (_, Freshness::ResetInterrupted) => Freshness::ResetInterrupted,
             _ => Freshness::Unconfirmed,
         };
         for work in self.work.values_mut() {

@@ -18,7 +18,8 @@ impl KeyServer {
         verdict: Verdict,
         entropy: &mut dyn Entropy,
     ) {
-        if role == Role::Primary && verdict == Verdict::ReplaceKeys {
+        let was_interrupted = matches!(self.freshness, Freshness::ResetInterrupted);
+        if role == Role::Primary && (verdict == Verdict::ReplaceKeys || was_interrupted) {
             self.distrust_state(&role);
         }
         if role == self.role {
@@ -27,7 +28,7 @@ impl KeyServer {
         let was_primary = self.role == Role::Primary;
         self.role = role;
         if self.role != Role::Primary && self.freshness.reset().is_some() {
-            self.freshness = Freshness::Unconfirmed;
+            self.freshness = Freshness::ResetInterrupted;
         }
         // Drop pending heartbeat (`Tick`) commands, because their meaning depends on the Raft role.
         // The leader sends them to publish its time. A follower sends them to confirm that its

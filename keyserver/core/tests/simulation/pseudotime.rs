@@ -140,6 +140,23 @@ fn a_primary_whose_machine_was_suspended_replaces_all_keys() {
 }
 
 #[test]
+fn a_primary_repeats_an_interrupted_key_reset_unless_another_confirmed_its_state() {
+    for (interim_primary, resets) in [(None, 1), (Some(1), 0)] {
+        let (mut world, before) = idle_group(3);
+        // The second jump finds a key server that is not the primary.
+        for _ in 0..2 {
+            let server = &mut world.nodes[0].server;
+            server.handle_clock_jump(world.now, Duration::from_secs(15), &mut world.entropy);
+            world.elect(interim_primary);
+        }
+        world.advance(Duration::from_secs(5));
+        world.elect(Some(0));
+        world.advance(Duration::from_secs(5));
+        assert_eq!(world.rekeys().len() - before, resets, "{interim_primary:?}");
+    }
+}
+
+#[test]
 fn suspended_secondary_confirms_its_state_without_rekey() {
     let (mut world, before) = idle_group(3);
     let server = &mut world.nodes[1].server;
