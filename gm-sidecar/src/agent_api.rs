@@ -19,6 +19,9 @@ use crds::node_member::{NodeMember, PodName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+/// Timeout of the requests that move connections or flows into a pod.
+pub(crate) const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A pod's network namespace, with the configuration for the pod's member process. The node agent
 /// saves this record to disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +68,7 @@ pub(crate) enum Request {
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         hosts: BTreeSet<std::net::IpAddr>,
     },
-    /// The same for UDP flows. See [`crate::open_connections::take_over_udp_flows`].
+    /// The same for UDP flows. See [`crate::open_connections::udp_flows::take_over`].
     AdoptUdpFlows {
         pod: String,
         services: BTreeSet<SocketAddr>,

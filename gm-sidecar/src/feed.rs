@@ -16,13 +16,12 @@ mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use crds::feed::{FeedState, MigrationStep, Response, SubscriptionSettings};
 use crds::member_config::network_policies::NetworkPolicies;
-use crds::services::ServiceProtocol;
 use gm_core::feed::{DnatTable, GroupReplica, KeyRing, Peer, ReplicaChanges};
 use gm_core::member::TrafficPlan;
 use ipnet::IpNet;
@@ -112,6 +111,10 @@ impl Feed {
     pub(crate) fn new(pod: PodInfo) -> Self {
         let feed = Self::default();
         feed.lock_state().translations = DnatTable::new(pod.name.clone());
+        feed.lock_state()
+            .rules
+            .uid_on_node
+            .clone_from(&pod.uid_on_node);
         feed.lock_state().pod = pod;
         feed
     }
@@ -504,13 +507,6 @@ impl State {
         let mut has_new_frontend = false;
         for (target, before, after) in old.diff(&self.elements.frontends) {
             has_new_frontend |= before.is_none();
-            if before.is_none()
-                && target.protocol == ServiceProtocol::Udp
-                && self.settings.is_some()
-            {
-                let service = target.address.map(|it| SocketAddr::new(it, target.port));
-                self.connections.new_udp_services.extend(service);
-            }
             if let Some(entry) = after {
                 self.rules.services.reserve(*target, &entry.slots);
             }

@@ -61,6 +61,8 @@ pub(crate) struct PodRules {
     pub(crate) has_resets: bool,
     pub(crate) services: ServiceRules,
     pub(crate) hosts: hosts::HostRules,
+    /// The pod's UID, if a node agent runs its member.
+    pub(crate) uid_on_node: Option<String>,
 }
 
 /// The contents of the sets and maps that the member fills.

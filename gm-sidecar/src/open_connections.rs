@@ -11,7 +11,7 @@ mod keepalive;
 mod sockets;
 #[cfg(test)]
 mod tests;
-mod udp_flows;
+pub(crate) mod udp_flows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -96,7 +96,7 @@ pub(crate) fn list_on_wire() -> io::Result<BTreeMap<SocketPair, u32>> {
 /// an open TCP connection still relies on that DNAT.
 pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError> {
     let is_needed = || {
-        udp_flows::hand_back(|| std::thread::sleep(udp_flows::DRAIN_TIME))?;
+        udp_flows::hand_back(|_| true)?;
         let open = TcpSockets::list()?.open;
         io::Result::Ok(!select_tracked(open.into_iter(), TrackedFlow::has_nat)?.is_empty())
     };
@@ -187,35 +187,6 @@ pub(crate) fn take_over_node_nat(
         );
     }
     Ok(unknown)
-}
-
-/// Moves the DNAT entries of UDP flows to `services` from the node's conntrack table to the pod's,
-/// once the pod translates these Services itself. Call this in the pod's network namespace.
-///
-/// The flows keep their endpoints. An entry that stayed on the node would make the node change the
-/// flow's source port, and would translate the unencrypted responses to encrypted datagrams.
-pub(crate) fn take_over_udp_flows(
-    node: &ConntrackTable,
-    addresses: &[IpAddr],
-    services: &BTreeSet<SocketAddr>,
-) -> io::Result<()> {
-    let pod = ConntrackTable::udp()?;
-    let is_own = |it: &SocketPair| addresses.contains(&it.source.ip());
-    for flow in node.find(|it| is_own(it) && services.contains(&it.destination))? {
-        // The pod cannot imitate a flow that the node masquerades.
-        let Some(TrackedFlow { translated, .. }) =
-            node.get(flow)?.filter(|it| is_own(&it.translated))
-        else {
-            continue;
-        };
-        pod.remove(flow)?;
-        // An insert fails if a datagram has just created the entry, which then stays.
-        let _ = pod.insert(flow, translated);
-        node.remove(flow)?;
-        node.remove(translated)?;
-        let _ = node.insert(translated, translated);
-    }
-    Ok(())
 }
 
 /// Moves NAT entries from the node's conntrack table to the pod's table. Pauses each connection

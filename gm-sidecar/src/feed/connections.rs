@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use crds::feed::MigrationStep::InboundOnly;
 use gm_core::ip::{Family, protocol};
 
 use super::State;
-use crate::agent_api::{self, Request};
+use crate::agent_api::{self, ADOPTION_TIMEOUT, Request};
 use crate::netfilter::conntrack_table::SocketPair;
 use crate::netfilter::layout::{ENCRYPTED_FLOW, NEW_OWNER_FLOW};
 use crate::open_connections::{self, TcpSockets};
@@ -19,7 +18,6 @@ use crate::open_connections::{self, TcpSockets};
 /// Number of TCP keepalives to send, one per tick, after connections switch to plaintext. Conntrack
 /// expires an entry quickly unless it has seen several packets in both directions.
 const KEEPALIVE_ROUNDS: u8 = 5;
-const NODE_AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct OpenConnections {
@@ -29,8 +27,6 @@ pub(super) struct OpenConnections {
     /// Connections to Services or hosts that the node still translates, each with the endpoints that
     /// it may lead to.
     pub(super) unmoved: BTreeMap<SocketPair, BTreeSet<SocketAddr>>,
-    /// UDP Services that the pod has begun to translate.
-    pub(super) new_udp_services: BTreeSet<SocketAddr>,
     remaining_keepalive_rounds: u8,
     /// Former members' addresses whose connections could not be listed yet.
     vacated: BTreeSet<IpAddr>,
@@ -44,7 +40,6 @@ impl State {
             return false;
         }
         self.connections.handled_revision = revision;
-        self.move_udp_flows_into_pod();
         self.move_nat_entries_into_pod();
         self.send_keepalives();
         self.update_report(true);
@@ -107,21 +102,6 @@ impl State {
         self.publish();
     }
 
-    fn move_udp_flows_into_pod(&mut self) {
-        let services = std::mem::take(&mut self.connections.new_udp_services);
-        // The agent reads the node's whole table. Flows can exist only while running pods join.
-        let mut steps = self.steps.values().chain([&self.rules.step]);
-        let is_needed = !services.is_empty() && steps.any(|it| *it == InboundOnly);
-        if let Some(pod) = self.pod.uid_on_node.clone().filter(|_| is_needed)
-            && let Err(error) = agent_api::call_node_agent::<()>(
-                &Request::AdoptUdpFlows { pod, services },
-                NODE_AGENT_TIMEOUT,
-            )
-        {
-            tracing::warn!(%error, "cannot take over the pod's UDP flows from the node");
-        }
-    }
-
     fn try_move_nat_entries_into_pod(&self) -> io::Result<Vec<SocketPair>> {
         let open = TcpSockets::list()?.open;
         let is_to_service = |it: &SocketPair| self.tcp_endpoints(it.destination).is_some();
@@ -151,7 +131,7 @@ impl State {
             hosts,
         };
         Ok(
-            agent_api::call_node_agent(&request, NODE_AGENT_TIMEOUT).unwrap_or_else(|error| {
+            agent_api::call_node_agent(&request, ADOPTION_TIMEOUT).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot take over the pod's open connections from the node");
                 untranslated
             }),

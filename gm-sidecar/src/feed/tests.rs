@@ -18,6 +18,7 @@ use test_support::wait_until;
 use super::*;
 use crate::netfilter::layout::TableId;
 use crate::netfilter::{conntrack, has_table};
+use crate::open_connections::udp_flows::has_untranslated;
 use crate::test_support::rules::{GROUP, between_members, protect};
 use crate::test_support::test_netns::{in_new_netns, ip, nft, runtime};
 use crate::test_support::test_pod::Fate::{Encrypted, Plaintext};
@@ -95,6 +96,50 @@ fn a_migration_step_of_either_pod_releases_an_idle_flow() {
             assert_eq!(pod.send(&flow, PEER), Plaintext);
         });
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_datagram_from_the_address_of_a_service_does_not_keep_a_flow_unencrypted() {
+    for is_translated in [false, true] {
+        in_new_netns(move || {
+            let (mut pod, flow) = (TestPod::start(&[PEER]), socket());
+            let translate = |pod: &mut TestPod| {
+                pod.set_service(Udp, Some(SERVICE), [(address(PEER), 53).into()])
+            };
+            if is_translated {
+                translate(&mut pod);
+            }
+            // The second datagram shows that the first has arrived.
+            let client = (OWN, flow.local_addr().expect("bound").port());
+            for port in [53, 54] {
+                let node = pod.far_away(|| UdpSocket::bind((SERVICE, port)));
+                node.and_then(|it| it.send_to(b"", client)).expect("sent");
+            }
+            while flow.recv_from(&mut [0]).expect("received").1.port() != 54 {}
+            if !is_translated {
+                translate(&mut pod);
+            }
+            assert_eq!(pod.send(&flow, SERVICE), Encrypted, "{is_translated}");
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_plaintext_flow_follows_its_service_between_the_node_and_the_pod() {
+    in_new_netns(|| {
+        let (mut pod, flow) = (TestPod::start(&[]), socket());
+        let goes_to_node = |pod: &TestPod| {
+            assert_eq!(pod.send(&flow, SERVICE), Plaintext);
+            has_untranslated(&[(address(SERVICE), 53).into()].into()).expect("listed")
+        };
+        assert!(goes_to_node(&pod));
+        pod.set_service(Udp, Some(SERVICE), [(address(PEER), 53).into()]);
+        assert!(!goes_to_node(&pod));
+        pod.change(|it| it.ports.clear());
+        assert!(goes_to_node(&pod));
+    });
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::SocketAddr;
 
 use crds::feed::MigrationStep::InboundOnly;
 use crds::services::ServiceProtocol;
@@ -10,15 +11,17 @@ use gm_core::feed::{Peer, ServiceFrontend};
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
-use crate::netfilter::conntrack::{self, ConntrackEntry};
+use crate::agent_api::{self, ADOPTION_TIMEOUT, Request};
+use crate::netfilter::conntrack::{self, ConntrackEntry, ConntrackTuple};
 use crate::netfilter::layout::{ENCRYPTED_FLOW, TableId};
 use crate::nftables::Ruleset;
+use crate::open_connections::udp_flows;
 
 /// `old` is `None` if the table is new or its earlier contents are unknown.
 pub(super) fn update(table: TableId, old: Option<&Ruleset>, new: &Ruleset) {
     let result = match table {
         TableId::Roster => release_flows(old, new),
-        TableId::Services => delete_stale_translations(old, new),
+        TableId::Services => update_translations(old, new),
         TableId::SnatExemption if old.is_none() => {
             conntrack::delete_matching(ConntrackEntry::is_masqueraded_esp)
         }
@@ -69,9 +72,26 @@ fn release_flows(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
     })
 }
 
-/// Applies DNAT again to UDP flows whose endpoint was removed, and to TCP connection attempts that
-/// predate their Service's rule. Established TCP connections are left alone.
-fn delete_stale_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
+/// Has the node agent move the flows to `services` into the pod, so that they keep their endpoints.
+fn take_over_udp_flows(new: &Ruleset, services: BTreeSet<SocketAddr>) {
+    let rules = &new.rules.pod;
+    // The agent reads the node's whole table. A pod that joins has not tracked its flows yet.
+    if let Some(pod) = rules.uid_on_node.clone()
+        && !services.is_empty()
+        && (rules.step == InboundOnly || udp_flows::has_untranslated(&services).unwrap_or(true))
+        && let Err(error) = agent_api::call_node_agent::<()>(
+            &Request::AdoptUdpFlows { pod, services },
+            ADOPTION_TIMEOUT,
+        )
+    {
+        tracing::warn!(%error, "cannot take over the pod's UDP flows from the node");
+    }
+}
+
+/// Moves UDP flows between the node and the pod. Applies DNAT again to those that are left or whose
+/// endpoint was removed, and to TCP connection attempts that predate their Service's rule.
+/// Established TCP connections are left alone.
+fn update_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
     let old = old
         .map(|it| it.elements.frontends.clone())
         .unwrap_or_default();
@@ -86,20 +106,17 @@ fn delete_stale_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result
     if changes.is_empty() {
         return Ok(0);
     }
-    let is_stale = |entry: &ConntrackEntry| {
-        let ConntrackEntry {
-            original, reply, ..
-        } = entry;
-        let address = original.destination?;
+    let find_change = |tuple: &ConntrackTuple| {
+        let address = tuple.destination?;
         let target = ServiceFrontend {
             family: Family::from_address(address),
             address: Some(address),
-            protocol: match original.protocol? {
+            protocol: match tuple.protocol? {
                 Protocol::Udp => ServiceProtocol::Udp,
                 Protocol::Tcp => ServiceProtocol::Tcp,
                 _ => return None,
             },
-            port: original.destination_port?,
+            port: tuple.destination_port?,
         };
         let node_port = ServiceFrontend {
             address: None,
@@ -110,17 +127,39 @@ fn delete_stale_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result
                 .get(&node_port)
                 .filter(|_| new.elements.nodes.contains(&address))
         };
-        Some(
-            match (target.protocol, changes.get(&target).or_else(at_node)?) {
-                (ServiceProtocol::Udp, Some(it)) if !it.serving.is_empty() => !it
-                    .serving
-                    .contains(&(reply.source?, reply.source_port?).into()),
-                // An encrypted flow keeps its endpoint until there is another. Without its entry, it
-                // would go to the node unencrypted once the pod no longer translates the Service.
-                (ServiceProtocol::Udp, _) => entry.mark & ENCRYPTED_FLOW == 0,
-                _ => !entry.has_seen_reply && reply.source == original.destination,
-            },
-        )
+        changes.get(&target).or_else(at_node).copied()
     };
-    conntrack::delete_matching(|entry| is_stale(entry) == Some(true))
+    // An encrypted flow keeps its endpoint until there is another. Without its entry, it would go to
+    // the node unencrypted once the pod no longer translates the Service.
+    let is_plaintext = |entry: &ConntrackEntry| entry.mark & ENCRYPTED_FLOW == 0;
+    let is_stale = |entry: &ConntrackEntry| {
+        let (original, reply) = (&entry.original, &entry.reply);
+        if original.protocol != Some(Protocol::Udp) {
+            find_change(original)?;
+            return Some(!entry.has_seen_reply && reply.source == original.destination);
+        }
+        Some(match find_change(original) {
+            Some(None) => false,
+            Some(Some(it)) if it.serving.is_empty() => is_plaintext(entry),
+            Some(Some(it)) => !it
+                .serving
+                .contains(&(reply.source?, reply.source_port?).into()),
+            // If a response created the entry, the requests count as its replies.
+            None => find_change(reply)?.is_some() && is_plaintext(entry),
+        })
+    };
+
+    let udp = || {
+        changes
+            .iter()
+            .filter(|(it, _)| it.protocol == ServiceProtocol::Udp)
+    };
+    let added = udp().filter(|(it, _)| old.get(it).is_none());
+    let added = added.filter_map(|(it, _)| Some(SocketAddr::new(it.address?, it.port)));
+    take_over_udp_flows(new, added.collect());
+    let count = conntrack::delete_matching(|entry| is_stale(entry) == Some(true))?;
+    if udp().any(|(_, after)| after.is_none()) {
+        udp_flows::hand_back(|it| is_plaintext(it) && find_change(&it.original) == Some(None))?;
+    }
+    Ok(count)
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_DUMP};
+use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_DUMP, Nla};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
 };
@@ -29,12 +29,14 @@ pub(crate) struct ConntrackEntry {
     pub(crate) reply: ConntrackTuple,
     pub(crate) has_seen_reply: bool,
     pub(crate) mark: u32,
-    /// The original tuple as the kernel sent it, which identifies the entry.
+    pub(crate) zone: u16,
+    /// The original tuple as the kernel sent it, which identifies the entry in its zone.
     key: Vec<Tuple>,
 }
 
 /// From `linux/netfilter/nfnetlink_conntrack.h`.
 const CTA_MARK_MASK: u16 = 21;
+const CTA_ZONE: u16 = 18;
 
 /// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
 const ESP_IN_UDP_PORT: u16 = 4500;
@@ -71,7 +73,7 @@ impl ConntrackTuple {
 
 /// Deletes the matching entries and returns their number.
 pub(crate) fn delete_matching(matches: impl Fn(&ConntrackEntry) -> bool) -> io::Result<usize> {
-    change_matching(matches, |key| ConntrackMessage::Delete(vec![key]))
+    change_matching(matches, ConntrackMessage::Delete)
 }
 
 /// Clears `bits` in the mark of the matching entries and returns their number.
@@ -79,13 +81,13 @@ pub(crate) fn clear_mark(
     bits: u32,
     matches: impl Fn(&ConntrackEntry) -> bool,
 ) -> io::Result<usize> {
-    let clear = |key| {
+    let clear = |mut key: Vec<_>| {
         let mask = DefaultNla::new(CTA_MARK_MASK, bits.to_be_bytes().into());
-        ConntrackMessage::New(vec![
-            key,
+        key.extend([
             ConntrackAttribute::CtaMark(0),
             ConntrackAttribute::Other(mask),
-        ])
+        ]);
+        ConntrackMessage::New(key)
     };
     change_matching(|entry| entry.mark & bits != 0 && matches(entry), clear)
 }
@@ -107,18 +109,24 @@ pub(super) fn for_each_in(
 
 fn change_matching(
     matches: impl Fn(&ConntrackEntry) -> bool,
-    change: impl Fn(ConntrackAttribute) -> ConntrackMessage,
+    change: impl Fn(Vec<ConntrackAttribute>) -> ConntrackMessage,
 ) -> io::Result<usize> {
     let mut found = Vec::new();
     for_each(|entry| {
         if matches(&entry) {
-            found.extend(entry.original.source.map(|source| (source, entry.key)));
+            found.extend(entry.original.source.map(|source| (source, entry)));
         }
     })?;
     let socket = connect()?;
     let count = found.len();
-    for (source, key) in found {
-        let request = change(ConntrackAttribute::CtaTupleOrig(key));
+    for (source, entry) in found {
+        let mut key = vec![ConntrackAttribute::CtaTupleOrig(entry.key)];
+        // A kernel without zones rejects the attribute.
+        if entry.zone != 0 {
+            let zone = DefaultNla::new(CTA_ZONE, entry.zone.to_be_bytes().into());
+            key.push(ConntrackAttribute::Other(zone));
+        }
+        let request = change(key);
         send(&socket, to_netfilter_family(source), request, NLM_F_ACK)?;
         match receive::<NetfilterMessage>(&socket, drop) {
             // Ignore `NotFound`: the conntrack entry has expired since the dump.
@@ -142,6 +150,11 @@ fn parse_entry(message: NetfilterMessage) -> Option<ConntrackEntry> {
                 entry.has_seen_reply = it.contains(Status::SeenReply)
             }
             ConntrackAttribute::CtaMark(mark) => entry.mark = mark,
+            it if it.kind() == CTA_ZONE && it.value_len() == 2 => {
+                let mut zone = [0; 2];
+                it.emit_value(&mut zone);
+                entry.zone = u16::from_be_bytes(zone);
+            }
             _ => {}
         }
     }

@@ -44,8 +44,9 @@ pub(crate) struct TableName {
 pub(crate) const TABLE_PREFIX: &str = "getvpn_";
 /// Temporary table in which the node agent pauses connections while it moves their NAT.
 pub(crate) const PAUSED_CONNECTIONS_TABLE: &str = "getvpn_adoption";
-/// Temporary table that takes UDP flows out of conntrack while a pod leaves.
+/// Temporary table that puts UDP flows into [`DRAINING_ZONE`] while they return to the node.
 pub(crate) const DRAINING_FLOWS_TABLE: &str = "getvpn_draining";
+pub(crate) const DRAINING_ZONE: u16 = 10848;
 /// Table that counts packets before and after a pod's own firewall.
 pub(crate) const FIREWALL_CHECK_TABLE: &str = "getvpn_check";
 /// Prefix of the node's tables that keep its source NAT away from members' packets to hosts.

@@ -14,14 +14,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use gm_core::feed::ServiceFrontend;
+use crds::services::ServiceProtocol;
+use gm_core::feed::{DnatEntry, ServiceFrontend};
 use gm_core::ip::Family;
 use ipnet::IpNet;
 
 use super::match_expressions::{FAMILIES, REFUSE_CHAIN, family_keywords};
 use super::{Elements, Rules};
 use crate::netfilter::layout::Hook;
-use crate::netfilter::set_elements::{ElementField, ElementValue, SetElementBatch};
+use crate::netfilter::set_elements::{
+    ElementField, ElementValue, SetElementBatch, set_for_address,
+};
 
 /// Maximum number of attempts to pick a random Service endpoint by rejection sampling.
 ///
@@ -67,14 +70,40 @@ impl ServiceRules {
 pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &Elements) {
     batch.diff_addresses("nodes", &old.nodes, &new.nodes);
     for (target, before, after) in old.frontends.diff(&new.frontends) {
+        let guarded = [before, after].map(|it| it.is_some_and(|it| is_guarded(target, it)));
+        if let Some(address) = target.address
+            && target.protocol == ServiceProtocol::Udp
+            && guarded[0] != guarded[1]
+        {
+            let key = vec![
+                ElementField::Address(address),
+                ElementField::Port(target.port),
+            ];
+            batch.add_or_remove(set_for_address("udp_services", address), key, guarded[1]);
+        }
         let [before, after] = [before, after].map(|it| it.map(|it| it.slots.as_slice()));
         replace_endpoints(batch, *target, before, after);
     }
 }
 
+/// Returns false if translation can leave a packet unchanged, as for the external IP of a
+/// `hostNetwork` endpoint.
+pub(super) fn is_guarded(target: &ServiceFrontend, entry: &DnatEntry) -> bool {
+    let own = target.address.map(|it| (it, target.port).into());
+    own.is_none_or(|it| !entry.slots.contains(&it))
+}
+
 pub(super) fn render(rules: &Rules) -> String {
     let (mut text, mut lookups) = (REFUSE_CHAIN.to_owned(), String::new());
-    for (_, version) in FAMILIES {
+    for (ip, version) in FAMILIES {
+        // A datagram from a Service's address must not create a conntrack entry. The pod's requests
+        // would count as its replies, and leave untranslated and unencrypted.
+        let _ = writeln!(
+            text,
+            "set udp_services_{version} {{ type {version}_addr . inet_service; }}\n\
+             chain stray_responses_{version} {{ {} {ip} saddr . udp sport @udp_services_{version} drop; }}",
+            Hook::SERVICES_FORWARDED
+        );
         let _ = writeln!(text, "set nodes_{version} {{ type {version}_addr; }}");
     }
     for (&kind, &levels) in &rules.pod.services.capacity_log2 {

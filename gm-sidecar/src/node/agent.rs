@@ -315,7 +315,7 @@ impl Agent {
             }
             Request::AdoptUdpFlows { pod, services } => {
                 members::move_nat_entries(&pod, ConntrackTable::udp, |node, addresses| {
-                    open_connections::take_over_udp_flows(node, addresses, &services)
+                    open_connections::udp_flows::take_over(node, addresses, &services)
                 })?;
             }
         }

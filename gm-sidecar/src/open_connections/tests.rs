@@ -120,7 +120,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     for flow in flows.iter().step_by(2) {
         echo(flow, service, &echoes);
     }
-    take_over_udp_flows(&node_udp, &own, &services).expect("adopted");
+    udp_flows::take_over(&node_udp, &own, &services).expect("adopted");
     assert_eq!(flows.each_ref().map(|it| echo(it, service, &echoes)), paths);
     assert_eq!(
         take_over_node_nat(&unrelated, &own, &services, &BTreeSet::new())

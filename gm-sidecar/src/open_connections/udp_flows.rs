@@ -1,41 +1,102 @@
-//! Returns a leaving pod's UDP flows to the node's Service translation.
-//!
-//! Their conntrack entries in the pod must go. Each pins its flow to one endpoint, and no member
-//! will be left to delete it when that endpoint goes away.
+//! Moves UDP flows between the Service translation of the node and that of the pod.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
 use crate::netfilter::conntrack::{self, ConntrackEntry};
-use crate::netfilter::conntrack_table::SocketPair;
-use crate::netfilter::layout::{DRAINING_FLOWS_TABLE, Hook, TableName};
+use crate::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow};
+use crate::netfilter::layout::{DRAINING_FLOWS_TABLE, DRAINING_ZONE, Hook, TableName};
 use crate::netfilter::nft::{remove_table, replace_table};
 use crate::nftables::family_keywords;
 
-/// Time for the responses that are on their way. The node's other leaving pods wait for it too.
-pub(super) const DRAIN_TIME: Duration = Duration::from_millis(250);
+/// Time for the responses that are on their way. Other changes wait for it.
+const DRAIN_TIME: Duration = Duration::from_millis(250);
+const MAX_INSERT_ATTEMPTS: usize = 3;
 
-/// Deletes the entries. While `drain` runs, new datagrams already bypass them, but they still
-/// translate the responses to earlier ones.
-pub(super) fn hand_back(drain: impl FnOnce()) -> io::Result<()> {
-    let mut flows = Vec::new();
-    conntrack::for_each(|entry| {
-        flows.extend(SocketPair::from_tuple(&entry.original).filter(|_| is_translated(&entry)));
-    })?;
+/// Moves the DNAT entries of UDP flows to `services` from the node's conntrack table to the pod's,
+/// once the pod translates these Services itself. Call this in the pod's network namespace.
+///
+/// The flows keep their endpoints. An entry that stayed on the node would make the node change the
+/// flow's source port, and would translate the unencrypted responses to encrypted datagrams.
+pub(crate) fn take_over(
+    node: &ConntrackTable,
+    addresses: &[IpAddr],
+    services: &BTreeSet<SocketAddr>,
+) -> io::Result<()> {
+    let pod = ConntrackTable::udp()?;
+    let is_own = |it: &SocketPair| addresses.contains(&it.source.ip());
+    for flow in node.find(|it| is_own(it) && services.contains(&it.destination))? {
+        // The pod cannot imitate a flow that the node masquerades.
+        let Some(TrackedFlow { translated, .. }) =
+            node.get(flow)?.filter(|it| is_own(&it.translated))
+        else {
+            continue;
+        };
+        // An insert fails if a datagram has just created another entry.
+        for _ in 0..MAX_INSERT_ATTEMPTS {
+            pod.remove(flow)?;
+            if pod.insert(flow, translated).is_ok() {
+                break;
+            }
+        }
+        node.remove(flow)?;
+        node.remove(translated)?;
+        let _ = node.insert(translated, translated);
+    }
+    Ok(())
+}
+
+/// Returns the selected flows to the node. Their entries in the pod must go, because each pins its
+/// flow to one endpoint, and nothing will delete it when that endpoint goes away.
+pub(crate) fn hand_back(is_selected: impl Fn(&ConntrackEntry) -> bool) -> io::Result<()> {
+    hand_back_after(is_selected, || std::thread::sleep(DRAIN_TIME))
+}
+
+/// While `drain` runs, new datagrams get entries in another zone, and the old entries still
+/// translate the responses to earlier ones. Untracked responses would not pass `outsiders: Deny`
+/// or the pod's own firewall.
+fn hand_back_after(
+    is_selected: impl Fn(&ConntrackEntry) -> bool,
+    drain: impl FnOnce(),
+) -> io::Result<()> {
+    let is_pinned = |it: &ConntrackEntry| is_translated(it) && is_selected(it);
+    let flows = list(is_pinned)?;
     if flows.is_empty() {
         return Ok(());
     }
     let table = TableName::inet(DRAINING_FLOWS_TABLE);
-    match replace_table(&table, &render_bypass_rules(&flows)) {
+    match replace_table(&table, &render_zone_rules(&flows)) {
         Ok(()) => drain(),
         Err(error) => tracing::debug!(%error, "cannot drain the pod's UDP flows"),
     }
-    let deleted = conntrack::delete_matching(is_translated);
+    let replaced = conntrack::delete_matching(is_pinned).and_then(|_| {
+        let pod = ConntrackTable::udp()?;
+        let active = list(|it| it.zone == DRAINING_ZONE && !is_translated(it))?;
+        active.into_iter().try_for_each(|it| pod.insert(it, it))
+    });
     remove_table(&table).map_err(io::Error::other)?;
-    deleted.map(drop)
+    conntrack::delete_matching(|it| it.zone == DRAINING_ZONE)?;
+    replaced
+}
+
+fn list(matches: impl Fn(&ConntrackEntry) -> bool) -> io::Result<Vec<SocketPair>> {
+    let mut flows = Vec::new();
+    conntrack::for_each(|entry| {
+        flows.extend(SocketPair::from_tuple(&entry.original).filter(|_| matches(&entry)));
+    })?;
+    Ok(flows)
+}
+
+/// Returns whether the pod tracks a flow to one of `services` that it has not translated.
+pub(crate) fn has_untranslated(services: &BTreeSet<SocketAddr>) -> io::Result<bool> {
+    let flows = list(|it| it.original.protocol == Some(Protocol::Udp) && !is_translated(it))?;
+    let mut ends = flows.iter().flat_map(|it| [it.source, it.destination]);
+    Ok(ends.any(|it| services.contains(&it)))
 }
 
 fn is_translated(entry: &ConntrackEntry) -> bool {
@@ -43,7 +104,8 @@ fn is_translated(entry: &ConntrackEntry) -> bool {
         && entry.original.destination != entry.reply.source
 }
 
-fn render_bypass_rules(flows: &[SocketPair]) -> String {
+/// The elements expire, in case the process dies before it removes the table.
+fn render_zone_rules(flows: &[SocketPair]) -> String {
     let (output, input) = (Hook::BEFORE_CONNTRACK_OUT, Hook::BEFORE_CONNTRACK_IN);
     let render = |family| {
         let flows = flows.iter().map(|it| (it.destination, it.source.port()));
@@ -52,10 +114,12 @@ fn render_bypass_rules(flows: &[SocketPair]) -> String {
         let flows = Some(Vec::from_iter(flows).join(", ")).filter(|it| !it.is_empty())?;
         let (ip, version) = family_keywords(family);
         Some(format!(
-            "chain output_{version} {{ {output} \
-             {ip} daddr . udp dport . udp sport {{ {flows} }} notrack; }}\n\
+            "set flows_{version} {{ type {version}_addr . inet_service . inet_service; \
+             timeout 10s; elements = {{ {flows} }}; }}\n\
+             chain output_{version} {{ {output} \
+             {ip} daddr . udp dport . udp sport @flows_{version} ct zone set {DRAINING_ZONE}; }}\n\
              chain input_{version} {{ {input} \
-             {ip} saddr . udp sport . udp dport {{ {flows} }} notrack; }}\n"
+             {ip} saddr . udp sport . udp dport @flows_{version} ct zone set {DRAINING_ZONE}; }}\n"
         ))
     };
     [Family::V4, Family::V6]
@@ -102,14 +166,21 @@ mod tests {
             let from = request(&endpoint);
             nft("flush chain ip services c");
             let mut unanswered = None;
-            hand_back(|| {
-                respond(&node, request(&node));
-                respond(&endpoint, from);
-                unanswered = Some(request(&node));
-            })
+            nft(
+                "table ip own { chain c { type filter hook input priority 0; ct state != established drop; }; }",
+            );
+            hand_back_after(
+                |_| true,
+                || {
+                    respond(&node, request(&node));
+                    respond(&endpoint, from);
+                    unanswered = Some(request(&node));
+                },
+            )
             .expect("handed back");
             respond(&node, unanswered.expect("drained"));
             respond(&node, request(&node));
+            assert_eq!(list(|it| it.zone != 0).expect("listed"), []);
         });
     }
 }

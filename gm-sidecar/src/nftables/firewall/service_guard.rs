@@ -6,13 +6,14 @@
 use std::fmt::Write as _;
 
 use crds::feed::MigrationStep;
-use gm_core::feed::{DnatEntry, ServiceFrontend};
 use gm_core::ip::Family;
 
 use crate::netfilter::layout::{Hook, TableId};
 use crate::netfilter::set_elements::SetElementBatch;
 use crate::nftables::match_expressions::{FAMILIES, REFUSE_CHAIN, family_keywords};
-use crate::nftables::services::{frontend_key, frontend_kind, name_prefix, render_lookup};
+use crate::nftables::services::{
+    frontend_key, frontend_kind, is_guarded, name_prefix, render_lookup,
+};
 use crate::nftables::{Elements, Rules};
 
 pub(super) const CHAIN: &str = "untranslated";
@@ -40,13 +41,6 @@ pub(in crate::nftables) fn diff_elements(
             batch.add_or_remove(set, frontend_key(*target), after);
         }
     }
-}
-
-/// Returns false if translation can leave a packet unchanged, as for the external IP of a
-/// `hostNetwork` endpoint.
-fn is_guarded(target: &ServiceFrontend, entry: &DnatEntry) -> bool {
-    let own = target.address.map(|it| (it, target.port).into());
-    own.is_none_or(|it| !entry.slots.contains(&it))
 }
 
 pub(super) fn render(rules: &Rules) -> String {
