@@ -127,6 +127,9 @@ pub enum ClusterCommand {
         /// may break. Run `unprotect` again later to finish
         #[arg(long)]
         now: bool,
+        /// Continue even if a namespace with `outsiders: Deny` would refuse the pods' connections
+        #[arg(long)]
+        force: bool,
     },
     /// Show the progress of a group's migration to encryption. Lists the rollout waves, the current
     /// steps and any blockers. Exit code 3 if the migration failed

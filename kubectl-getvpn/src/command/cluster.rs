@@ -101,8 +101,12 @@ impl ClusterSession {
         match command {
             ClusterCommand::Preflight { namespaces } => self.preflight(&namespaces).await,
             ClusterCommand::Protect(arguments) => self.protect(arguments).await,
-            ClusterCommand::Unprotect { targets, now: true } => self.release(targets).await,
-            ClusterCommand::Unprotect { targets, .. } => self.unprotect(targets).await,
+            ClusterCommand::Unprotect {
+                targets, now: true, ..
+            } => self.release(targets).await,
+            ClusterCommand::Unprotect { targets, force, .. } => {
+                self.unprotect(targets, force).await
+            }
             ClusterCommand::Migration { group, retry } => self.show_migration(group, retry).await,
             ClusterCommand::Exposure { if_strict } => self.show_exposure(if_strict).await,
             ClusterCommand::Edges => self.show_edges().await,

@@ -206,6 +206,45 @@ impl MockCluster {
 }
 
 #[test]
+fn unprotect_does_not_cut_pods_off_from_a_namespace_that_refuses_outsiders() {
+    const SERVER: &str = "groupmembers/other";
+    let start = |member, workload, direction, peer, treatment| {
+        let (cluster, time) = (MockCluster::new(), "2026-01-01T00:00:00Z");
+        let edge = json!({
+            "workload": workload, "direction": direction, "peerKind": "Workload", "peer": peer,
+            "protocolNumber": 6, "port": 5432, "treatment": treatment, "bytes": 1,
+        });
+        let traffic = json!({ "sinceTime": time, "updateTime": time, "reporting": 1, "silent": 0, "edges": [edge] });
+        cluster.set(member, json!({ "status": { "traffic": traffic } }));
+        cluster.set(SERVER, json!({ "spec": { "outsiders": "Deny" } }));
+        cluster.set(GROUP_MEMBER, json!({ "status": { "migration": null } }));
+        cluster
+    };
+    let warning = ["namespace data has `outsiders: Deny`"];
+
+    for cluster in [
+        start(GROUP_MEMBER, "web", "Outbound", "data/db", "Encrypted"),
+        start(SERVER, "db", "Inbound", "shop/web", "Migrating"),
+    ] {
+        let before = lock(&cluster.state).objects.clone();
+        cluster.run(
+            "unprotect",
+            2,
+            &["shop/web to data/db", "Nothing was changed"],
+        );
+        assert_eq!(lock(&cluster.state).objects, before);
+        cluster.run("unprotect --force", 0, &warning);
+    }
+    for cluster in [
+        start(SERVER, "db", "Outbound", "shop/web", "Encrypted"),
+        start(SERVER, "db", "Inbound", "shop/web", "Exception"),
+        start(SERVER, "db", "Inbound", "shopping/web", "Encrypted"),
+    ] {
+        cluster.run("unprotect", 0, &warning);
+    }
+}
+
+#[test]
 fn release_changes_nothing_without_the_permissions_of_unprotect() {
     for resource in ["namespaces", "pods", "groupmembers", "deployments"] {
         let cluster = MockCluster::new();

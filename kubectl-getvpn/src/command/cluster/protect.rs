@@ -5,6 +5,7 @@ mod dry_run;
 mod nodes;
 pub(super) mod progress;
 mod release;
+mod strict_peers;
 mod summary;
 mod undo;
 mod workloads;

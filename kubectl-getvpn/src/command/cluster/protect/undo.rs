@@ -30,6 +30,7 @@ use super::progress::{
     Goal, describe_lock, find_rejection, is_operator_missing, wait_for_migrations, wait_until,
     wait_until_or_advise,
 };
+use super::strict_peers::StrictPeers;
 use super::workloads::{
     describe_pod_recreation, list_eligible_pods, list_temporary_opt_outs, opt_out_temporarily,
     remove_temporary_opt_outs, restart_workloads,
@@ -57,6 +58,7 @@ impl ClusterSession {
     pub(in crate::command::cluster) async fn unprotect(
         &self,
         targets: NamespaceArgs,
+        force: bool,
     ) -> Result<ExitCode, CommandError> {
         let (connection, deadline) = (&self.connection, clock::now() + targets.timeout);
         let (mut remaining, mut unprotected) = (Vec::new(), Vec::new());
@@ -76,17 +78,23 @@ impl ClusterSession {
             }
             try_println!("namespace {namespace}: nothing to undo");
         }
-        for member in remaining
-            .iter()
-            .filter(|it| !it.is_released)
-            .flat_map(|it| &it.member)
-        {
+        let leaving = remaining.iter().filter(|it| !it.is_released);
+        let leaving = Vec::from_iter(leaving.flat_map(|it| &it.member));
+        for member in &leaving {
             if let Some(lock) = describe_lock(connection, member).await {
                 return Err(CommandError::usage_error(format!(
                     "{lock}.\nNothing was changed."
                 )));
             }
         }
+        let check_strict_peers = async |state: &str| {
+            let peers = StrictPeers::find(connection, &leaving).await?;
+            match peers.describe_outage().filter(|_| !force) {
+                Some(outage) => Err(CommandError::usage_error(format!("{outage}.\n{state}."))),
+                None => Ok(peers),
+            }
+        };
+        check_strict_peers("Nothing was changed").await?;
         let first = remaining.iter().find(|it| it.has_pods_to_remove());
         let warn_if_operator_is_missing = async || {
             if let Some(work) = first
@@ -106,7 +114,13 @@ impl ClusterSession {
             Ok::<_, ClusterError>(())
         };
         warn_if_operator_is_missing().await?;
-        let is_done = undo(connection, &remaining, deadline).await?;
+        let mut is_done = stop_encrypting(connection, &remaining, deadline).await?;
+        if is_done {
+            // The migration can take minutes.
+            let state = "The pods send unencrypted, and are still members";
+            check_strict_peers(state).await?.print_warnings();
+            is_done = leave_groups(connection, &remaining, deadline).await?;
+        }
         if !is_done {
             warn_if_operator_is_missing().await?;
         }
@@ -114,8 +128,8 @@ impl ClusterSession {
     }
 }
 
-/// Does the `remaining` work. Returns `false` on timeout.
-async fn undo(
+/// Returns `false` on timeout.
+async fn stop_encrypting(
     connection: &Connection,
     remaining: &[RemainingWork],
     deadline: Instant,
@@ -141,6 +155,15 @@ async fn undo(
             return Ok(false);
         }
     }
+    Ok(true)
+}
+
+/// Returns `false` on timeout.
+async fn leave_groups(
+    connection: &Connection,
+    remaining: &[RemainingWork],
+    deadline: Instant,
+) -> Result<bool, CommandError> {
     // Disable sidecar injection so that new pods do not join the group. The GroupMember is deleted
     // later, after the existing pods have left the group.
     let with_pods = remaining.iter().filter(|it| it.has_pods_to_remove());
