@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-/// How long an agent waits without a sign of a replacement. It exceeds the time that a replacement
-/// spends on one attempt to take over.
-const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an agent waits without a sign of a replacement. After an outage of the API server, the
+/// scheduler can need a minute to see the new pod, and the node may still have to pull its image.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
@@ -54,9 +54,9 @@ mod tests {
             "the previous agent restarts its members"
         );
         succession.role = Role::InCharge;
-        assert!(succession.should_drain(at(29)) && !succession.should_drain(at(30)));
+        assert!(succession.should_drain(at(119)) && !succession.should_drain(at(120)));
         succession.expect_replacement(at(20));
-        assert!(succession.should_drain(at(49)) && !succession.should_drain(at(50)));
+        assert!(succession.should_drain(at(139)) && !succession.should_drain(at(140)));
         succession.role = Role::Replaced;
         assert!(succession.should_drain(at(500)));
     }
