@@ -4,7 +4,7 @@ mod naming;
 
 use std::collections::{BTreeMap, HashMap};
 
-use crds::feed::{FlowDirection, TrafficCounts, Verdict};
+use crds::feed::{FlowDirection, TrafficCounts, Treatment, Verdict};
 use crds::v1alpha1::{Edge, PeerKind, TrafficStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -18,6 +18,8 @@ const SLOTS: usize = 6;
 pub const PERIOD_SECONDS: i64 = SLOT_SECONDS * SLOTS as i64;
 /// Time without counts after which a member's traffic is missing.
 const SILENCE_SECONDS: i64 = 3 * TrafficCounts::INTERVAL.as_secs() as i64;
+/// Time by which a flow can seem more recent than it is, through rounding and a delayed message.
+const MAX_DATING_ERROR_SECONDS: i64 = 15;
 /// Number of a GroupMember's edges with plain addresses, of which the internet has many.
 const MAX_ADDRESS_EDGES: usize = 64;
 const MAX_SILENT_NAMES: usize = 64;
@@ -78,7 +80,10 @@ impl Ledger {
 
     /// Adds traffic whose last packet was `seen` at that time. Returns whether the edge is new.
     pub fn add(&mut self, mut edge: Edge, seen: i64) -> bool {
-        if seen < self.since {
+        // Members repeat recent plaintext flows without bytes, and a migration starts a period just
+        // after its last plaintext packet.
+        let is_repeat = edge.bytes == 0 && edge.treatment == Treatment::Migrating;
+        if seen < self.since || (is_repeat && seen < self.since + MAX_DATING_ERROR_SECONDS) {
             return false;
         }
         let (bytes, verdict) = (std::mem::take(&mut edge.bytes), edge.treatment.verdict());
