@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use crds::feed::{FlowDirection, Treatment};
 use crds::v1alpha1::{GroupMember, Outsiders, PeerKind};
 use kube::ResourceExt;
+use operator_core::migration::is_released;
 use operator_core::objects::list_utils::join_truncated;
 use operator_core::resources::group_sharing::GroupKey;
 
@@ -32,6 +33,7 @@ impl StrictPeers {
         let mut found = Self::default();
         for server in all.iter().filter(|it| {
             it.spec.outsiders == Outsiders::Deny
+                && !is_released(it)
                 && leaving.iter().all(|own| own.namespace() != it.namespace())
         }) {
             let group = GroupKey::from_member(server);
