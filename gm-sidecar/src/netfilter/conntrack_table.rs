@@ -12,7 +12,7 @@ use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
 use netlink_sys::Socket;
 use serde::{Deserialize, Serialize};
 
-use super::conntrack::{ConntrackTuple, for_each_in, to_netfilter_family};
+use super::conntrack::{ConntrackEntry, ConntrackTuple, for_each_in, to_netfilter_family};
 use super::set_elements::ElementField;
 use crate::netlink::receive;
 
@@ -167,15 +167,15 @@ impl ConntrackTable {
         Ok(Self { socket, protocol })
     }
 
-    /// Reads the whole table, and returns the original tuples that `matches` selects.
+    /// Reads the whole table, and returns the original tuples of the entries that `matches` selects.
     pub(crate) fn find(
         &self,
-        matches: impl Fn(&SocketPair) -> bool,
+        matches: impl Fn(&ConntrackEntry) -> bool,
     ) -> io::Result<Vec<SocketPair>> {
         let mut found = Vec::new();
         for_each_in(&self.socket, |entry| {
-            if entry.original.protocol == Some(self.protocol) {
-                found.extend(SocketPair::from_tuple(&entry.original).filter(&matches));
+            if entry.original.protocol == Some(self.protocol) && matches(&entry) {
+                found.extend(SocketPair::from_tuple(&entry.original));
             }
         })?;
         Ok(found)

@@ -149,6 +149,7 @@ impl Agent {
         });
         takeover.replace_all_members();
         if !self.members.is_spawning_disabled() {
+            members::remove_stale_nat_entries();
             tracing::info!("took over the node's members");
         }
         self.spawn_critical_thread("installer", |agent| {

@@ -16,6 +16,7 @@ use super::{netns, state};
 use crate::agent_api::Sandbox;
 use crate::config::NetworkConfig;
 use crate::netfilter::conntrack_table::ConntrackTable;
+use crate::open_connections::udp_flows;
 
 /// The members that this agent runs.
 #[derive(Default)]
@@ -196,6 +197,15 @@ pub(super) fn move_nat_entries<T: Send>(
             "preserve the pod's open Service connections (conntrack)",
         ))
     })
+}
+
+pub(super) fn remove_stale_nat_entries() {
+    for Sandbox { pod, .. } in state::sandboxes() {
+        let remove = udp_flows::remove_stale_node_entries;
+        if let Err(error) = move_nat_entries(&pod.uid, ConntrackTable::udp, remove) {
+            tracing::debug!(%error, pod = pod.name, "cannot remove stale conntrack entries");
+        }
+    }
 }
 
 #[cfg(test)]

@@ -108,6 +108,11 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     let targets = [service, (address(servers, 2), 80).into()];
     let connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
     let flows = [(); 32].map(|()| UdpSocket::bind((address(clients, 2), 0)).expect("a client"));
+    let left_behind =
+        [(); 32].map(|()| UdpSocket::bind((address(clients, 2), 0)).expect("a client"));
+    for flow in &left_behind {
+        echo(flow, service, &echoes);
+    }
     let paths = flows.each_ref().map(|it| echo(it, service, &echoes));
 
     let rules = ruleset(Default::default()).rules;
@@ -116,6 +121,11 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     filter("no_new", "input", "meta l4proto tcp ct state new drop");
     exchange(&connections, 1);
     let (own, services) = ([2, 3].map(|last| address(clients, last)), [service].into());
+    // While the node's entry exists, it changes the source port of a flow to the same endpoint.
+    let keeps_port = |it| Some(echo(it, service, &echoes).1) == it.local_addr().ok();
+    assert!(left_behind.each_ref().map(keeps_port).contains(&false));
+    udp_flows::remove_stale_node_entries(&node_udp, &own).expect("removed");
+    assert!(left_behind.iter().all(keeps_port));
     // Half of the flows send before they are taken over.
     for flow in flows.iter().step_by(2) {
         echo(flow, service, &echoes);

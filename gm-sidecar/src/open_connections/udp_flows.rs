@@ -30,7 +30,8 @@ pub(crate) fn take_over(
 ) -> io::Result<()> {
     let pod = ConntrackTable::udp()?;
     let is_own = |it: &SocketPair| addresses.contains(&it.source.ip());
-    for flow in node.find(|it| is_own(it) && services.contains(&it.destination))? {
+    let flows = node.find(is_translated)?.into_iter();
+    for flow in flows.filter(|it| is_own(it) && services.contains(&it.destination)) {
         // The pod cannot imitate a flow that the node masquerades.
         let Some(TrackedFlow { translated, .. }) =
             node.get(flow)?.filter(|it| is_own(&it.translated))
@@ -44,10 +45,37 @@ pub(crate) fn take_over(
                 break;
             }
         }
-        node.remove(flow)?;
-        node.remove(translated)?;
-        let _ = node.insert(translated, translated);
+        stop_translating(node, flow, translated)?;
     }
+    Ok(())
+}
+
+/// Removes the node's DNAT entries for the flows that the pod already translates. Members of version
+/// 0.2.0 leave them behind. Call this in the pod's network namespace.
+pub(crate) fn remove_stale_node_entries(
+    node: &ConntrackTable,
+    addresses: &[IpAddr],
+) -> io::Result<()> {
+    let flows = ConntrackTable::udp()?.find(is_translated)?.into_iter();
+    for flow in flows.filter(|it| addresses.contains(&it.source.ip())) {
+        if let Some(entry) = node
+            .get(flow)?
+            .filter(|it| it.original == flow && it.translated.source == flow.source)
+        {
+            stop_translating(node, flow, entry.translated)?;
+        }
+    }
+    Ok(())
+}
+
+fn stop_translating(
+    node: &ConntrackTable,
+    flow: SocketPair,
+    translated: SocketPair,
+) -> io::Result<()> {
+    node.remove(flow)?;
+    node.remove(translated)?;
+    let _ = node.insert(translated, translated);
     Ok(())
 }
 
@@ -65,7 +93,8 @@ fn hand_back_after(
     drain: impl FnOnce(),
 ) -> io::Result<()> {
     let is_pinned = |it: &ConntrackEntry| is_translated(it) && is_selected(it);
-    let flows = list(is_pinned)?;
+    let pod = ConntrackTable::udp()?;
+    let flows = pod.find(is_pinned)?;
     if flows.is_empty() {
         return Ok(());
     }
@@ -75,8 +104,7 @@ fn hand_back_after(
         Err(error) => tracing::debug!(%error, "cannot drain the pod's UDP flows"),
     }
     let replaced = conntrack::delete_matching(is_pinned).and_then(|_| {
-        let pod = ConntrackTable::udp()?;
-        let active = list(|it| it.zone == DRAINING_ZONE && !is_translated(it))?;
+        let active = pod.find(|it| it.zone == DRAINING_ZONE && !is_translated(it))?;
         active.into_iter().try_for_each(|it| pod.insert(it, it))
     });
     remove_table(&table).map_err(io::Error::other)?;
@@ -84,17 +112,9 @@ fn hand_back_after(
     replaced
 }
 
-fn list(matches: impl Fn(&ConntrackEntry) -> bool) -> io::Result<Vec<SocketPair>> {
-    let mut flows = Vec::new();
-    conntrack::for_each(|entry| {
-        flows.extend(SocketPair::from_tuple(&entry.original).filter(|_| matches(&entry)));
-    })?;
-    Ok(flows)
-}
-
 /// Returns whether the pod tracks a flow to one of `services` that it has not translated.
 pub(crate) fn has_untranslated(services: &BTreeSet<SocketAddr>) -> io::Result<bool> {
-    let flows = list(|it| it.original.protocol == Some(Protocol::Udp) && !is_translated(it))?;
+    let flows = ConntrackTable::udp()?.find(|it| !is_translated(it))?;
     let mut ends = flows.iter().flat_map(|it| [it.source, it.destination]);
     Ok(ends.any(|it| services.contains(&it)))
 }
@@ -180,7 +200,7 @@ mod tests {
             .expect("handed back");
             respond(&node, unanswered.expect("drained"));
             respond(&node, request(&node));
-            assert_eq!(list(|it| it.zone != 0).expect("listed"), []);
+            conntrack::for_each(|it| assert_eq!(it.zone, 0)).expect("listed");
         });
     }
 }
