@@ -4,11 +4,15 @@
 //! not been updated for its full duration. Each replica measures that time on its own clock, so
 //! clock skew does not matter.
 
+use std::future::ready;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use k8s_openapi::api::coordination::v1 as coordination;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::api::PostParams;
+use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Api, Client, ResourceExt};
 use operator_core::rbac;
 use serde_json::json;
@@ -32,6 +36,8 @@ pub struct KubernetesLease {
     request_timeout: Duration,
     /// Timer for attempts to acquire or renew the Lease.
     ticker: Interval,
+    /// Yields when the Lease is released. Members get no updates until it has a holder again.
+    releases: BoxStream<'static, ()>,
     /// The Lease's latest known `resourceVersion`, and the time at which this replica first saw
     /// that version.
     observed: Option<(Option<String>, Instant)>,
@@ -50,8 +56,10 @@ impl KubernetesLease {
         // renewal.
         let mut ticker = interval(MAX_RENEW_INTERVAL.min(duration / 5));
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let leases = Api::namespaced(client, namespace);
         Self {
-            leases: Api::namespaced(client, namespace),
+            releases: watch_releases(leases.clone()),
+            leases,
             identity: identity.to_owned(),
             duration,
             request_timeout: MAX_REQUEST_TIMEOUT.min(duration / 3),
@@ -110,7 +118,10 @@ impl KubernetesLease {
     /// holds the Lease.
     async fn acquire_or_renew_with_retry(&mut self) -> Option<Instant> {
         loop {
-            self.ticker.tick().await;
+            tokio::select! {
+                _ = self.ticker.tick() => {}
+                Some(()) = self.releases.next() => {}
+            }
             let started = runtime::clock::now();
             match timeout(self.request_timeout, self.try_acquire_or_renew()).await {
                 Ok(Ok(held)) => return held.then_some(started),
@@ -176,6 +187,17 @@ impl KubernetesLease {
     }
 }
 
+/// Ignores errors, because the periodic attempts also find a released Lease.
+fn watch_releases(leases: Api<coordination::Lease>) -> BoxStream<'static, ()> {
+    let name = format!("metadata.name={}", rbac::LEADER_LEASE_NAME);
+    watcher(leases, watcher::Config::default().fields(&name))
+        .default_backoff()
+        .applied_objects()
+        .filter_map(|lease| ready(lease.ok().and_then(|it| it.spec)))
+        .filter_map(|spec| ready(spec.holder_identity.is_none().then_some(())))
+        .boxed()
+}
+
 /// Returns whether the Lease is unheld or expired. `unchanged_for` is the time since its last
 /// observed update.
 fn is_lease_available(spec: &coordination::LeaseSpec, unchanged_for: Duration) -> bool {
@@ -232,6 +254,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::test_support::fake_api_server::FakeApiServer;
 
     /// Returns a client for a fake API server with one Lease. Requests hang while `unresponsive` is
     /// true.
@@ -308,6 +331,27 @@ mod tests {
             lease_for("third").try_acquire_or_renew().await.ok(),
             Some(false)
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_acquires_a_released_lease_before_its_next_attempt() {
+        let path = "/apis/coordination.k8s.io/v1/namespaces/own/leases/getvpn-operator";
+        let server = FakeApiServer::default();
+        let spec = json!({ "holderIdentity": "one", "leaseDurationSeconds": 15 });
+        let metadata = json!({ "name": rbac::LEADER_LEASE_NAME });
+        let mut object = server.put(path, json!({ "metadata": metadata, "spec": spec }));
+        let mut follower = KubernetesLease::new(server.client(), "own", "other", 15);
+        let mut wait = async || {
+            timeout(
+                MAX_RENEW_INTERVAL / 4,
+                follower.wait_for_leadership_change(),
+            )
+            .await
+        };
+        assert!(wait().await.is_err());
+        object["spec"]["holderIdentity"].take();
+        server.update(path, object);
+        assert_eq!(wait().await, Ok(true));
     }
 
     #[test]

@@ -363,8 +363,8 @@ pub const RULES: &[Rule] = &[
         group: "coordination.k8s.io",
         resources: &["leases"],
         names: &[LEADER_LEASE_NAME],
-        verbs: &["get", "patch"],
-        reason: "acquires and renews the leader election Lease",
+        verbs: &["get", "list", "watch", "patch"],
+        reason: "acquires and renews the leader election Lease, and notices its release",
     },
     Rule {
         scope: Scope::Own,

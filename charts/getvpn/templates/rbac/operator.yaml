@@ -337,7 +337,7 @@ rules:
       - leases
     verbs:
       - create
-  # Acquires and renews the leader election Lease.
+  # Acquires and renews the leader election Lease, and notices its release.
   - apiGroups:
       - coordination.k8s.io
     resources:
@@ -346,6 +346,8 @@ rules:
       - getvpn-operator
     verbs:
       - get
+      - list
+      - watch
       - patch
   # Stores the private keys of the groups' CAs and of its own endpoints, and the hashes of hosts' credentials.
   - apiGroups:
