@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::{OPERATOR_NAMESPACE, pod_processes};
@@ -116,16 +117,10 @@ impl Usage {
                 .as_str()
                 .is_some_and(|it| it.starts_with("former_"))
             {
-                let seen = |it: &Value| {
-                    world
-                        .history()
-                        .addresses
-                        .get(&it.as_str()?.parse().ok()?)
-                        .copied()
-                };
-                let is_recent =
-                    |it| seen(it).is_some_and(|time| world.now() - time < FORMER_MEMBER_SECONDS);
-                overdue += elements.filter(|it| is_old && !is_recent(it)).count();
+                let (now, history) = (world.now(), world.history());
+                overdue += elements
+                    .filter(|it| is_old && is_overdue(it, &history.addresses, now))
+                    .count();
             } else {
                 // The kernel removes elements that expire.
                 current += elements
@@ -164,6 +159,16 @@ impl Usage {
     }
 }
 
+/// The address of a sandbox that failed to start is in no Pod's status, so its age is unknown.
+fn is_overdue(element: &Value, last_seen: &BTreeMap<IpAddr, f64>, now: f64) -> bool {
+    let address = element.as_str().and_then(|it| it.parse().ok());
+    address.is_none_or(|it| {
+        last_seen
+            .get(&it)
+            .is_some_and(|time| now - time >= FORMER_MEMBER_SECONDS)
+    })
+}
+
 /// Returns the seconds since a process started.
 fn age(process: ProcessRecord) -> Result<f64> {
     let uptime = fs::read_to_string("/proc/uptime")?;
@@ -174,6 +179,16 @@ fn age(process: ProcessRecord) -> Result<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_former_member_is_overdue_only_if_its_pod_left_long_ago() {
+        let last_seen = [([10, 0, 0, 1].into(), 0.0), ([10, 0, 0, 2].into(), 600.0)].into();
+        let elements = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "no address"];
+        assert_eq!(
+            elements.map(|it| is_overdue(&it.into(), &last_seen, 900.0)),
+            [true, false, false, true]
+        );
+    }
 
     #[test]
     fn growth_beyond_the_limit_fails() {
