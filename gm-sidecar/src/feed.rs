@@ -452,13 +452,18 @@ impl State {
                 .iter()
                 .filter_map(|id| self.replicas.get(id)),
         );
+        let step = match active.is_empty() && self.plan.exposed {
+            true => self.own_step(self.replicas.values()),
+            false => self.own_step(active.iter().copied()),
+        };
+        let unblocked = self.list_unblocked_by(step);
         GroupReplica::update_peers(&active, changes, &mut self.elements.peers);
         let old_steps =
             std::mem::replace(&mut self.steps, GroupReplica::migrating_members(&active));
-        self.rules.step = match active.is_empty() && self.plan.exposed {
-            true => self.own_step(self.replicas.values()),
-            false => self.own_step(active.into_iter()),
-        };
+        if let Some(addresses) = unblocked {
+            self.reset_connections_to(&addresses);
+        }
+        self.rules.step = step;
         let was_stale = self.rules.hosts.is_stale;
         self.derive_keys(changes);
         self.derive_hosts();

@@ -6,7 +6,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use crds::feed::MigrationStep::InboundOnly;
+use crds::feed::MigrationStep::{self, InboundOnly};
+use gm_core::feed::Peer;
 use gm_core::ip::{Family, protocol};
 
 use super::State;
@@ -42,6 +43,10 @@ impl State {
         self.connections.handled_revision = revision;
         self.move_nat_entries_into_pod();
         self.send_keepalives();
+        // A pod that leaves may lose its rules before the next tick.
+        if self.rules.step == InboundOnly {
+            self.finish_resets();
+        }
         self.update_report(true);
         true
     }
@@ -148,6 +153,17 @@ impl State {
                 .any(|it| self.would_encrypt(connection, it))
         });
         self.reset(exposed.map(|(connection, _)| *connection).collect());
+    }
+
+    /// Returns the former members' addresses if going to `step` ends their block. TCP would
+    /// retransmit to them for 15 minutes, unencrypted even if the pod is protected again.
+    pub(super) fn list_unblocked_by(&self, step: MigrationStep) -> Option<BTreeSet<IpAddr>> {
+        let former = self
+            .elements
+            .peers
+            .iter()
+            .filter(|(_, it)| *it == Peer::Former);
+        (step == InboundOnly && self.rules.step > step).then(|| former.map(|it| it.0).collect())
     }
 
     /// Resets the connections that are left from the former members at `addresses`. Their mark is
