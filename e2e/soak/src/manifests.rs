@@ -147,7 +147,7 @@ fn workload(twin: Twin, workload: Workload, services: &Services) -> Value {
             "nodeSelector": node_selector(workload.node()),
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
-            "terminationGracePeriodSeconds": if workload.port().is_some() { 7 } else { 1 },
+            "terminationGracePeriodSeconds": grace_period_seconds(workload),
             "securityContext": {
                 "runAsNonRoot": true, "runAsUser": 65532, "fsGroup": 65532,
                 "seccompProfile": { "type": "RuntimeDefault" },
@@ -211,9 +211,20 @@ fn container(twin: Twin, workload: Workload, services: &Services) -> Value {
     }
     if workload.is_stateful() {
         container["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
-    } else if workload.port().is_some() {
+    }
+    // A database has one endpoint, so its clients fail in both copies anyway.
+    if workload.port().is_some() && ![Workload::Primary, Workload::Standby].contains(&workload) {
         // The pod serves until its clients have stopped using it, so a rollout loses no request.
         container["lifecycle"] = json!({ "preStop": { "sleep": { "seconds": 5 } } });
     }
     container
+}
+
+fn grace_period_seconds(workload: Workload) -> u32 {
+    match workload {
+        // After its `preStop` hook, etcd hands over its leadership.
+        Workload::Etcd1 | Workload::Etcd2 | Workload::Etcd3 => 12,
+        _ if workload.port().is_some() => 7,
+        _ => 1,
+    }
 }
