@@ -190,6 +190,14 @@ pub(super) fn move_nat_entries<T: Send>(
         .ok_or_else(|| NodeError::MemberNotFound {
             uid: uid.to_owned(),
         })?;
+    run_with_node_table(&sandbox, open_table, take_over)
+}
+
+fn run_with_node_table<T: Send>(
+    sandbox: &Sandbox,
+    open_table: fn() -> io::Result<ConntrackTable>,
+    take_over: impl FnOnce(&ConntrackTable, &[IpAddr]) -> io::Result<T> + Send,
+) -> Result<T, NodeError> {
     let node =
         open_table().map_err(NodeError::with_operation("open the node's conntrack table"))?;
     netns::run_in_namespace(&sandbox.netns, || {
@@ -200,10 +208,10 @@ pub(super) fn move_nat_entries<T: Send>(
 }
 
 pub(super) fn remove_stale_nat_entries() {
-    for Sandbox { pod, .. } in state::sandboxes() {
+    for sandbox in state::sandboxes().filter(|it| it.netns.exists()) {
         let remove = udp_flows::remove_stale_node_entries;
-        if let Err(error) = move_nat_entries(&pod.uid, ConntrackTable::udp, remove) {
-            tracing::debug!(%error, pod = pod.name, "cannot remove stale conntrack entries");
+        if let Err(error) = run_with_node_table(&sandbox, ConntrackTable::udp, remove) {
+            tracing::debug!(%error, pod = sandbox.pod.name, "cannot remove stale conntrack entries");
         }
     }
 }
