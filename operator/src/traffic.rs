@@ -13,7 +13,8 @@ use operator_core::resources::group_member::pods::{
     is_finished, pod_ip_addresses, runs_member, workload_name,
 };
 use operator_core::resources::host;
-use operator_core::traffic::edges::{Ledger, PERIOD_SECONDS, PeerDirectory};
+use operator_core::traffic::edges::{PERIOD_SECONDS, PeerDirectory};
+use operator_core::traffic::ledgers::Ledgers;
 
 use crate::cache::cluster_cache::ClusterCache;
 use crate::metrics::{Metrics, TrafficLabels};
@@ -26,10 +27,7 @@ const MAX_SERIES_PER_NAMESPACE: usize = 1000;
 /// All times are Unix seconds.
 #[derive(Default)]
 pub(crate) struct Traffic {
-    /// When this replica began to lead.
-    since: i64,
-    /// By UID of the GroupMember, each with the time of its last use.
-    ledgers: HashMap<String, (Ledger, i64)>,
+    ledgers: Ledgers,
     heard: HashMap<String, i64>,
     series: BTreeMap<String, HashMap<TrafficLabels, i64>>,
     directory: PeerDirectory,
@@ -47,28 +45,9 @@ fn now() -> i64 {
     runtime::clock::since_epoch().as_secs().cast_signed()
 }
 
-fn open_ledger<'a>(
-    ledgers: &'a mut HashMap<String, (Ledger, i64)>,
-    member: &GroupMember,
-    since: i64,
-) -> &'a mut Ledger {
-    let (ledger, used) = ledgers.entry(member.uid().unwrap_or_default()).or_default();
-    let starts = member
-        .migration()
-        .map(|it| &it.since_time)
-        .into_iter()
-        .chain(&member.metadata.creation_timestamp);
-    *used = now();
-    ledger.advance(
-        starts.map(|it| it.0.as_second()).fold(since, i64::max),
-        *used,
-    );
-    ledger
-}
-
 impl Traffic {
     pub(crate) fn start_period(&mut self) {
-        self.since = now();
+        self.ledgers.leading_since = now();
     }
 
     /// Returns whether the status of the sender's GroupMember must change soon.
@@ -88,7 +67,7 @@ impl Traffic {
         {
             self.read_addresses(cache, now);
         }
-        let ledger = open_ledger(&mut self.ledgers, member, self.since);
+        let ledger = self.ledgers.open(member, now);
         let (mut has_changed, namespace) = (
             ledger.is_silent(&uid),
             member.namespace().unwrap_or_default(),
@@ -164,20 +143,22 @@ impl Traffic {
         }
     }
 
-    pub(crate) fn build_status(&mut self, member: &GroupMember, running: &[&Pod]) -> TrafficStatus {
+    pub(crate) fn build_status(
+        &mut self,
+        cache: &ClusterCache,
+        member: &GroupMember,
+        running: &[&Pod],
+    ) -> TrafficStatus {
         let previous = member.status.as_ref().and_then(|it| it.traffic.as_ref());
-        open_ledger(&mut self.ledgers, member, self.since).build_status(
-            running,
-            &self.heard,
-            previous,
-            now(),
-        )
+        let (ledgers, now) = (&mut self.ledgers, now());
+        ledgers.restart_after_migrations(member, |it| cache.members.in_namespace(it), now);
+        (ledgers.open(member, now)).build_status(running, &self.heard, previous, now)
     }
 
     /// Forgets the members, GroupMembers and workloads that have been gone for a period.
     pub(crate) fn prune(&mut self, metrics: &Metrics) {
         let oldest = now() - PERIOD_SECONDS;
-        self.ledgers.retain(|_, it| it.1 > oldest);
+        self.ledgers.prune(now());
         self.heard.retain(|_, it| *it > oldest);
         self.series.retain(|_, series| {
             series

@@ -3,3 +3,4 @@
 pub mod edges;
 pub mod explain;
 pub mod exposure;
+pub mod ledgers;

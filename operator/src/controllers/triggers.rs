@@ -14,6 +14,7 @@ use operator_core::resources::group_member::pods::{
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::opt_out::CONDITION_PLAINTEXT_DROPPED;
 use operator_core::resources::pod_selection::SelectorIndex;
+use operator_core::traffic::ledgers::lists_plaintext_with;
 use tokio::sync::broadcast::Receiver;
 use tokio::task::JoinSet;
 
@@ -58,10 +59,15 @@ pub(super) fn start(context: &Context, queues: &Arc<WorkQueues>, tasks: &mut Joi
     // Enqueue the group when a GroupMember's migration progresses. The group's `Migrated` condition
     // summarizes all of its GroupMembers, and `status.admissions` depends on their steps.
     let mut changed = watch_store::build_change_filter(published_progress);
-    listeners.spawn_listener(cache.members.subscribe(), move |queues, _, event| {
+    listeners.spawn_listener(cache.members.subscribe(), move |queues, cache, event| {
         if changed(&event) && event.object().migration().is_some() {
             let group = GroupKey::from_member(event.object());
             queues.groups.push(group.namespace, group.name);
+            // The end of a migration can start a new traffic period for its peers.
+            let namespace = event.object().namespace().unwrap_or_default();
+            let mut peers = sharing::find_members_by_group_ref(cache, |it| it == group);
+            peers.retain(|it| lists_plaintext_with(it, &namespace));
+            queues.members.push_all(peers);
         }
     });
     // No pod may report anything new when another namespace is locked out.

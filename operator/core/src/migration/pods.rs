@@ -122,10 +122,7 @@ impl MemberMigrationInputs<'_> {
             // Most problems go away by themselves, so wait a little for them first.
             let problem = self.describe_other_namespaces(&findings);
             match status.step < self.controller.goal.min(Bidirectional) {
-                true => {
-                    blockers.not_ready = (blockers.not_ready.or(problem))
-                        .or_else(|| self.describe_slower_namespaces(&own));
-                }
+                true => blockers.not_ready = blockers.not_ready.or(problem),
                 false => blockers.not_applied = blockers.not_applied.or(problem),
             }
         }

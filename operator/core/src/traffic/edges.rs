@@ -4,7 +4,7 @@ mod naming;
 
 use std::collections::{BTreeMap, HashMap};
 
-use crds::feed::{FlowDirection, TrafficCounts, Treatment, Verdict};
+use crds::feed::{FlowDirection, TrafficCounts, Verdict};
 use crds::v1alpha1::{Edge, PeerKind, TrafficStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -18,8 +18,6 @@ const SLOTS: usize = 6;
 pub const PERIOD_SECONDS: i64 = SLOT_SECONDS * SLOTS as i64;
 /// Time without counts after which a member's traffic is missing.
 const SILENCE_SECONDS: i64 = 3 * TrafficCounts::INTERVAL.as_secs() as i64;
-/// Time by which a flow can seem more recent than it is, through rounding and a delayed message.
-const MAX_DATING_ERROR_SECONDS: i64 = 15;
 /// Number of a GroupMember's edges with plain addresses, of which the internet has many.
 const MAX_ADDRESS_EDGES: usize = 64;
 const MAX_SILENT_NAMES: usize = 64;
@@ -44,6 +42,7 @@ pub struct Ledger {
     /// The bytes of each edge in each slot, the current one first. The keys have no bytes.
     edges: BTreeMap<Verdict, BTreeMap<Edge, [Option<i64>; SLOTS]>>,
     address_edges: usize,
+    last_unexplained: Option<i64>,
     /// The name, and the first and last time, of each member that was found silent. They stay when
     /// the member is gone, because its traffic is still missing.
     silent: BTreeMap<String, (String, i64, i64)>,
@@ -54,11 +53,7 @@ impl Ledger {
     pub fn advance(&mut self, start: i64, now: i64) {
         let slot = now / SLOT_SECONDS;
         if start > self.since {
-            *self = Self {
-                since: start,
-                slot,
-                ..Self::default()
-            };
+            self.restart(start);
         }
         self.since = self.since.max((slot + 1) * SLOT_SECONDS - PERIOD_SECONDS);
         if let Ok(passed @ 1..) = usize::try_from(slot - self.slot) {
@@ -70,21 +65,37 @@ impl Ledger {
                 });
             }
             self.address_edges = self
-                .edges
-                .values()
-                .flat_map(BTreeMap::keys)
+                .edges()
                 .filter(|it| it.peer_kind == PeerKind::Address)
                 .count();
         }
     }
 
+    pub(super) fn restart(&mut self, start: i64) {
+        *self = Self {
+            since: start,
+            slot: self.slot,
+            ..Self::default()
+        };
+    }
+
+    /// Lists the edges, without their bytes.
+    pub(super) fn edges(&self) -> impl Iterator<Item = &Edge> {
+        self.edges.values().flat_map(BTreeMap::keys)
+    }
+
+    /// Returns when the period's last plaintext passed that no exception explains.
+    pub(super) fn last_unexplained(&self) -> Option<i64> {
+        self.last_unexplained.filter(|it| *it >= self.since)
+    }
+
     /// Adds traffic whose last packet was `seen` at that time. Returns whether the edge is new.
     pub fn add(&mut self, mut edge: Edge, seen: i64) -> bool {
-        // Members repeat recent plaintext flows without bytes, and a migration starts a period just
-        // after its last plaintext packet.
-        let is_repeat = edge.bytes == 0 && edge.treatment == Treatment::Migrating;
-        if seen < self.since || (is_repeat && seen < self.since + MAX_DATING_ERROR_SECONDS) {
+        if seen < self.since {
             return false;
+        }
+        if edge.treatment.is_unexplained() {
+            self.last_unexplained = self.last_unexplained.max(Some(seen));
         }
         let (bytes, verdict) = (std::mem::take(&mut edge.bytes), edge.treatment.verdict());
         let edges = self.edges.entry(verdict).or_default();

@@ -53,21 +53,6 @@ fn period_slides_and_restarts() {
 }
 
 #[test]
-fn a_repeated_flow_of_the_last_migration_step_stays_out_of_the_new_period() {
-    for (treatment, bytes, seconds, is_listed) in [
-        (Treatment::Migrating, 0, 1, false),
-        (Treatment::Migrating, 1, 1, true),
-        (Treatment::Migrating, 0, 15, true),
-        (Treatment::Outsider, 0, 1, true),
-    ] {
-        let (mut ledger, mut edge) = (Ledger::default(), edge(treatment, 80));
-        edge.bytes = bytes;
-        ledger.advance(START, START);
-        assert_eq!(ledger.add(edge, START + seconds), is_listed);
-    }
-}
-
-#[test]
 fn overflow_keeps_bytes_and_verdicts_within_the_schema() {
     let mut ledger = Ledger::default();
     ledger.advance(START, START);

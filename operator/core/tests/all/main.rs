@@ -12,6 +12,7 @@ mod group_warnings;
 mod host;
 mod injection;
 mod key_servers;
+mod ledgers;
 mod member;
 mod member_certificate;
 mod member_configuration;

@@ -257,23 +257,6 @@ fn waves_follow_each_other_and_a_new_leader_continues() {
 }
 
 #[test]
-fn the_last_step_waits_briefly_for_a_slower_peer_of_the_same_wave() {
-    let mut sim = Simulation::new("");
-    sim.report(WEB).probe_rounds = 0;
-    let flow = Flow {
-        reason: ExposureReason::Migrating,
-        direction: FlowDirection::Inbound,
-        peer: address(WEB),
-        protocol: 6,
-        port: 5432,
-    };
-    sim.report(DB).flows = vec![(flow, 0)];
-    assert_eq!(sim.run(18), [InboundOnly, InboundOptional]);
-    assert!(sim.message(DB).ends_with("of the same wave: `web`"));
-    assert_eq!(sim.run(5), [InboundOnly, Bidirectional]);
-}
-
-#[test]
 fn blocked_pair_stalls_or_rolls_back_only_unfinished_migration() {
     let mut sim = Simulation::new("");
     sim.set_blocked(true);

@@ -315,8 +315,9 @@ impl AcceptedMember<'_> {
                 .copied()
                 .filter(|it| is_active_and_has_ip(it)),
         );
-        self.has_member_to_member_rule()
-            .then(|| lock(&self.context.traffic).build_status(self.member, &running))
+        self.has_member_to_member_rule().then(|| {
+            lock(&self.context.traffic).build_status(&self.context.cache, self.member, &running)
+        })
     }
 
     pub(super) fn build_unencrypted_flows_status(&self) -> Option<ExposureStatus> {

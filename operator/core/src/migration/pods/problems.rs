@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crds::feed::{Flow, FlowDirection, MigrationProblem};
 use crds::v1alpha1::MigrationStep::{self, InboundOnly};
-use crds::v1alpha1::{ExposureReason, OpenConnections};
+use crds::v1alpha1::OpenConnections;
 
 use super::{MemberMigrationInputs, OwnPods};
 use crate::feed::PodState;
@@ -188,43 +188,19 @@ impl MemberMigrationInputs<'_> {
         findings
     }
 
-    /// Lists the namespaces that are on their way to encryption in the same wave.
-    fn list_concurrent_namespaces(&self) -> BTreeSet<&str> {
-        let wave = self.controller.spec.wave(self.namespace());
-        self.members_migrating_to_encryption()
-            .filter(|(_, other, it)| *other == wave && it.failure.is_none())
-            .map(|(namespace, ..)| namespace)
-            .collect()
-    }
-
-    /// Names the namespaces of the same wave with which the pods still exchange plaintext. After the
-    /// last step, that plaintext would fail the GroupMember's traffic report for an hour.
-    pub(super) fn describe_slower_namespaces(&self, own: &OwnPods<'_>) -> Option<String> {
-        if self.status.step == InboundOnly {
-            return None;
-        }
-        let reports = own.states.iter().filter_map(|it| it.report);
-        let peers: BTreeSet<_> = (reports.flat_map(|(it, _)| &it.flows))
-            .filter(|(flow, _)| flow.reason == ExposureReason::Migrating)
-            .map(|(flow, _)| flow.peer)
-            .collect();
-        let concurrent = self.list_concurrent_namespaces();
-        let slower = self.roster.iter().filter(|pod| {
-            concurrent.contains(pod.namespace) && pod.addresses.iter().any(|it| peers.contains(it))
-        });
-        format_problem_and_affected_objects(
-            "waiting for namespaces of the same wave",
-            BTreeSet::from_iter(slower.map(|it| format!("`{}`", it.namespace))),
-        )
-    }
-
     /// Lists the GroupMember's pods, and the peers that will encrypt with them after the next step.
     fn list_relevant_pods(&self, own: &OwnPods<'_>) -> Vec<&PodState<'_>> {
-        let concurrent = self.list_concurrent_namespaces();
+        let wave = self.controller.spec.wave(self.namespace());
+        let concurrent = self
+            .members_migrating_to_encryption()
+            .filter(|(_, other, it)| {
+                self.status.step == InboundOnly && *other == wave && it.failure.is_none()
+            });
+        let concurrent: BTreeSet<&str> = concurrent.map(|(namespace, ..)| namespace).collect();
         let relevant = self.roster.iter().filter(|it| {
             let encrypts = own.uids.contains(it.uid)
                 || it.step > InboundOnly
-                || (self.status.step == InboundOnly && concurrent.contains(it.namespace));
+                || concurrent.contains(it.namespace);
             encrypts && !it.is_terminating && !self.is_skipped(it)
         });
         relevant.collect()
