@@ -456,12 +456,14 @@ impl State {
             true => self.own_step(self.replicas.values()),
             false => self.own_step(active.iter().copied()),
         };
-        let unblocked = self.list_unblocked_by(step);
+        // The update can add a former member, and remove all of them together with their group.
+        let mut unblocked = self.list_unblocked_by(step);
         GroupReplica::update_peers(&active, changes, &mut self.elements.peers);
+        unblocked.extend(self.list_unblocked_by(step));
         let old_steps =
             std::mem::replace(&mut self.steps, GroupReplica::migrating_members(&active));
-        if let Some(addresses) = unblocked {
-            self.reset_connections_to(&addresses);
+        if step == MigrationStep::InboundOnly {
+            self.reset_connections_to(&(&unblocked | &changes.vacated));
         }
         self.rules.step = step;
         let was_stale = self.rules.hosts.is_stale;

@@ -157,13 +157,13 @@ impl State {
 
     /// Returns the former members' addresses if going to `step` ends their block. TCP would
     /// retransmit to them for 15 minutes, unencrypted even if the pod is protected again.
-    pub(super) fn list_unblocked_by(&self, step: MigrationStep) -> Option<BTreeSet<IpAddr>> {
-        let former = self
-            .elements
-            .peers
-            .iter()
-            .filter(|(_, it)| *it == Peer::Former);
-        (step == InboundOnly && self.rules.step > step).then(|| former.map(|it| it.0).collect())
+    pub(super) fn list_unblocked_by(&self, step: MigrationStep) -> BTreeSet<IpAddr> {
+        if step > InboundOnly || self.rules.step == InboundOnly {
+            return BTreeSet::new();
+        }
+        let peers = self.elements.peers.iter();
+        let former = peers.filter(|(_, it)| *it == Peer::Former);
+        former.map(|it| it.0).collect()
     }
 
     /// Resets the connections that are left from the former members at `addresses`. Their mark is

@@ -255,17 +255,24 @@ fn a_new_owner_can_connect_at_once_and_gets_nothing_from_old_connections() {
 #[test]
 #[ignore = "needs root"]
 fn connections_to_former_members_are_reset_when_the_pod_stops_encrypting() {
-    in_new_netns(|| {
-        let mut pod = TestPod::start(&[]);
-        let (dead, alive) = (connect(&pod, PEER), connect(&pod, SERVICE));
-        pod.change(|it| _ = it.members.insert(address(PEER)));
-        (&dead.0).write_all(b"secret").expect("queued");
-        pod.change(remove_peers);
-        pod.change(|it| it.steps = [(address(OWN), InboundOnly)].into());
-        expect_reset(&pod, &dead);
-        (&alive.0).write_all(b"public").expect("sent");
-        assert_eq!(alive.1.peek(&mut [0]).ok(), Some(1));
-    });
+    for leaves_earlier in [true, false] {
+        in_new_netns(move || {
+            let mut pod = TestPod::start(&[]);
+            let (dead, alive) = (connect(&pod, PEER), connect(&pod, SERVICE));
+            pod.change(|it| _ = it.members.insert(address(PEER)));
+            (&dead.0).write_all(b"secret").expect("queued");
+            if leaves_earlier {
+                pod.change(remove_peers);
+            }
+            pod.change(|it| {
+                remove_peers(it);
+                it.steps = [(address(OWN), InboundOnly)].into();
+            });
+            expect_reset(&pod, &dead);
+            (&alive.0).write_all(b"public").expect("sent");
+            assert_eq!(alive.1.peek(&mut [0]).ok(), Some(1));
+        });
+    }
 }
 
 #[test]
