@@ -3,6 +3,7 @@
 use anyhow::Result;
 use e2e::cluster::CLUSTER_CONFIG;
 use e2e_cluster::{network, up};
+use serde_json::json;
 
 use super::sleep;
 use crate::application::Node;
@@ -13,7 +14,12 @@ use crate::world::{Ongoing, World, is_endpoint, node_name};
 pub(super) fn drain(world: &World, node: Node, seconds: u32) -> Result<()> {
     let name = CLUSTER_CONFIG.node(node.0).name;
     let faults = lose_getvpn_pods(world, node);
-    world.kubectl(&format!("cordon {name}"))?;
+    // `kubectl cordon` and `uncordon` exit with 0 even if their update fails.
+    let set_unschedulable = |value: bool| {
+        let patch = json!({ "spec": { "unschedulable": value } });
+        world.kubectl(&format!("patch node {name} -p {patch}"))
+    };
+    set_unschedulable(true)?;
     // A disruption budget or another event can block the drain.
     let drain = format!("drain {name} --ignore-daemonsets --delete-emptydir-data --timeout=40s");
     if let Err(error) = world.try_kubectl(&drain) {
@@ -24,7 +30,7 @@ pub(super) fn drain(world: &World, node: Node, seconds: u32) -> Result<()> {
     }
     sleep(seconds);
     let _fault = world.begin(Fault::Interruption(node.workloads(), Window::PodReplaced));
-    world.kubectl(&format!("uncordon {name}"))?;
+    set_unschedulable(false)?;
     drop(faults);
     Ok(())
 }
