@@ -277,6 +277,22 @@ fn connections_to_former_members_are_reset_when_the_pod_stops_encrypting() {
 
 #[test]
 #[ignore = "needs root"]
+fn an_unencrypted_connection_to_an_address_that_the_feed_blocks_sends_no_more_plaintext() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&[]);
+        let dead = connect(&pod, PEER);
+        pod.change(|it| it.former_members = [address(PEER)].into());
+        (&dead.0).write_all(b"secret").expect("queued");
+        pod.change(|it| it.former_members.clear());
+        pod.feed.update(|it| it.handle_timeout(clock::now()));
+        pod.flush();
+        expect_reset(&pod, &dead);
+        assert_eq!(pod.send(&socket(), PEER), Plaintext);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn old_connections_are_reset_even_if_listing_them_fails_at_first() {
     in_new_netns(|| {
         let pod = TestPod::start(&[]);

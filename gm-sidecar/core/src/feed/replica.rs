@@ -62,7 +62,7 @@ pub struct GroupReplica {
     items: Option<FeedState>,
     /// This pod's namespace.
     namespace: String,
-    /// The addresses that this pod saw leave the roster, with their expiry times.
+    /// The addresses that this pod saw leave the feed, with their expiry times.
     departed: BTreeMap<IpAddr, (Peer, Instant)>,
     next_expiry: Option<Instant>,
     /// This pod's last known [`MigrationStep`], by pod IP. The step determines whether the pod
@@ -146,6 +146,7 @@ impl GroupReplica {
                     self.record_departure(*address, old.steps.get(address).copied(), now);
                 }
                 self.record_releases(&old.must_encrypt, now);
+                self.record_delisted(&old.former_members, now);
                 changes.vacated = self.forget_reused(Vec::from_iter(self.departed.keys().copied()));
                 Some(changes)
             }
@@ -155,6 +156,7 @@ impl GroupReplica {
                     self.record_departure(*address, update.remove.steps.get(address).copied(), now);
                 }
                 self.record_releases(&update.remove.must_encrypt, now);
+                self.record_delisted(&update.remove.former_members, now);
                 let mut changes = ReplicaChanges::default();
                 for mut items in [update.remove, update.add] {
                     changes.addresses |= !(items.nodes.is_empty()
@@ -217,6 +219,22 @@ impl GroupReplica {
             Some(MigrationStep::InboundOnly) => (Peer::Released, now + LEARNED_MEMBER_TIMEOUT),
             _ => (Peer::Former, now + FORMER_MEMBER_TIMEOUT),
         };
+        self.insert_departed(address, peer, until);
+    }
+
+    /// Lets the blocks that the feed no longer lists expire like those of departures that this pod
+    /// saw, so that the connections to these addresses are reset too.
+    fn record_delisted(&mut self, listed: &BTreeSet<IpAddr>, now: Instant) {
+        for address in listed {
+            // A node's address was not blocked.
+            let is_node = self.items.iter().any(|it| it.nodes.contains(address));
+            if self.peer(*address) < Some(Peer::Former) && !is_node {
+                self.insert_departed(*address, Peer::Former, now);
+            }
+        }
+    }
+
+    fn insert_departed(&mut self, address: IpAddr, peer: Peer, until: Instant) {
         self.departed.insert(address, (peer, until));
         self.next_expiry = self.next_expiry.into_iter().chain([until]).min();
     }
