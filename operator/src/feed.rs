@@ -268,6 +268,7 @@ impl FeedServer {
                 .rebuild_namespace_state(&self.context, &mut self.cluster, name);
         }
         self.cluster.outsiders = cache.outsiders.address_owners();
+        self.cluster.vacant_addresses = cache.outsiders.vacant_addresses();
         let mut topics = lock(&self.context.topics);
         // Publish each group's updates. If a group was deleted, close its streams without a final
         // update. Its members then keep their current state.

@@ -43,7 +43,8 @@ pub struct FeedState {
     pub must_encrypt: BTreeMap<IpAddr, String>,
     /// Addresses that an encrypting member gave up within the last
     /// [`FORMER_MEMBER_TIMEOUT`](super::FORMER_MEMBER_TIMEOUT), and that have no known new owner.
-    /// Members open no unencrypted flow to them.
+    /// Members open no unencrypted flow to them. A migration adds the addresses of its namespace's
+    /// earlier pods.
     ///
     /// A member also remembers the addresses that it saw leave `members`, so this list may be
     /// incomplete.

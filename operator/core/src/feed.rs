@@ -29,7 +29,7 @@ use crate::resources::group_member::pods::{
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::host;
 
-pub use former_members::{AddressOwner, has_lost_sandbox};
+pub use former_members::{AddressOwner, VacantAddress, has_lost_sandbox};
 pub use topic::{MembershipTopic, POD_START_DELAY_AFTER_ELECTION, PodState, Subscriber};
 
 /// The pods, Services and nodes that the operator publishes to group members.
@@ -42,6 +42,8 @@ pub struct ClusterState {
     pub service_networks: BTreeSet<IpNet>,
     /// The running pods that have no member.
     pub outsiders: Vec<Arc<AddressOwner>>,
+    /// Must be at least as recent as `outsiders`. Left empty if the operator cannot see every pod.
+    pub vacant_addresses: Vec<VacantAddress>,
     /// Names of the nodes that are ready. The Pod objects of other nodes may be stale.
     pub ready_nodes: BTreeSet<String>,
     /// Names of the nodes that are ready, or have [`remaining_node_grace`].

@@ -1,25 +1,89 @@
 //! Keeps only the addresses of the pods that run no member, because a cluster may have very many.
+//! Also remembers the addresses that any pod has recently given up.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use crds::feed::FORMER_MEMBER_TIMEOUT;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::runtime::watcher::Event;
-use operator_core::feed::AddressOwner;
+use operator_core::feed::{AddressOwner, VacantAddress};
 use operator_core::objects::labels;
 use operator_core::resources::group_member::pods::runs_member;
-use runtime::lock;
+use runtime::{clock, lock};
 use tokio::sync::{broadcast, watch};
 
 use super::trim::trim_member_pod;
 
 type OwnersByUid = HashMap<String, Arc<AddressOwner>>;
 
+/// The addresses of all pods of one watch.
+#[derive(Default)]
+struct Addresses {
+    owners: OwnersByUid,
+    /// May include addresses that another pod holds.
+    given_up: HashMap<IpAddr, VacantAddress>,
+}
+
+impl Addresses {
+    /// Returns whether an outsider has changed.
+    fn set(&mut self, uid: &str, new: Option<&Arc<AddressOwner>>) -> bool {
+        let old = match new {
+            Some(new) => self.owners.insert(uid.to_owned(), Arc::clone(new)),
+            None => self.owners.remove(uid),
+        };
+        if let Some(old) = &old
+            && new.is_none_or(|new| new.addresses != old.addresses)
+        {
+            let now = clock::now();
+            // Expire entries only when the map would grow, so that mass deletions take linear time.
+            if self.given_up.len() + old.addresses.len() > self.given_up.capacity() {
+                self.remove_expired();
+                self.given_up.reserve(self.given_up.len());
+            }
+            for &address in &old.addresses {
+                let vacant = VacantAddress {
+                    address,
+                    last_owner: Arc::clone(old),
+                    since: now,
+                };
+                self.given_up.insert(address, vacant);
+            }
+        }
+        old.as_ref() != new && old.iter().chain(new).any(|it| !it.runs_member)
+    }
+
+    /// Returns whether an outsider has changed.
+    fn replace(&mut self, listed: &OwnersByUid) -> bool {
+        let gone = self.owners.keys().filter(|it| !listed.contains_key(*it));
+        let (gone, mut has_changed) = (Vec::from_iter(gone.cloned()), false);
+        for uid in gone.iter().chain(listed.keys()) {
+            has_changed |= self.set(uid, listed.get(uid));
+        }
+        has_changed
+    }
+
+    fn remove_expired(&mut self) {
+        let now = clock::now();
+        self.given_up
+            .retain(|_, it| now < it.since + FORMER_MEMBER_TIMEOUT);
+    }
+
+    fn list_vacant(&mut self) -> Vec<VacantAddress> {
+        self.remove_expired();
+        for address in self.owners.values().flat_map(|it| &it.addresses) {
+            self.given_up.remove(address);
+        }
+        self.given_up.values().cloned().collect()
+    }
+}
+
 /// The pods that run no member. Clones share the same state.
 #[derive(Clone)]
 pub struct Outsiders {
-    by_scope: Arc<Mutex<BTreeMap<Option<String>, OwnersByUid>>>,
+    by_scope: Arc<Mutex<BTreeMap<Option<String>, Addresses>>>,
     address_changes: watch::Sender<()>,
     pod_changes: broadcast::Sender<Arc<ObjectMeta>>,
 }
@@ -36,9 +100,18 @@ impl Outsiders {
     pub(crate) fn address_owners(&self) -> Vec<Arc<AddressOwner>> {
         lock(&self.by_scope)
             .values()
-            .flat_map(HashMap::values)
+            .flat_map(|it| it.owners.values())
+            .filter(|it| !it.runs_member)
             .cloned()
             .collect()
+    }
+
+    /// Returns nothing with `watchNamespaces`, because an unwatched pod may hold any address.
+    pub(crate) fn vacant_addresses(&self) -> Vec<VacantAddress> {
+        let mut by_scope = lock(&self.by_scope);
+        by_scope
+            .get_mut(&None)
+            .map_or_else(Vec::new, Addresses::list_vacant)
     }
 
     pub(crate) fn subscribe_to_addresses(&self) -> watch::Receiver<()> {
@@ -78,11 +151,9 @@ impl Outsiders {
 
     fn record(&self, scope: Option<String>, event: &Event<Pod>, listed: &mut OwnersByUid) {
         let mut owner = None;
-        if let Event::Apply(pod) | Event::InitApply(pod) = event
-            && !runs_member(pod)
-        {
+        if let Event::Apply(pod) | Event::InitApply(pod) = event {
             owner = AddressOwner::from_pod(pod).map(Arc::new);
-            if self.pod_changes.receiver_count() > 0 {
+            if !runs_member(pod) && self.pod_changes.receiver_count() > 0 {
                 let metadata = ObjectMeta {
                     namespace: pod.metadata.namespace.clone(),
                     labels: pod.metadata.labels.clone(),
@@ -93,18 +164,15 @@ impl Outsiders {
             }
         }
         let mut by_scope = lock(&self.by_scope);
-        let owners = by_scope.entry(scope).or_default();
-        let has_changed = match (event, owner) {
-            (Event::Init, _) => return listed.clear(),
-            (Event::InitApply(_), owner) => {
-                return listed.extend(owner.map(|it| (it.uid.clone(), it)));
-            }
-            (Event::InitDone, _) => std::mem::replace(owners, std::mem::take(listed)) != *owners,
-            (_, Some(owner)) => owners.insert(owner.uid.clone(), owner.clone()) != Some(owner),
-            (Event::Apply(pod) | Event::Delete(pod), None) => {
-                let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-                owners.remove(uid).is_some()
-            }
+        let addresses = by_scope.entry(scope).or_default();
+        let has_changed = match event {
+            Event::Init => return listed.clear(),
+            Event::InitApply(_) => return listed.extend(owner.map(|it| (it.uid.clone(), it))),
+            Event::InitDone => addresses.replace(&std::mem::take(listed)),
+            Event::Apply(pod) | Event::Delete(pod) => addresses.set(
+                pod.metadata.uid.as_deref().unwrap_or_default(),
+                owner.as_ref(),
+            ),
         };
         if has_changed {
             self.address_changes.send_replace(());
@@ -152,5 +220,28 @@ mod tests {
         assert_eq!(list("red", Some(unlabelled_pod(false))), 1);
         assert_eq!(list("blue", None), 1);
         assert_eq!(list("red", None), 0);
+        assert!(outsiders.vacant_addresses().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_is_vacant_for_some_time_after_its_last_pod() {
+        for is_member in [true, false] {
+            let outsiders = Outsiders::new();
+            let mut filter = outsiders.build_filter(None);
+            let mut count_after = |event| {
+                filter(event);
+                outsiders.vacant_addresses().len()
+            };
+            let [pod, mut successor] = [is_member, !is_member].map(unlabelled_pod);
+            successor.metadata.uid = Some("2".to_owned());
+            assert_eq!(count_after(Event::Apply(pod.clone())), 0);
+            assert_eq!(count_after(Event::Apply(successor.clone())), 0);
+            assert_eq!(count_after(Event::Delete(pod.clone())), 0);
+            assert_eq!(count_after(Event::Delete(successor)), 1);
+            assert_eq!(count_after(Event::Apply(pod)), 0);
+            assert_eq!([Event::Init, Event::InitDone].map(count_after), [0, 1]);
+            tokio::time::advance(FORMER_MEMBER_TIMEOUT).await;
+            assert!(outsiders.vacant_addresses().is_empty());
+        }
     }
 }

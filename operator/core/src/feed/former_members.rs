@@ -1,8 +1,9 @@
 //! Tracks the addresses that a group's pods have given up, and finds their new owners (ADR 21).
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crds::feed::{FORMER_MEMBER_TIMEOUT, FeedState};
@@ -10,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::objects::labels;
 use crate::resources::group_member::pods::{
-    is_finished, pod_ip_addresses, uses_host_network, workload_name,
+    is_finished, pod_ip_addresses, runs_member, uses_host_network, workload_name,
 };
 
 /// Time for which a new owner is announced. A member that was disconnected starts its own timer
@@ -31,6 +32,7 @@ pub struct AddressOwner {
     /// Unix time, in seconds, of the last start of the pod or one of its containers. If two Pod
     /// objects have the same address, the one that started earlier is stale.
     pub started_at: i64,
+    pub runs_member: bool,
     pub has_opted_out: bool,
     /// Whether the pod is being deleted. It may run for hours, or have released its addresses.
     pub is_terminating: bool,
@@ -55,9 +57,18 @@ impl AddressOwner {
             addresses,
             is_terminating: pod.metadata.deletion_timestamp.is_some(),
             started_at: last_start_time(pod),
+            runs_member: runs_member(pod),
             has_opted_out: labels::has_opted_out(&pod.metadata),
         })
     }
+}
+
+/// An address that a pod has given up, and that no other pod holds.
+#[derive(Clone, Debug)]
+pub struct VacantAddress {
+    pub address: IpAddr,
+    pub last_owner: Arc<AddressOwner>,
+    pub since: Instant,
 }
 
 /// Returns whether the kubelet reports that the pod's network does not exist. The pod's status may
@@ -83,7 +94,8 @@ pub(super) fn last_start_time(pod: &Pod) -> i64 {
 /// The member that last held an address.
 #[derive(Debug)]
 pub(super) struct FormerMember {
-    pub(super) uid: String,
+    /// `None` if the same pod may become the new owner, by starting again.
+    pub(super) uid: Option<String>,
     pub(super) started_at: i64,
     pub(super) left_at: Instant,
     /// Whether members must still send the address no plaintext.
@@ -92,7 +104,7 @@ pub(super) struct FormerMember {
 
 impl FormerMember {
     fn is_succeeded_by(&self, owner: &AddressOwner) -> bool {
-        if owner.uid == self.uid {
+        if self.uid.as_ref() == Some(&owner.uid) {
             owner.has_opted_out || !self.is_blocked
         } else {
             owner.started_at > self.started_at
@@ -106,6 +118,8 @@ pub(super) struct FormerMembers {
     /// The time in which members may block addresses that only an earlier leader saw leave.
     takeover: Range<Instant>,
     next_change: Option<Instant>,
+    /// UIDs of the outsiders that were terminating when their namespace began to encrypt.
+    terminating: BTreeSet<String>,
 }
 
 impl FormerMembers {
@@ -115,6 +129,7 @@ impl FormerMembers {
             by_address: HashMap::new(),
             takeover: complete_at..complete_at + TRACKING_PERIOD,
             next_change: None,
+            terminating: BTreeSet::new(),
         }
     }
 
@@ -123,11 +138,39 @@ impl FormerMembers {
         let known = self.by_address.get(&address);
         let member = FormerMember {
             started_at: known.map_or(member.started_at, |it| it.started_at.max(member.started_at)),
+            left_at: known.map_or(member.left_at, |it| it.left_at.max(member.left_at)),
             is_blocked: member.is_blocked
                 || known.is_some_and(|it| it.is_blocked && it.started_at > member.started_at),
             ..member
         };
         self.by_address.insert(address, member);
+    }
+
+    /// Blocks the addresses of the pods that went away, or began to, before their namespace
+    /// encrypted. Members may still have unencrypted connections to them.
+    pub(super) fn insert_earlier_pods(
+        &mut self,
+        migrating_namespaces: &BTreeSet<&str>,
+        vacant: &[VacantAddress],
+        outsiders: &[Arc<AddressOwner>],
+    ) {
+        let terminating = std::mem::take(&mut self.terminating);
+        let is_earlier = |pod: &AddressOwner| {
+            migrating_namespaces.contains(&*pod.namespace) || terminating.contains(&pod.uid)
+        };
+        for vacant in vacant.iter().filter(|it| is_earlier(&it.last_owner)) {
+            let former = FormerMember {
+                uid: None,
+                started_at: vacant.last_owner.started_at,
+                left_at: vacant.since,
+                is_blocked: true,
+            };
+            self.insert(vacant.address, former);
+        }
+        self.terminating = (outsiders.iter())
+            .filter(|it| it.is_terminating && is_earlier(it))
+            .map(|it| it.uid.clone())
+            .collect();
     }
 
     /// Returns when the lists next change by themselves.

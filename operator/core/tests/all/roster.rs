@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::feed::{
     AddressOwner, ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
+    VacantAddress,
 };
 use operator_core::objects::conditions::time_from_millis;
 use operator_core::pods::admissions::{NamespaceAdmissions, has_encrypted};
@@ -53,6 +54,7 @@ struct Fixture {
     is_released: bool,
     members: Vec<Value>,
     pods: Vec<Value>,
+    vacant: Vec<VacantAddress>,
     start: Instant,
     seconds: u64,
     elected_at: u64,
@@ -73,6 +75,7 @@ impl Fixture {
             is_released: false,
             members: vec![group_member("web", "wan"), group_member("db", "lan")],
             pods: Vec::new(),
+            vacant: Vec::new(),
             start,
             seconds: 0,
             elected_at: 0,
@@ -162,6 +165,7 @@ impl Fixture {
                 .filter_map(AddressOwner::from_pod)
                 .map(Arc::new)
                 .collect(),
+            vacant_addresses: self.vacant.clone(),
             ready_nodes: ["a".to_owned()].into(),
             elected_at: self.elected_at.cast_signed(),
             ..ClusterState::default()

@@ -35,7 +35,7 @@ type PendingJoins = HashMap<String, Vec<(u64, JoinRequest)>>;
 impl MemberPodEntry {
     fn to_former_member(&self, uid: &str, now: Instant) -> FormerMember {
         FormerMember {
-            uid: uid.to_owned(),
+            uid: Some(uid.to_owned()),
             started_at: self.started_at,
             left_at: now,
             is_blocked: self.step > MigrationStep::InboundOnly,
@@ -94,6 +94,14 @@ impl MembershipTopic {
                 }
             }
         }
+        let migrating = (self.pods.values())
+            .filter(|it| it.step == MigrationStep::InboundOptional && !it.is_host)
+            .map(|it| &*it.namespace);
+        self.former_members.insert_earlier_pods(
+            &migrating.collect(),
+            &cluster.vacant_addresses,
+            &cluster.outsiders,
+        );
         removed
     }
 

@@ -134,7 +134,7 @@ impl MembershipTopic {
         for (address, owner) in &self.tenants.outsiders {
             if locked.contains(&owner.namespace) && !outsiders.contains_key(address) {
                 let former = FormerMember {
-                    uid: owner.uid.clone(),
+                    uid: Some(owner.uid.clone()),
                     started_at: owner.started_at,
                     left_at: now,
                     is_blocked: true,

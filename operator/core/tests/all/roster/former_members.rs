@@ -1,9 +1,10 @@
 //! Tests what the feed lists for an address that a member has given up.
 
 use crds::feed::{FORMER_MEMBER_TIMEOUT, MigrationStep, Request};
+use operator_core::feed::{AddressOwner, VacantAddress};
 use serde_json::{Value, json};
 
-use super::{Fixture, hosts};
+use super::{Fixture, hosts, parse};
 
 #[track_caller]
 fn assert_lists(fixture: &mut Fixture, former: &[u8], reassigned: &[u8]) {
@@ -136,4 +137,59 @@ fn pod_that_only_lost_its_annotation_stays_blocked() {
     fixture.reconcile();
     fixture.pods[0]["metadata"]["annotations"].take();
     assert_lists(&mut fixture, &[1], &[]);
+}
+
+fn set_step(fixture: &mut Fixture, step: MigrationStep) {
+    let migration = json!({ "step": step, "sinceTime": fixture.time() });
+    fixture.members[0]["status"] = json!({ "migration": migration });
+    fixture.reconcile();
+}
+
+fn delete_last_pod(fixture: &mut Fixture) -> Value {
+    let pod = fixture.pods.pop().expect("a pod");
+    let owner = AddressOwner::from_pod(&parse(&pod)).expect("an address");
+    fixture.vacant.push(VacantAddress {
+        address: owner.addresses[0],
+        last_owner: owner.into(),
+        since: fixture.now(),
+    });
+    pod
+}
+
+#[test]
+fn migration_blocks_the_addresses_of_its_namespaces_earlier_pods() {
+    let mut fixture = Fixture::new();
+    fixture.add_member(1, "web");
+    fixture.add_member(2, "web");
+    set_step(&mut fixture, MigrationStep::InboundOnly);
+    delete_last_pod(&mut fixture);
+    fixture.add_outsider(3);
+    let mut rebooted = delete_last_pod(&mut fixture);
+    fixture.add_outsider(4)["metadata"]["namespace"] = json!("other");
+    delete_last_pod(&mut fixture);
+    assert_lists(&mut fixture, &[], &[]);
+    set_step(&mut fixture, MigrationStep::InboundOptional);
+    set_step(&mut fixture, MigrationStep::Bidirectional);
+    assert_lists(&mut fixture, &[2, 3], &[]);
+
+    let state = json!({ "running": { "startedAt": fixture.time() } });
+    rebooted["status"]["containerStatuses"] = json!([{ "state": state }]);
+    fixture.pods.push(rebooted);
+    assert_lists(&mut fixture, &[2], &[3]);
+    fixture.seconds += FORMER_MEMBER_TIMEOUT.as_secs();
+    assert_lists(&mut fixture, &[], &[3]);
+}
+
+#[test]
+fn outsider_that_outlasts_a_migration_is_blocked_only_if_it_was_terminating() {
+    let mut fixture = Fixture::new();
+    fixture.add_member(1, "web");
+    fixture.add_outsider(2);
+    fixture.add_outsider(3)["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z");
+    set_step(&mut fixture, MigrationStep::InboundOptional);
+    set_step(&mut fixture, MigrationStep::Bidirectional);
+    assert_lists(&mut fixture, &[], &[]);
+    delete_last_pod(&mut fixture);
+    delete_last_pod(&mut fixture);
+    assert_lists(&mut fixture, &[3], &[]);
 }
