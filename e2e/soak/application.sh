@@ -39,7 +39,8 @@ client)
     wait
     ;;
 web)
-    nginx_with "upstream api { server $API_SOCKET; keepalive 2; keepalive_requests 10; }" \
+    # Connections are short, so that every client of both copies soon meets a dead endpoint.
+    nginx_with "upstream api { server $API_SOCKET; keepalive 2; keepalive_requests 3; }" \
         'proxy_pass http://api; proxy_http_version 1.1; proxy_set_header Connection ""; proxy_connect_timeout 4s; proxy_read_timeout 4s;'
     ;;
 api)
