@@ -1,4 +1,5 @@
-//! Control datagrams between members. They are always encrypted, even during a migration.
+//! Control datagrams between members. They are encrypted at every migration step, unless the
+//! member has `direction: InboundOnly`.
 //!
 //! A hello is an empty datagram that announces the sender's address. It gets no response. A probe
 //! is an MTU-sized datagram that tests the encrypted path. The peer responds with a datagram of the

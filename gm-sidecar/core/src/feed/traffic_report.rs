@@ -8,6 +8,9 @@ use crds::feed::{
     ExposureReason, Flow, FlowDirection, MigrationProblem, MigrationStep, TrafficReport,
 };
 use crds::member_config::network_policies::NetworkPolicies;
+use crds::pod::{HELLO_PORT, PROBE_PORT};
+
+use crate::ip::protocol::UDP;
 
 /// Maximum idle time, in seconds, for a plaintext flow to count as active. An active plaintext flow
 /// is reported as a problem if its two members should already be encrypting.
@@ -131,7 +134,8 @@ pub fn report_unencrypted_flows(
     let denied = recorded.iter().filter(|(flow, idle)| {
         flow.reason == ExposureReason::Migrating
             && *idle < DENIED_FLOW_WINDOW_SECS
-            && flow.port != crds::pod::PROBE_PORT
+            // The members' own probes are exempt from NetworkPolicies.
+            && !matches!((flow.protocol, flow.port), (_, PROBE_PORT) | (UDP, HELLO_PORT))
             && !policies.allows(flow.direction, flow.peer, flow.protocol, flow.port)
     });
     let denied = denied.map(|(flow, _)| *flow);
@@ -215,7 +219,13 @@ mod tests {
             direction: FlowDirection::Inbound,
             ..flow(Migrating, 80)
         };
+        let probe = Flow {
+            protocol: UDP,
+            ..flow(Migrating, HELLO_PORT)
+        };
         for (flow, idle, step, is_denied) in [
+            (probe, 9, Some(InboundOnly), false),
+            (flow(Migrating, HELLO_PORT), 9, Some(InboundOnly), true),
             (flow(Migrating, 80), 9, Some(InboundOnly), true),
             (flow(Migrating, 80), 900, Some(InboundOnly), false),
             (flow(Migrating, 80), 9, None, false),
