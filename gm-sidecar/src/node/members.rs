@@ -138,7 +138,7 @@ impl Members {
     pub(super) fn serves_any_pod(&self) -> bool {
         let inner = lock(&self.0);
         let mut supervisors = inner.supervisors.iter();
-        supervisors.any(|(id, it)| it.member.is_running() && state::member_directory(id).exists())
+        supervisors.any(|(id, it)| it.member.is_running() && state::has_sandbox(id))
     }
 
     pub(super) fn list_start_failures(&self) -> Vec<StartFailure> {
@@ -166,13 +166,18 @@ impl Members {
         lock(&self.0).is_spawning_disabled
     }
 
-    /// Stops all members in parallel and keeps their state for the next agent.
+    /// Stops all members in parallel and keeps the state of existing pods for the next agent.
     pub(super) fn stop_all(&self) {
         self.disable_spawning();
         let supervisors = std::mem::take(&mut lock(&self.0).supervisors);
         std::thread::scope(|scope| {
-            for supervisor in supervisors.into_values() {
-                scope.spawn(|| supervisor.stop());
+            for (id, supervisor) in supervisors {
+                scope.spawn(move || {
+                    supervisor.stop();
+                    if !state::has_sandbox(&id) {
+                        state::remove_member(&id);
+                    }
+                });
             }
         });
     }
@@ -233,11 +238,18 @@ mod tests {
         mount(none, "/run", Some("tmpfs"), MsFlags::empty(), none).expect("an empty /run");
 
         let sandbox: Sandbox = serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox");
-        let (members, id) = (Members::default(), sandbox.id.clone());
-        members.add(sandbox).expect("added");
-        state::remove_member(&id);
-        members.remove_orphaned_members();
-        assert!(members.get(&id).is_none());
-        assert!(!state::member_directory(&id).exists());
+        let directory = state::member_directory(&sandbox.id);
+        for stop in [Members::remove_orphaned_members, Members::stop_all] {
+            let members = Members::default();
+            members.add(sandbox.clone()).expect("added");
+            assert!(state::has_sandbox(&sandbox.id));
+            state::remove_member(&sandbox.id);
+            // A member does this when it enrols.
+            crate::create_private_dir(&directory).expect("created");
+            assert!(!state::has_sandbox(&sandbox.id));
+            stop(&members);
+            assert!(members.get(&sandbox.id).is_none());
+            assert!(!directory.exists());
+        }
     }
 }

@@ -46,6 +46,12 @@ pub(super) fn sandboxes() -> impl Iterator<Item = Sandbox> {
         .filter_map(|path| load_sandbox(&path))
 }
 
+/// Returns whether no agent has removed this member. Its directory is no proof, because a member
+/// that still runs can recreate it.
+pub(super) fn has_sandbox(id: &str) -> bool {
+    member_directory(id).join(SANDBOX_FILE).exists()
+}
+
 fn load_sandbox(directory: &Path) -> Option<Sandbox> {
     let path = directory.join(SANDBOX_FILE);
     // Ignore an empty file, which is still being written.

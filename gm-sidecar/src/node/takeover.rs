@@ -114,7 +114,7 @@ impl Takeover<'_> {
 
     fn start(&self, sandbox: &Sandbox) {
         // The pod may have been deleted or released in the meantime.
-        if state::member_directory(&sandbox.id).exists()
+        if state::has_sandbox(&sandbox.id)
             && let Err(error) = self.members.add(sandbox.clone())
         {
             log_event!(&messages::NODE_MEMBER_START_FAILED, pod = %sandbox.pod, fault = %error);
