@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 
-use crds::feed::{FeedState, Frontend, PortMapping, SubscriptionSettings};
+use crds::feed::{Endpoint, FeedState, Frontend, PortMapping, SubscriptionSettings};
 use crds::services::{EndpointState, ServiceProtocol};
 
 use super::{ReplicaChanges, SharedMap};
@@ -263,23 +263,24 @@ fn dnat_frontends<'a>(
 /// Returns two sets of Service endpoints:
 ///
 /// 1. The endpoints for new connections. Terminating endpoints are used only if none is ready.
-/// 2. The endpoints that existing UDP flows may keep using.
+/// 2. The endpoints that existing UDP flows may keep using. As in kube-proxy, traffic policies and
+///    topology hints do not apply to these.
 fn select_endpoints(
     target: ServiceFrontend,
     port: &PortMapping,
     frontend: &Frontend,
     settings: &SubscriptionSettings,
 ) -> (BTreeSet<SocketAddr>, BTreeSet<SocketAddr>) {
+    let has_family = |it: &&Endpoint| Family::from_address(it.address.ip()) == target.family;
     let mut candidates =
         port.endpoints_for(frontend.local, &settings.node, settings.zone.as_deref());
-    candidates.retain(|endpoint| Family::from_address(endpoint.address.ip()) == target.family);
+    candidates.retain(has_family);
     let any_ready = candidates.iter().any(|it| it.state == EndpointState::Ready);
     let eligible = candidates
         .iter()
         .filter(|it| !any_ready || it.state == EndpointState::Ready);
-    let serving = candidates
-        .iter()
-        .filter(|_| target.protocol == ServiceProtocol::Udp);
+    let serving = (port.endpoints.iter())
+        .filter(|it| target.protocol == ServiceProtocol::Udp && has_family(it));
     (
         eligible.map(|it| it.address).collect(),
         serving.map(|it| it.address).collect(),

@@ -76,6 +76,49 @@ fn terminating_endpoint_gets_connections_only_if_none_is_ready() {
 }
 
 #[test]
+fn udp_flow_keeps_an_endpoint_that_new_flows_no_longer_get() {
+    let [near, far, terminating] = [1, 2, 3].map(|it| SocketAddr::from(([10, 244, 0, it], 53)));
+    let endpoint = |address: SocketAddr, node: &str| {
+        let mut endpoint = Endpoint::from(address);
+        endpoint.node = Some(node.into());
+        endpoint.hints.get_or_insert_default().nodes = vec![node.to_owned()];
+        if address == terminating {
+            endpoint.state = EndpointState::Terminating;
+        }
+        endpoint
+    };
+    let settings = SubscriptionSettings {
+        node: "a".to_owned(),
+        ..SubscriptionSettings::default()
+    };
+    for local in [false, true] {
+        let frontend = Frontend {
+            local,
+            protocol: ServiceProtocol::Udp,
+            ..frontend()
+        };
+        let port = PortMapping {
+            frontends: [frontend].into(),
+            endpoints: [
+                endpoint(near, "a"),
+                endpoint(far, "b"),
+                endpoint(terminating, "a"),
+            ]
+            .into(),
+        };
+        let items = FeedState {
+            ports: [("dns".to_owned(), port)].into(),
+            ..FeedState::default()
+        };
+        let mut table = DnatTable::default();
+        table.sync_service_ports(&[&items], &settings, &ReplicaChanges::new_full_resync());
+        let (_, entry) = table.entries().iter().next().expect("translated");
+        assert_eq!(entry.slots, [near]);
+        assert_eq!(entry.serving, [near, far, terminating].into());
+    }
+}
+
+#[test]
 fn endpoints_keep_their_index() {
     let mut translations = DnatTable::default();
     select(&mut translations, &frontend(), &[1, 2, 3, 4]);
