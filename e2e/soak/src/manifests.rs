@@ -201,10 +201,7 @@ fn container(twin: Twin, workload: Workload, services: &Services) -> Value {
         "resources": { "requests": { "cpu": "20m" } },
         "securityContext": { "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] } },
     });
-    if workload == Workload::Echo {
-        container["image"] = json!(TOOLS_IMAGE);
-        container["command"] = json!(["probe", "udp-serve", "7000"]);
-    } else if let Some(port) = workload.port() {
+    if let Some(port) = workload.port() {
         let probe =
             json!({ "tcpSocket": { "port": port }, "periodSeconds": 2, "timeoutSeconds": 5 });
         container["readinessProbe"] = probe;
@@ -216,6 +213,17 @@ fn container(twin: Twin, workload: Workload, services: &Services) -> Value {
     if workload.port().is_some() && ![Workload::Primary, Workload::Standby].contains(&workload) {
         // The pod serves until its clients have stopped using it, so a rollout loses no request.
         container["lifecycle"] = json!({ "preStop": { "sleep": { "seconds": 5 } } });
+    }
+    if workload == Workload::Echo {
+        // UDP flows leave a terminating pod only when it fails its readiness probe.
+        let start = "probe tcp-serve 7000 & echo $! >/tmp/ready.pid; exec probe udp-serve 7000";
+        let stop = "kill $(cat /tmp/ready.pid); sleep 6";
+        container["image"] = json!(TOOLS_IMAGE);
+        container["command"] = json!(["sh", "-c", start]);
+        container["lifecycle"] =
+            json!({ "preStop": { "exec": { "command": ["sh", "-c", stop] } } });
+        container["readinessProbe"]["periodSeconds"] = json!(1);
+        container["readinessProbe"]["failureThreshold"] = json!(1);
     }
     container
 }
