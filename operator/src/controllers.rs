@@ -3,6 +3,7 @@
 
 mod association;
 mod group;
+mod label_policy;
 mod member;
 mod network_policies;
 mod protection;
@@ -92,6 +93,7 @@ pub fn start_controllers(
     ));
     triggers.spawn(protection::protect_namespaces(context.clone()));
     triggers.spawn(protection::report_webhook_cycles(context.clone()));
+    triggers.spawn(label_policy::reconcile_strict_copy(context.clone()));
     triggers.spawn(network_policies::reconcile_companions(
         context.clone(),
         state.applier.clone(),

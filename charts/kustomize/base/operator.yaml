@@ -165,7 +165,7 @@ rules:
       - subjectaccessreviews
     verbs:
       - create
-  # Sets the webhook's CA bundle.
+  # Sets the webhook's CA bundle, and reads which namespaces need the webhook.
   - apiGroups:
       - admissionregistration.k8s.io
     resources:
@@ -176,6 +176,35 @@ rules:
     verbs:
       - get
       - patch
+  # Reads the policy that refuses pods in a namespace that has lost its label.
+  - apiGroups:
+      - admissionregistration.k8s.io
+    resources:
+      - validatingadmissionpolicies
+    resourceNames:
+      - getvpn-namespaces-stay
+    verbs:
+      - get
+  # Keeps a fail-closed copy of that policy for the namespaces that have members.
+  - apiGroups:
+      - admissionregistration.k8s.io
+    resources:
+      - validatingadmissionpolicies
+    resourceNames:
+      - getvpn-namespaces-stay-strict
+    verbs:
+      - get
+      - create
+      - patch
+  # Lets that copy use GroupMembers as parameters; the name is literal and matches no object.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - groupmembers
+    resourceNames:
+      - "*"
+    verbs:
+      - get
   # Delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s).
   - apiGroups:
       - apiextensions.k8s.io
@@ -1167,6 +1196,7 @@ spec:
 ---
 # The webhook does not see the pods of a namespace that has lost its label. This policy refuses those that a GroupMember
 # selects. It ignores failures, because a missing CRD would otherwise block the pods of all unrelated namespaces.
+# The operator keeps a copy for the namespaces that have members, which fails closed and also matches labelled ones.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -1197,6 +1227,15 @@ spec:
     expression: "has(object.metadata.labels) ? object.metadata.labels : {}"
   - name: annotations
     expression: "has(object.metadata.annotations) ? object.metadata.annotations : {}"
+  - name: injection
+    expression: >-
+      'getvpn.dev/injection' in namespaceObject.metadata.labels
+      ? namespaceObject.metadata.labels['getvpn.dev/injection'] : '(none)'
+  # The label can return after the webhook was skipped. `getvpn-intact-sidecar` checks the pods that it has injected.
+  - name: skipped
+    expression: >-
+      variables.injection == '(none)'
+      || (variables.injection in ['enabled', 'protect'] && !('getvpn.dev/injected' in variables.annotations))
   # The pod count applies before the operator has seen the change, and if it cannot read namespaces.
   - name: encrypts
     expression: >-
@@ -1222,9 +1261,11 @@ spec:
       (it.operator in ['In', 'Exists']) == (it.key in variables.labels
       && (it.operator in ['Exists', 'DoesNotExist'] || variables.labels[it.key] in it.values))))
   validations:
-  - expression: "!variables.encrypts || variables.exempt || !(variables.named || variables.selected)"
+  - expression: "!variables.skipped || !variables.encrypts || variables.exempt || !(variables.named || variables.selected)"
     messageExpression: >-
-      'GroupMember `' + params.metadata.name + '` selects this pod, but the namespace has lost its label `getvpn.dev/injection`; set it to `enabled`, or to `disabled` to let new pods start unencrypted'
+      'GroupMember `' + params.metadata.name + '` selects this pod, but ' + (variables.injection == '(none)'
+      ? 'the namespace has lost its label `getvpn.dev/injection`; set it to `enabled`, or to `disabled` to let new pods start unencrypted'
+      : 'the webhook `getvpn-injection` was not asked; create the pod again')
     reason: Forbidden
 ---
 # RBAC lets the operator change any object of certain kinds. This policy limits it to objects that belong to getvpn.
@@ -1460,6 +1501,23 @@ metadata:
     app.kubernetes.io/managed-by: Kustomize
 spec:
   policyName: getvpn-namespaces-stay
+  validationActions: [Deny]
+  paramRef:
+    selector: {}
+    parameterNotFoundAction: Allow
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-namespaces-stay-strict
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.3.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  policyName: getvpn-namespaces-stay-strict
   validationActions: [Deny]
   paramRef:
     selector: {}

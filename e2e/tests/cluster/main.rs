@@ -14,6 +14,7 @@ mod gitops;
 mod hosts;
 mod injection;
 mod key_servers;
+mod label_policy;
 mod load;
 mod manual;
 mod mesh;

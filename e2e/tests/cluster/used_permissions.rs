@@ -13,9 +13,9 @@ use operator_core::rbac::{RULES, Rule, Scope};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 
-/// Resources whose permissions the API server checks during admission of other requests, so they
-/// never appear in the audit log. Separate tests in this module show that they are needed.
-const CHECKED_DURING_ADMISSION: [&str; 2] = ["signers", "getvpngroups/finalizers"];
+/// Resources and names whose permissions the API server checks during admission of other requests,
+/// so they never appear in the audit log. Separate tests show that they are needed.
+const CHECKED_DURING_ADMISSION: [&str; 3] = ["signers", "getvpngroups/finalizers", "*"];
 
 /// An API request by the operator, as recorded in the audit log.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -252,6 +252,7 @@ mod alone {
             for resource in rule.resources {
                 for verb in rule.verbs {
                     let used = CHECKED_DURING_ADMISSION.contains(resource)
+                        || (rule.names.iter()).any(|it| CHECKED_DURING_ADMISSION.contains(it))
                         || requests
                             .iter()
                             .any(|request| request.uses_permission(rule, resource, verb));

@@ -109,7 +109,7 @@ fn render_rules(scope: Scope) -> String {
         let _ = writeln!(
             text,
             "  - apiGroups:\n      - {}",
-            quote_if_empty(rule.group)
+            quote_if_needed(rule.group)
         );
         write_yaml_list(&mut text, "resources", rule.resources);
         if !rule.names.is_empty() {
@@ -123,13 +123,13 @@ fn render_rules(scope: Scope) -> String {
 fn write_yaml_list(text: &mut String, field: &str, items: &[&str]) {
     let _ = writeln!(text, "    {field}:");
     for item in items {
-        let _ = writeln!(text, "      - {}", quote_if_empty(item));
+        let _ = writeln!(text, "      - {}", quote_if_needed(item));
     }
 }
 
-fn quote_if_empty(word: &str) -> String {
-    if word.is_empty() {
-        "\"\"".to_owned()
+fn quote_if_needed(word: &str) -> String {
+    if word.is_empty() || word == "*" {
+        format!("\"{word}\"")
     } else {
         word.to_owned()
     }

@@ -3,6 +3,7 @@
 use k8s_openapi::api::rbac::v1::PolicyRule;
 
 pub use crate::pods::injection::WEBHOOK_CONFIGURATIONS;
+use crate::pods::injection::{LABEL_POLICY, STRICT_LABEL_POLICY};
 
 /// The scope in which an RBAC rule applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -331,7 +332,31 @@ pub const RULES: &[Rule] = &[
         resources: &["mutatingwebhookconfigurations"],
         names: &WEBHOOK_CONFIGURATIONS,
         verbs: &["get", "patch"],
-        reason: "sets the webhook's CA bundle",
+        reason: "sets the webhook's CA bundle, and reads which namespaces need the webhook",
+    },
+    Rule {
+        scope: Scope::Cluster,
+        group: "admissionregistration.k8s.io",
+        resources: &["validatingadmissionpolicies"],
+        names: &[LABEL_POLICY],
+        verbs: &["get"],
+        reason: "reads the policy that refuses pods in a namespace that has lost its label",
+    },
+    Rule {
+        scope: Scope::Cluster,
+        group: "admissionregistration.k8s.io",
+        resources: &["validatingadmissionpolicies"],
+        names: &[STRICT_LABEL_POLICY],
+        verbs: &["get", "create", "patch"],
+        reason: "keeps a fail-closed copy of that policy for the namespaces that have members",
+    },
+    Rule {
+        scope: Scope::Cluster,
+        group: "getvpn.dev",
+        resources: &["groupmembers"],
+        names: &["*"],
+        verbs: &["get"],
+        reason: "lets that copy use GroupMembers as parameters; the name is literal and matches no object",
     },
     Rule {
         scope: Scope::Cluster,

@@ -31,10 +31,10 @@ use crate::k8s::kube_requests::{self, NamespacedResource};
 use crate::k8s::watch_store::{WatchEvent, wait_for_change};
 use crate::messages::{NOT_PROTECTED, WEBHOOK_CYCLE};
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between periodic reconciles. Creating the default group requires a default
 /// StorageClass. The operator watches neither StorageClasses nor webhooks, so it must poll for them.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+pub(super) const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Adds each namespace labelled `getvpn.dev/injection=protect` to the default group, creating the
 /// required resources. Also removes deleted namespaces from that group.

@@ -186,6 +186,7 @@ spec:
 ---
 # The webhook does not see the pods of a namespace that has lost its label. This policy refuses those that a GroupMember
 # selects. It ignores failures, because a missing CRD would otherwise block the pods of all unrelated namespaces.
+# The operator keeps a copy for the namespaces that have members, which fails closed and also matches labelled ones.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -211,6 +212,15 @@ spec:
     expression: "has(object.metadata.labels) ? object.metadata.labels : {}"
   - name: annotations
     expression: "has(object.metadata.annotations) ? object.metadata.annotations : {}"
+  - name: injection
+    expression: >-
+      'getvpn.dev/injection' in namespaceObject.metadata.labels
+      ? namespaceObject.metadata.labels['getvpn.dev/injection'] : '(none)'
+  # The label can return after the webhook was skipped. `getvpn-intact-sidecar` checks the pods that it has injected.
+  - name: skipped
+    expression: >-
+      variables.injection == '(none)'
+      || (variables.injection in ['enabled', 'protect'] && !('getvpn.dev/injected' in variables.annotations))
   # The pod count applies before the operator has seen the change, and if it cannot read namespaces.
   - name: encrypts
     expression: >-
@@ -236,9 +246,11 @@ spec:
       (it.operator in ['In', 'Exists']) == (it.key in variables.labels
       && (it.operator in ['Exists', 'DoesNotExist'] || variables.labels[it.key] in it.values))))
   validations:
-  - expression: "!variables.encrypts || variables.exempt || !(variables.named || variables.selected)"
+  - expression: "!variables.skipped || !variables.encrypts || variables.exempt || !(variables.named || variables.selected)"
     messageExpression: >-
-      'GroupMember `' + params.metadata.name + '` selects this pod, but the namespace has lost its label `getvpn.dev/injection`; set it to `enabled`, or to `disabled` to let new pods start unencrypted'
+      'GroupMember `' + params.metadata.name + '` selects this pod, but ' + (variables.injection == '(none)'
+      ? 'the namespace has lost its label `getvpn.dev/injection`; set it to `enabled`, or to `disabled` to let new pods start unencrypted'
+      : 'the webhook `getvpn-injection` was not asked; create the pod again')
     reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -248,6 +260,18 @@ metadata:
   {{- include "getvpn.metadata" . | nindent 2 }}
 spec:
   policyName: getvpn-namespaces-stay
+  validationActions: [Deny]
+  paramRef:
+    selector: {}
+    parameterNotFoundAction: Allow
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-namespaces-stay-strict
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  policyName: getvpn-namespaces-stay-strict
   validationActions: [Deny]
   paramRef:
     selector: {}

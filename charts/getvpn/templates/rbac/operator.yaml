@@ -104,7 +104,7 @@ rules:
       - subjectaccessreviews
     verbs:
       - create
-  # Sets the webhook's CA bundle.
+  # Sets the webhook's CA bundle, and reads which namespaces need the webhook.
   - apiGroups:
       - admissionregistration.k8s.io
     resources:
@@ -115,6 +115,35 @@ rules:
     verbs:
       - get
       - patch
+  # Reads the policy that refuses pods in a namespace that has lost its label.
+  - apiGroups:
+      - admissionregistration.k8s.io
+    resources:
+      - validatingadmissionpolicies
+    resourceNames:
+      - getvpn-namespaces-stay
+    verbs:
+      - get
+  # Keeps a fail-closed copy of that policy for the namespaces that have members.
+  - apiGroups:
+      - admissionregistration.k8s.io
+    resources:
+      - validatingadmissionpolicies
+    resourceNames:
+      - getvpn-namespaces-stay-strict
+    verbs:
+      - get
+      - create
+      - patch
+  # Lets that copy use GroupMembers as parameters; the name is literal and matches no object.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - groupmembers
+    resourceNames:
+      - "*"
+    verbs:
+      - get
   # Delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s).
   - apiGroups:
       - apiextensions.k8s.io

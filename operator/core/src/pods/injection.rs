@@ -5,6 +5,7 @@
 //! the patch only moves the sidecar to the start of `initContainers`.
 
 mod conflict;
+mod label_policy;
 mod memberships;
 mod node_placement;
 mod patch;
@@ -27,6 +28,7 @@ use crate::resources::group_sharing::{self, GroupKey};
 use crate::resources::pod_selection::{self, PodLabels, SelectorIndex, is_injectable};
 
 pub use conflict::{MembershipConflict, find_conflict};
+pub use label_policy::{LABEL_POLICY, STRICT_LABEL_POLICY, build_strict_label_policy};
 pub use memberships::{PodMemberships, resolve_memberships};
 pub use node_placement::{
     build_group_join_patch, build_group_leave_patch, build_label_repair_patch,

@@ -3,7 +3,8 @@
 use crds::v1alpha1::GroupMember;
 use kube::core::cel::{KubeCelExt, cel};
 use operator_core::pods::injection::{
-    ADMISSION_POLICIES, InjectionDecision, detect_removed_namespace_label, find_sidecar_defect,
+    ADMISSION_POLICIES, InjectionDecision, LABEL_POLICY, build_strict_label_policy,
+    detect_removed_namespace_label, find_sidecar_defect,
 };
 use operator_core::resources::pod_selection::build_status_pod_selectors;
 use serde_json::{Value, json};
@@ -45,7 +46,21 @@ fn violations(policy: &Value, pod: &Value, member: Option<&GroupMember>) -> Opti
 }
 
 fn violations_with_params(policy: &Value, pod: &Value, params: Value) -> Option<Vec<String>> {
-    let mut bindings = vec![("object", pod.clone()), ("params", params)];
+    violations_in_namespace(policy, pod, params, &json!({}))
+}
+
+fn violations_in_namespace(
+    policy: &Value,
+    pod: &Value,
+    params: Value,
+    labels: &Value,
+) -> Option<Vec<String>> {
+    let namespace = json!({ "metadata": { "labels": labels } });
+    let mut bindings = vec![
+        ("object", pod.clone()),
+        ("params", params),
+        ("namespaceObject", namespace),
+    ];
     let list = |field: &str| {
         policy["spec"][field]
             .as_array()
@@ -292,7 +307,7 @@ fn member_with_status(reason: &str, pods: u32, step: &str) -> Value {
 }
 
 fn is_refused_without_label(pod: &Value, member: &Value) -> bool {
-    violations_with_params(&policy("getvpn-namespaces-stay"), pod, member.clone()) != Some(vec![])
+    violations_with_params(&policy(LABEL_POLICY), pod, member.clone()) != Some(vec![])
 }
 
 #[test]
@@ -316,6 +331,82 @@ fn namespace_without_label_refuses_pods_only_if_it_was_encrypting() {
         let disabled = [("getvpn.dev/injection".to_owned(), "disabled".to_owned())];
         assert!(detect_removed_namespace_label(&member, &disabled.into(), pods > 0).is_none());
     }
+}
+
+#[test]
+fn pod_that_the_webhook_skipped_is_refused_although_the_label_is_back() {
+    let member = member_with_status("Allowed", 1, "Bidirectional");
+    let refusals = |pod: &Value, label: &str| {
+        let labels = json!({ "getvpn.dev/injection": label });
+        violations_in_namespace(&policy(LABEL_POLICY), pod, member.clone(), &labels)
+            .expect("matches")
+    };
+    let mut on_node = phone();
+    on_node["metadata"]["annotations"] = json!({ "getvpn.dev/injected": "{}" });
+    for label in ["enabled", "protect"] {
+        assert!(refusals(&phone(), label)[0].ends_with("create the pod again"));
+        assert_eq!(refusals(&injected_pod(), label), [""; 0]);
+        assert_eq!(refusals(&on_node, label), [""; 0]);
+    }
+    assert_eq!(refusals(&phone(), "off"), [""; 0]);
+}
+
+#[test]
+fn strict_label_policy_matches_only_namespaces_with_member_pods() {
+    let mut original = policy(LABEL_POLICY);
+    original["metadata"]["uid"] = json!("1");
+    let original = serde_json::from_value(original).expect("a policy");
+    let not_released = json!({ "key": "getvpn.dev/released", "operator": "DoesNotExist" });
+    let requirements = |failure_policy: &str, members: &[(&str, &Value)]| {
+        let members = members.iter().map(|(namespace, spec)| {
+            json!({ "metadata": { "name": "m", "namespace": namespace }, "spec": spec })
+        });
+        let members: Vec<GroupMember> = serde_json::from_value(members.collect()).expect("members");
+        let enabled =
+            json!({ "key": "getvpn.dev/injection", "operator": "In", "values": ["enabled"] });
+        let webhook = json!({ "webhooks": [{
+            "failurePolicy": failure_policy, "namespaceSelector": { "matchExpressions": [enabled, not_released] },
+        }] });
+        let webhook = serde_json::from_value(webhook).expect("a webhook");
+        let mut copy = json!(build_strict_label_policy(
+            &original,
+            Some(&webhook),
+            &members
+        ));
+        assert_eq!(copy["spec"]["failurePolicy"], "Fail");
+        assert_eq!(copy["metadata"]["ownerReferences"][0]["name"], LABEL_POLICY);
+        copy["spec"]["matchConstraints"]["namespaceSelector"]["matchExpressions"].take()
+    };
+    let names = |operator: &str, values: &[&str]| json!({ "key": "kubernetes.io/metadata.name", "operator": operator, "values": values });
+    let not_system = names("NotIn", &["kube-node-lease", "kube-public", "kube-system"]);
+    let pods = json!({ "groupRef": { "name": "voice" }, "podSelector": {} });
+    let token = json!({ "sha256": "0", "expiryTime": "2030-01-01T00:00:00Z" });
+    let host = json!({ "addresses": [], "podNetworks": [], "token": token });
+    let host = json!({ "groupRef": { "name": "voice" }, "host": host });
+    let mut members = vec![
+        ("red", &pods),
+        ("blue", &pods),
+        ("red", &host),
+        ("vms", &host),
+    ];
+    members.extend([("large", &pods); 101]);
+
+    let not_disabled =
+        json!({ "key": "getvpn.dev/injection", "operator": "NotIn", "values": ["disabled"] });
+    assert_eq!(
+        requirements("Fail", &members),
+        json!([
+            not_system,
+            not_released,
+            not_disabled,
+            names("In", &["blue", "red"])
+        ])
+    );
+    let unlabelled = json!({ "key": "getvpn.dev/injection", "operator": "DoesNotExist" });
+    assert_eq!(
+        requirements("Ignore", &[]),
+        json!([unlabelled, not_system, names("In", &[""])])
+    );
 }
 
 #[test]
