@@ -1,4 +1,4 @@
-# Publishes a GitHub release in the current repository when a tag such as v0.3.0 is pushed.
+# Publishes a GitHub release in the current repository when a tag such as v0.4.0 is pushed.
 name: Release
 
 on:

@@ -24,7 +24,7 @@ patches:
     patch: |-
       - op: replace
         path: /spec/template/spec/containers/0/args/0
-        value: --key-server-image=registry.example.com/getvpn/keyserver:0.3.0
+        value: --key-server-image=registry.example.com/getvpn/keyserver:0.4.0
       - op: replace
         path: /spec/template/spec/containers/0/args/1
-        value: --sidecar-image=registry.example.com/getvpn/gm-sidecar:0.3.0
+        value: --sidecar-image=registry.example.com/getvpn/gm-sidecar:0.4.0
