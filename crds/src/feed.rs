@@ -25,7 +25,9 @@ use crate::pair_keys::PublicKey;
 
 pub use crate::enrolment::{SubscribedGroup, SubscriptionSettings};
 pub use publisher::Publisher;
-pub use report::{ExposureReason, Flow, FlowDirection, MigrationProblem, TrafficReport};
+pub use report::{
+    DroppedFlow, ExposureReason, Flow, FlowDirection, MigrationProblem, TrafficReport,
+};
 pub use state::{
     Endpoint, FeedState, Frontend, MigrationStep, PortMap, PortMapping, TopologyHints, Update,
 };

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::feed::FlowDirection;
+use crate::feed::{DroppedFlow, FlowDirection};
 use crate::member_config::Protocol;
 pub use group::{DropSourceReport, GroupReport, KeyPhase, TrafficKeyReport};
 
@@ -50,6 +50,9 @@ pub struct Report {
     pub queues: Vec<PacketTotals>,
     /// Packets dropped by the data path, by reason. Reasons with no drops are omitted.
     pub drops: BTreeMap<String, u64>,
+    /// The flows whose packets the firewall or the data path dropped last, the most recent first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub recent_drops: Vec<DroppedFlow>,
     /// Usage of the per-sender anti-replay windows.
     #[serde(default)]
     pub replay_windows: ReplayWindowReport,

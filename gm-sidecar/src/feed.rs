@@ -22,6 +22,7 @@ use std::time::Instant;
 
 use crds::feed::{FeedState, MigrationStep, Response, SubscriptionSettings};
 use crds::member_config::network_policies::NetworkPolicies;
+use gm_core::drop_reason::DropCounters;
 use gm_core::feed::{DnatTable, GroupReplica, KeyRing, Peer, ReplicaChanges};
 use gm_core::member::TrafficPlan;
 use ipnet::IpNet;
@@ -105,6 +106,7 @@ struct Running {
     tun: TunWriter,
     peers: PeerHandle,
     roster: RosterReader,
+    drops: Arc<DropCounters>,
 }
 
 impl Feed {
@@ -281,6 +283,7 @@ impl Feed {
                 tun: data_path.tun_writer(),
                 peers: data_path.peer_handle(),
                 roster,
+                drops: data_path.drop_counters(),
             });
             changes
         });

@@ -117,7 +117,7 @@ fn encode_packet_metrics(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt
     // first drop, and `rate()` would miss that drop.
     let reasons = DropReason::ALL.iter().map(|reason| reason.label());
     let drops = reasons
-        .chain(crate::nftables::network_policies::DROP_REASONS)
+        .chain(crate::nftables::drops::NETWORK_POLICY_REASONS)
         .map(|reason| {
             let count = report.drops.get(reason).copied().unwrap_or(0);
             (vec![("reason", reason.to_owned())], count_to_f64(count))
@@ -137,7 +137,7 @@ fn encode_packet_metrics(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt
     let by_rule = by_rule.map(|(rule, count)| (vec![("rule", rule.clone())], count_to_f64(*count)));
     scrape.encode_counter(
         "guard_drops",
-        "Unencrypted packets dropped by the kernel",
+        "Packets dropped by the member's firewall rules",
         by_rule.collect(),
     )?;
     scrape.encode_counter(

@@ -4,12 +4,13 @@
 //! their differences are written. [`crate::netfilter::layout`] shows the order of the chains.
 
 mod devices;
+pub(crate) mod drops;
 pub(crate) mod firewall;
 pub(crate) mod flow_sets;
 mod hosts;
 pub(crate) mod masqueraded_connections;
 mod match_expressions;
-pub(crate) mod network_policies;
+mod network_policies;
 mod peers;
 pub(crate) mod roster;
 mod services;
@@ -154,7 +155,7 @@ impl Rules {
 
     /// Returns the declarations and chains of `table`.
     pub(crate) fn render(&self, table: TableId) -> String {
-        match table {
+        drops::add_chains(&match table {
             TableId::Firewall => firewall::render(self),
             TableId::Connections => {
                 format!(
@@ -178,7 +179,7 @@ impl Rules {
             TableId::InterfaceFrames => devices::render_interface_filter(&self.firewall),
             TableId::TunFrames => devices::render_tun_filter(&self.firewall),
             TableId::FastPath => devices::render_fast_path(&self.firewall),
-        }
+        })
     }
 
     /// Returns the rule that skips a host's other interfaces. `side` is `iif` or `oif`.

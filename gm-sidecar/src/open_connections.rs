@@ -25,6 +25,7 @@ use crate::netfilter::has_table;
 use crate::netfilter::layout::{Hook, PAUSED_CONNECTIONS_TABLE, TableId, TableName};
 use crate::netfilter::nft::{FirewallError, remove_table, replace_table};
 use crate::netfilter::set_elements::{SetElementBatch, SetElementClient, set_for_address};
+use crate::nftables::drops::{self, Reason};
 use crate::nftables::family_keywords;
 pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::{TcpSockets, abort_attempts, list_exhausted_attempts};
@@ -232,21 +233,22 @@ fn move_nat_entries(
 /// Outbound packets of a paused connection are dropped. Inbound packets bypass the pod's conntrack,
 /// because the node has already applied NAT. Each pause has a timeout, so connections resume even
 /// if the node agent dies.
-fn render_connection_pause_rules() -> String {
+pub(crate) fn render_connection_pause_rules() -> String {
     let (mut text, output, input) = (
         String::new(),
         Hook::BEFORE_CONNTRACK_OUT,
         Hook::BEFORE_CONNTRACK_IN,
     );
+    let paused = Reason::ConnectionPaused.drop();
     for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
         let _ = writeln!(
             text,
             "set paused_{version} {{ type {version}_addr . inet_service . inet_service; timeout 10s; }}\n\
              chain output_{version} {{ {output} \
-             {ip} daddr . tcp dport . tcp sport @paused_{version} drop; }}\n\
+             {ip} daddr . tcp dport . tcp sport @paused_{version} {paused}; }}\n\
              chain input_{version} {{ {input} \
              {ip} saddr . tcp sport . tcp dport @paused_{version} notrack; }}"
         );
     }
-    text
+    drops::add_chains(&text)
 }

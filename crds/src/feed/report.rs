@@ -45,6 +45,9 @@ pub struct TrafficReport {
     /// Members whose unencrypted packets the pod has recently dropped.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub plaintext_senders: Vec<IpAddr>,
+    /// The flows whose outbound packets the member is dropping during a migration.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub drops: Vec<DroppedFlow>,
     /// Whether the member applies [`FeedState::held_back`](super::FeedState::held_back).
     pub supports_held_back: bool,
     /// Whether the member applies [`FeedState::hosts`](super::FeedState::hosts).
@@ -54,7 +57,7 @@ pub struct TrafficReport {
 impl TrafficReport {
     /// The maximum length of `flows` and of `problems`.
     pub const MAX_LIST_LEN: usize = 64;
-    /// The maximum length of `denied_flows` and of `plaintext_senders`.
+    /// The maximum length of `denied_flows`, `plaintext_senders` and `drops`.
     pub const MAX_SAMPLES: usize = 32;
 
     /// Returns whether both reports list the same flows, ignoring flow ages. Returns false if only
@@ -89,6 +92,33 @@ constructors! {
     Flow(
         reason: ExposureReason, direction: FlowDirection, peer: IpAddr, protocol: u8, port: u16,
     ) {}
+}
+
+/// Packets with one peer and destination port that a member dropped for the same reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct DroppedFlow {
+    /// The label of the drop in the member's metrics, such as `no_endpoints`.
+    pub reason: String,
+    /// Whether the packets arrived or were about to leave.
+    pub direction: FlowDirection,
+    /// The remote address, or `None` if it was not recorded.
+    pub peer: Option<IpAddr>,
+    /// The IP protocol number, or 0 if it was not recorded.
+    pub protocol: u8,
+    /// The destination port, or 0 if there is none or it was not recorded.
+    pub port: u16,
+    /// The number of packets.
+    pub packets: u64,
+    /// Seconds since the last packet.
+    pub last_seen_seconds: u64,
+}
+
+constructors! {
+    DroppedFlow(reason: impl Into<String>, direction: FlowDirection, packets: u64) {
+        peer, protocol, port, last_seen_seconds,
+    }
 }
 
 /// The reason why a peer blocks the migration between plaintext and encryption.

@@ -43,11 +43,14 @@ pub struct CountedFlow {
     /// Whether the member encrypted the flow with pair keys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub pair_keys: bool,
+    /// The label of the drop, if [`Treatment::PlaintextRefused`] stands for another reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drop_reason: Option<String>,
 }
 
 constructors! {
     CountedFlow(treatment: Treatment, direction: FlowDirection, protocol: u8, port: u16) {
-        peer, bypass, pair_keys,
+        peer, bypass, pair_keys, drop_reason,
     }
 }
 
@@ -62,6 +65,7 @@ impl CountedFlow {
             port: 0,
             bypass: None,
             pair_keys: false,
+            drop_reason: None,
         }
     }
 }
@@ -80,7 +84,7 @@ pub enum Treatment {
     Unclassified,
     /// Dropped by `outsiders: Deny`.
     OutsiderRefused,
-    /// Dropped, because it arrived unencrypted.
+    /// Dropped, because it arrived unencrypted or for the accompanying drop reason.
     PlaintextRefused,
     /// Dropped by a NetworkPolicy.
     NetworkPolicy,

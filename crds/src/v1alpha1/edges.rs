@@ -65,6 +65,11 @@ pub struct Edge {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 400))]
     pub exception: Option<String>,
+    /// Why the member dropped the packets, if `PlaintextRefused` stands for another reason than
+    /// that they arrived unencrypted. It is a label of the member's drop metrics.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 63))]
+    pub drop_reason: Option<String>,
     /// `Pairs` if the member encrypted the traffic with pair keys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub keying: super::Keying,
@@ -80,7 +85,7 @@ constructors! {
     Edge(
         workload: impl Into<String>, direction: FlowDirection, peer_kind: PeerKind,
         peer: impl Into<String>, protocol_number: i32, port: i32, treatment: Treatment, bytes: i64,
-    ) { exception, keying }
+    ) { exception, drop_reason, keying }
 }
 
 /// The kind of a workload's peer.

@@ -1,6 +1,14 @@
 //! The exhaustive list of packet drop reasons, which also serve as metric labels.
 
+use std::net::IpAddr;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use crds::feed::FlowDirection;
+
+use crate::ip::protocol;
+use crate::recent_drops::{DroppedPackets, RecentDrops};
 
 macro_rules! drop_reasons {
     ($($(#[$doc:meta])* $name:ident = $label:literal,)*) => {
@@ -96,27 +104,73 @@ drop_reasons! {
     GroupKeyRefused = "group_key_refused",
 }
 
-/// One counter per [`DropReason`].
+impl DropReason {
+    /// Returns whether the member discards such packets in normal operation, and nothing is lost.
+    pub const fn is_routine(self) -> bool {
+        matches!(self, Self::Dummy | Self::IkeDatagram | Self::OwnPacket)
+    }
+
+    /// Describes one dropped ESP packet. Set the other fields for anything else.
+    pub const fn packet(
+        self,
+        direction: FlowDirection,
+        peer: Option<IpAddr>,
+        length: usize,
+        now: Instant,
+    ) -> DroppedPackets {
+        DroppedPackets {
+            reason: self.label(),
+            group_id: None,
+            direction,
+            peer,
+            protocol: protocol::ESP,
+            port: 0,
+            packets: 1,
+            bytes: length as u64,
+            last_seen: now,
+        }
+    }
+}
+
+/// One counter per [`DropReason`], and the flows that were dropped last.
 #[derive(Debug)]
-pub struct DropCounters([AtomicU64; DropReason::ALL.len()]);
+pub struct DropCounters {
+    totals: [AtomicU64; DropReason::ALL.len()],
+    recent: Mutex<RecentDrops>,
+}
 
 impl Default for DropCounters {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| AtomicU64::new(0)))
+        Self {
+            totals: std::array::from_fn(|_| AtomicU64::new(0)),
+            recent: Mutex::default(),
+        }
     }
 }
 
 impl DropCounters {
-    /// Adds `packets` to the counter for `reason`.
-    pub fn add(&self, reason: DropReason, packets: u64) {
-        if let Some(counter) = self.0.get(reason as usize) {
-            counter.fetch_add(packets, Ordering::Relaxed);
+    /// Counts packets that were dropped for `reason`.
+    #[cold]
+    pub fn add(&self, reason: DropReason, dropped: DroppedPackets) {
+        if let Some(counter) = self.totals.get(reason as usize) {
+            counter.fetch_add(dropped.packets, Ordering::Relaxed);
         }
+        // A packet thread never waits. The total stays exact.
+        if !reason.is_routine()
+            && let Ok(mut recent) = self.recent.try_lock()
+        {
+            recent.add(dropped);
+        }
+    }
+
+    pub fn recent(&self) -> Vec<DroppedPackets> {
+        let recent = self.recent.lock();
+        recent.map_or_else(|_| Vec::new(), |recent| recent.as_slice().to_vec())
     }
 
     /// Returns the number of packets dropped for `reason`.
     pub fn get(&self, reason: DropReason) -> u64 {
-        self.0
+        self.totals
             .get(reason as usize)
             .map_or(0, |counter| counter.load(Ordering::Relaxed))
     }
@@ -153,7 +207,8 @@ mod tests {
     fn each_reason_has_its_own_counter() {
         let counters = DropCounters::default();
         for (n, &reason) in DropReason::ALL.iter().enumerate() {
-            counters.add(reason, n as u64 + 1);
+            let packet = reason.packet(FlowDirection::Inbound, None, 64, Instant::now());
+            (0..=n).for_each(|_| counters.add(reason, packet));
         }
         for (n, &reason) in DropReason::ALL.iter().enumerate() {
             assert_eq!(counters.get(reason), n as u64 + 1, "{}", reason.label());

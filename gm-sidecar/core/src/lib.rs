@@ -24,6 +24,7 @@ pub mod feed;
 pub mod ip;
 pub mod member;
 pub mod node;
+pub mod recent_drops;
 pub mod sad;
 mod shared_map;
 pub mod spd;

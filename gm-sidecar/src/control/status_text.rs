@@ -6,8 +6,12 @@ use crds::member_config::Protocol;
 use crds::member_report::{BlockedFlow, format_flow};
 use gm_core::member::host_presets::PresetFlow;
 use gm_core::member::{DropSourceReport, GroupReport, TrafficKeyReport};
+use operator_core::traffic::drops::describe_peer;
 
 use super::report::{DeviceReport, PacketTotals, ReplayWindowReport, Report};
+
+/// Number of dropped flows that the text lists. JSON output has more.
+const MAX_DROPPED_FLOWS: usize = 10;
 
 /// Renders `report` as multi-line text.
 pub fn render(report: &Report) -> String {
@@ -50,6 +54,13 @@ pub fn render(report: &Report) -> String {
     }
     for (reason, count) in &report.drops {
         lines.push(format!("dropped         {count} {reason}"));
+    }
+    for flow in report.recent_drops.iter().take(MAX_DROPPED_FLOWS) {
+        let (peer, reason) = (describe_peer(flow), &flow.reason);
+        let (packets, age) = (flow.packets, flow.last_seen_seconds);
+        lines.push(format!(
+            "last dropped    {packets} {peer} as {reason}, {age}s ago"
+        ));
     }
     let unmatched: u64 = report.guard.unmatched.values().sum();
     if unmatched > 0 {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
 
+use gm_core::drop_reason::DropCounters;
 use gm_core::drop_sources::DropSource;
 use gm_core::esp::{Encapsulation, Spi};
 use gm_core::ip::virtio;
@@ -406,6 +407,10 @@ impl Handle {
     /// Returns the interface index of the TUN device.
     pub fn tun_index(&self) -> u32 {
         self.tun_index
+    }
+
+    pub(crate) fn drop_counters(&self) -> Arc<DropCounters> {
+        Arc::clone(&self.shared.drops)
     }
 
     pub fn tun_mtu(&self) -> u16 {

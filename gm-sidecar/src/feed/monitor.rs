@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crds::feed::{MigrationProblem, MigrationStep, TrafficReport, Verdict};
+use crds::feed::{FlowDirection, MigrationProblem, MigrationStep, TrafficReport, Verdict};
 use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::feed::{ProbeTracker, report_unencrypted_flows};
 use runtime::clock;
@@ -31,6 +31,8 @@ const FLOW_POLL_INTERVAL_TICKS: u32 = 5;
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Time for which a member whose plaintext was dropped is reported.
 const PLAINTEXT_SENDER_WINDOW: Duration = Duration::from_secs(120);
+/// Time after its last packet in which a dropped flow can hold a migration.
+const ACTIVE_DROP_WINDOW: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
 pub(super) struct FlowMonitor {
@@ -204,19 +206,28 @@ impl State {
         let status = running.kernel.status();
         let rules = status.applied.as_ref().map(|it| Arc::clone(&it.rules));
         let rules = rules.ok_or_else(|| io::Error::other("the tables are outdated"))?;
-        let senders = status.statistics.plaintext_sources.recent_senders().iter();
+        let senders = status.statistics.plaintext_senders();
         let senders = senders.filter(|it| now < it.last_seen + PLAINTEXT_SENDER_WINDOW);
         let senders: BTreeSet<IpAddr> = senders.map(|it| it.source).collect();
+        let mut drops = running.drops.recent();
+        drops.extend(status.statistics.drops.as_slice());
         drop(status);
         let is_ready = running.health.check_readiness().is_ok();
-        let (flows, seconds_since_overflow) = select_exposed(&self.count_traffic(&rules, now)?);
+        let (flows, seconds_since_overflow) = select_exposed(&self.count_traffic(&drops, now)?);
         let observed = now.duration_since(*self.monitor.observes_since.get_or_insert(now));
+        let is_migrating = self.settings.as_ref().is_some_and(|it| it.is_migrating);
         let mut report = TrafficReport {
             observed_seconds: u32::try_from(observed.as_secs()).unwrap_or(u32::MAX),
             seconds_since_overflow,
             denies_outsiders: rules.pod.denies_outsiders,
             plaintext_senders: senders
                 .into_iter()
+                .take(TrafficReport::MAX_SAMPLES)
+                .collect(),
+            drops: (drops.iter())
+                .filter(|flow| flow.direction == FlowDirection::Outbound)
+                .filter(|flow| is_migrating && now < flow.last_seen + ACTIVE_DROP_WINDOW)
+                .map(|flow| flow.to_report(now))
                 .take(TrafficReport::MAX_SAMPLES)
                 .collect(),
             supports_held_back: true,

@@ -1,4 +1,4 @@
-//! Reads the sets of the roster's table, and the traffic counters of all tables.
+//! Reads the sets of the roster's table.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,7 +12,6 @@ use crate::netfilter::conntrack_table::SocketPair;
 use crate::netfilter::layout::TableId;
 use crate::netfilter::messages::ListedElement;
 use crate::netfilter::set_elements::{SetElementClient, encode_fields};
-use crate::nftables::firewall::plaintext_sources;
 use crate::nftables::flow_sets::FlowSet;
 use crate::open_connections;
 
@@ -41,7 +40,7 @@ impl RosterReader {
     /// Returns the open connections that the table resets.
     pub(super) fn read_resets(&mut self) -> io::Result<BTreeSet<SocketPair>> {
         let keys = BTreeSet::from_iter(
-            self.read_sets(TableId::Roster, "resets", &FAMILIES)?
+            self.read_sets("resets", &FAMILIES)?
                 .into_iter()
                 .map(|it| it.key),
         );
@@ -58,7 +57,7 @@ impl RosterReader {
     ) -> io::Result<Vec<FlowCounter>> {
         let mut counters = Vec::new();
         for set in sets {
-            for element in self.read_sets(set.table(), &set.name(), &["ipv4", "ipv6", "full"])? {
+            for element in self.read_sets(&set.name(), &["ipv4", "ipv6", "full"])? {
                 let mut counter = to_counter(&element, set.treatment, set.direction, set.timeout());
                 if let Some((peer, protocol, port)) = element.flow() {
                     let flow = &mut counter.flow;
@@ -70,26 +69,6 @@ impl RosterReader {
         Ok(counters)
     }
 
-    /// Reads the counters of the peers whose plaintext the firewall drops for a group.
-    pub(super) fn read_plaintext_senders(&mut self, group_id: u32) -> io::Result<Vec<FlowCounter>> {
-        let senders = self.read_sets(
-            TableId::Firewall,
-            &plaintext_sources::chain_name(group_id),
-            &FAMILIES,
-        )?;
-        let count = |element: &ListedElement| {
-            let mut counter = to_counter(
-                element,
-                Treatment::PlaintextRefused,
-                FlowDirection::Inbound,
-                plaintext_sources::PLAINTEXT_SOURCE_TIMEOUT,
-            );
-            counter.flow.peer = element.address();
-            counter
-        };
-        Ok(senders.iter().map(count).collect())
-    }
-
     /// Returns the addresses of members that exchanged packets with this pod. They are recorded
     /// only while the pod is migrating to encryption (before the `Bidirectional` step).
     pub(super) fn read_peer_addresses(&mut self) -> io::Result<BTreeSet<IpAddr>> {
@@ -97,17 +76,12 @@ impl RosterReader {
     }
 
     fn read_addresses(&mut self, name: &str) -> io::Result<BTreeSet<IpAddr>> {
-        let elements = self.read_sets(TableId::Roster, name, &FAMILIES)?;
+        let elements = self.read_sets(name, &FAMILIES)?;
         Ok(elements.iter().filter_map(ListedElement::address).collect())
     }
 
-    fn read_sets(
-        &mut self,
-        table: TableId,
-        name: &str,
-        suffixes: &[&str],
-    ) -> io::Result<Vec<ListedElement>> {
-        let (table, mut elements) = (table.name(&self.member).name, Vec::new());
+    fn read_sets(&mut self, name: &str, suffixes: &[&str]) -> io::Result<Vec<ListedElement>> {
+        let (table, mut elements) = (TableId::Roster.name(&self.member), Vec::new());
         for suffix in suffixes {
             elements.extend(
                 self.netlink

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use crds::feed::{CountedFlow, FlowDirection, MigrationStep, TrafficCounts, Treatment};
 use crds::member_config::FlowEntry;
-use gm_core::feed::{FlowCounter, TrafficMeter, find_bypass};
+use gm_core::feed::{CounterKind, FlowCounter, TrafficMeter, find_bypass};
+use gm_core::recent_drops::DroppedPackets;
 use runtime::clock;
 
 use super::{Feed, State};
 use crate::config::Config;
-use crate::nftables::Rules;
+use crate::nftables::drops::Reason;
 use crate::nftables::flow_sets::FlowSet;
 
 /// Time after a migration or an outage in which every reading is sent, to fill a new period.
@@ -53,33 +54,15 @@ impl Feed {
 }
 
 impl State {
-    /// Reads all counters of the applied `rules`, and adds them to the meter.
+    /// Reads the roster's counters, and adds them and the `drops` to the meter.
     pub(super) fn count_traffic(
         &mut self,
-        rules: &Rules,
+        drops: &[DroppedPackets],
         now: Instant,
     ) -> io::Result<Vec<FlowCounter>> {
-        let reader = &mut self.running.as_mut().ok_or(io::ErrorKind::NotFound)?.roster;
-        let is_filtered = |direction| {
-            rules
-                .network_policies
-                .as_ref()
-                .is_some_and(|it| match direction {
-                    FlowDirection::Inbound => it.ingress.is_some(),
-                    FlowDirection::Outbound => it.egress.is_some(),
-                })
-        };
-        let mut counters = reader
-            .read_counters(FlowSet::all().filter(|it| {
-                it.treatment != Treatment::NetworkPolicy || is_filtered(it.direction)
-            }))?;
-        // The sets are missing while the group accepts plaintext.
-        counters.extend(
-            self.roster_groups
-                .first()
-                .and_then(|it| reader.read_plaintext_senders(*it).ok())
-                .unwrap_or_default(),
-        );
+        let running = self.running.as_mut().ok_or(io::ErrorKind::NotFound)?;
+        let mut counters = running.roster.read_counters(FlowSet::all())?;
+        counters.extend(drops.iter().filter_map(|flow| count_drop(flow, now)));
         let mut meter = std::mem::take(&mut self.traffic.meter);
         meter.record(counters.clone(), self.rules.inherited_roster, now, |it| {
             self.explain(it)
@@ -122,4 +105,27 @@ impl State {
             (treatment, _) => treatment,
         };
     }
+}
+
+fn count_drop(dropped: &DroppedPackets, now: Instant) -> Option<FlowCounter> {
+    let (treatment, drop_reason) = match Reason::from_label(dropped.reason) {
+        // The roster has counted these as flows of outsiders.
+        Some(Reason::Outsider) => return None,
+        Some(Reason::NetworkPolicyIngress | Reason::NetworkPolicyEgress) => {
+            (Treatment::NetworkPolicy, None)
+        }
+        Some(Reason::ClearInbound) => (Treatment::PlaintextRefused, None),
+        _ => (Treatment::PlaintextRefused, Some(dropped.reason.to_owned())),
+    };
+    let idle = now.saturating_duration_since(dropped.last_seen);
+    Some(FlowCounter {
+        kind: CounterKind::Classified,
+        flow: CountedFlow {
+            peer: dropped.peer,
+            drop_reason,
+            ..CountedFlow::new(treatment, dropped.direction, dropped.protocol, dropped.port)
+        },
+        bytes: dropped.bytes,
+        idle_seconds: u32::try_from(idle.as_secs()).unwrap_or(u32::MAX),
+    })
 }

@@ -66,7 +66,7 @@ pub(super) enum Action {
         body: String,
         flush: Vec<String>,
     },
-    /// Replaces the chains and sets of `old_body`. The counters stay, and so miss no packet.
+    /// Replaces the chains and sets of `old_body`. The counters and the recorded drops stay.
     Rebuild {
         old_body: String,
         body: String,

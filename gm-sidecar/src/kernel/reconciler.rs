@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crds::feed::MigrationStep::InboundOnly;
+use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use nix::time::{ClockId, clock_gettime};
 use runtime::health::Health;
 use runtime::log_event;
@@ -26,6 +26,8 @@ use crate::{messages, netfilter};
 
 /// Interval for reading the counters and retrying failed writes.
 const TICK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval for reading the counters during a migration, which must not advance while it drops.
+const MIGRATION_READ_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of ticks between checks of the routes for changes that produced no event.
 const ROUTE_CHECK_TICKS: u64 = 60;
 /// Limit on repairs in one tick, so that a fight with another program cannot use a whole CPU.
@@ -52,6 +54,8 @@ pub(super) async fn run(
     let mut desired = kernel.desired.subscribe();
     let mut ticker = tokio::time::interval_at(Instant::now() + TICK_INTERVAL, TICK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut migration_ticker = tokio::time::interval(MIGRATION_READ_INTERVAL);
+    migration_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut ticks, mut repairs, mut checks_network) = (0_u64, 0, true);
     let mut paused = PausedConnections::new(&member);
     let has_successor = loop {
@@ -65,7 +69,9 @@ pub(super) async fn run(
             .get(&TableId::Roster)
             .and_then(TableState::current);
         let may_pause = roster.is_some_and(|it| masqueraded_connections::is_needed(&it.rules));
+        let is_migrating = kernel.desired_rules().pod.step < Bidirectional;
         tokio::select! {
+            _ = migration_ticker.tick(), if is_migrating => this.writer.read_statistics(&member),
             port = paused.resume_next(), if may_pause => this.writer.watcher.skip_own_events(port, || false),
             _ = desired.changed() => {}
             () = this.writer.watcher.changed(), if may_repair => {

@@ -3,60 +3,62 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crds::member_report::BlockedFlow;
+use gm_core::drop_sources::{DropSource, InboundDropReason};
+use gm_core::recent_drops::RecentDrops;
 use netlink_sys::Socket;
 use runtime::{clock, log_event};
 
 use crate::messages;
 use crate::netfilter::layout::TableId;
-use crate::netfilter::messages::read_packet_counts;
+use crate::netfilter::messages::list_counters;
 use crate::netfilter::nft::{FirewallError, run_nft_list};
-use crate::nftables::firewall::{
-    PlaintextSourceTracker, RecordedAddresses, blocked_flows, has_source_address_tracking,
-};
+use crate::nftables::drops::{self, Reason};
+use crate::nftables::firewall::{is_unmatched_source_counter, parse_unmatched_sources};
 
 const MAX_UNMATCHED_FLOW_SAMPLES: usize = 64;
 
 #[derive(Clone, Default)]
 pub(crate) struct Statistics {
-    /// The firewall's packet counts since the member started.
-    pub(crate) firewall: BTreeMap<String, u64>,
-    /// The counters of the installed firewall, as last read.
-    last_read: BTreeMap<String, u64>,
-    /// Packets that NetworkPolicies dropped, by reason.
-    pub(crate) policy_drops: BTreeMap<String, u64>,
+    /// The packet counts of all tables since the member started, by the name of the counter.
+    pub(crate) counts: BTreeMap<String, u64>,
+    /// The counters of the installed tables, as last read.
+    last_read: BTreeMap<(TableId, String), u64>,
     /// Samples of `(source, destination)` that match a permit rule's destination but not its
     /// source. Each is logged once.
     pub(crate) unmatched: BTreeSet<(IpAddr, IpAddr)>,
-    pub(crate) plaintext_sources: PlaintextSourceTracker,
-    pub(crate) blocked: BTreeSet<BlockedFlow>,
+    pub(crate) drops: RecentDrops,
 }
 
 impl Statistics {
-    /// Reads the counters. Runs `nft` only if a rule has recorded new addresses.
+    /// Reads the counters, and the addresses behind those that have grown.
     pub(super) fn read(&mut self, socket: &Socket, member: &str) -> Result<(), FirewallError> {
-        let read = |table: TableId| {
-            read_packet_counts(socket, &table.name(member).name).map_err(FirewallError::Netlink)
-        };
-        self.policy_drops.extend(read(TableId::NetworkPolicies)?);
-        let (mut has_new_addresses, mut has_blocked) = (false, false);
-        for (counter, packets) in read(TableId::Firewall)? {
-            let before = self.last_read.insert(counter.clone(), packets);
+        let mut reasons = BTreeSet::new();
+        let mut has_unmatched = false;
+        for message in list_counters(socket).map_err(FirewallError::Netlink)? {
+            let table = message.table().and_then(|name| TableId::find(member, name));
+            let Some((table, (counter, packets))) = table.zip(message.counter()) else {
+                continue;
+            };
+            let reason = Reason::from_label(&counter);
+            if reason == Some(Reason::Hello) {
+                continue;
+            }
+            let before = self.last_read.insert((table, counter.clone()), packets);
             let new = packets.saturating_sub(before.unwrap_or(0));
-            has_new_addresses |= new > 0 && has_source_address_tracking(&counter);
-            has_blocked |= new > 0 && counter.starts_with("closed_");
-            let total = self.firewall.entry(counter).or_default();
+            reasons.extend(reason.filter(|_| new > 0));
+            has_unmatched |= new > 0 && is_unmatched_source_counter(&counter);
+            let total = self.counts.entry(counter).or_default();
             *total = total.saturating_add(new);
         }
-        if has_blocked {
-            self.blocked = blocked_flows::read(&TableId::Firewall.name(member).name);
+        if !reasons.is_empty() {
+            let flows = drops::read_flows(socket, member, &reasons, clock::now());
+            for flow in flows.map_err(FirewallError::Netlink)? {
+                self.drops.set(flow);
+            }
         }
-        if has_new_addresses {
+        if has_unmatched {
             let listing = run_nft_list(&format!("table {}", TableId::Firewall.name(member)))?;
-            let recorded = RecordedAddresses::parse(&listing);
-            self.plaintext_sources
-                .update(clock::now(), &recorded.plaintext_sources);
-            for (source, destination) in recorded.unmatched {
+            for (source, destination) in parse_unmatched_sources(&listing) {
                 if self.unmatched.len() < MAX_UNMATCHED_FLOW_SAMPLES
                     && self.unmatched.insert((source, destination))
                 {
@@ -67,10 +69,22 @@ impl Statistics {
         Ok(())
     }
 
-    pub(super) fn handle_firewall_replaced(&mut self, kept_counters: bool) {
-        if !kept_counters {
-            self.last_read.clear();
-        }
-        self.plaintext_sources.update(clock::now(), &[]);
+    /// Call this when the counters of `table` have started again.
+    pub(super) fn forget_counters(&mut self, table: TableId) {
+        self.last_read.retain(|(other, _), _| *other != table);
+    }
+
+    /// Returns the hosts whose protected traffic arrived unencrypted.
+    pub(crate) fn plaintext_senders(&self) -> impl Iterator<Item = DropSource> {
+        self.drops.as_slice().iter().filter_map(|flow| {
+            Some(DropSource {
+                group_id: flow.group_id?,
+                source: flow.peer?,
+                sender_id: None,
+                reason: InboundDropReason::Plaintext,
+                packets: flow.packets,
+                last_seen: flow.last_seen,
+            })
+        })
     }
 }

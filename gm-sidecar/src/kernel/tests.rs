@@ -384,8 +384,9 @@ fn the_firewall_keeps_its_counters_when_its_rules_change() {
             let in_kernel =
                 crate::netfilter::connect().and_then(|it| read_packet_counts(&it, "getvpn_pod"));
             assert_eq!(in_kernel.expect("counters")["closed_outbound"], drops);
+            pod.read_statistics();
             assert_eq!(
-                pod.kernel.status().statistics.firewall["closed_outbound"],
+                pod.kernel.status().statistics.counts["closed_outbound"],
                 drops
             );
             assert_eq!(list(TableId::Firewall), intact);

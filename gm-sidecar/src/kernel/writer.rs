@@ -13,7 +13,7 @@ use crate::netfilter::messages::{list_chains, list_sets, read_generation};
 use crate::netfilter::nft::{FirewallError, apply_nft_script, format_deletion};
 use crate::netfilter::set_elements::SetElementClient;
 use crate::network::{NetworkError, RoutingManager};
-use crate::nftables::{Rules, Ruleset};
+use crate::nftables::{Rules, Ruleset, drops};
 use crate::{messages, open_connections};
 
 pub(super) struct Writer {
@@ -30,10 +30,9 @@ pub(super) struct Writer {
 impl Backend for Writer {
     fn write_tables(&mut self, changes: &[Change], desired: &Ruleset) -> Result<(), String> {
         let member = &desired.rules.firewall.member;
-        let firewall = changes
-            .iter()
-            .find(|it| it.table == TableId::Firewall && it.action != Action::Keep);
-        if firewall.is_some() {
+        let resets_counters =
+            |change: &&Change| matches!(change.action, Action::Recreate { .. } | Action::Remove);
+        if changes.iter().any(|change| resets_counters(&change)) {
             self.read_statistics(member);
         }
         let starts_tracking = |it: &Change| it.table == TableId::Connections && it.is_new;
@@ -42,11 +41,12 @@ impl Backend for Writer {
             false => self.commit(member, changes),
         };
         result.map_err(|error| error.to_string())?;
-        if let Some(firewall) = firewall {
-            let kept_counters = matches!(firewall.action, Action::Rebuild { .. });
-            self.kernel
-                .status
-                .send_modify(|it| it.statistics.handle_firewall_replaced(kept_counters));
+        for change in changes.iter().filter(resets_counters) {
+            let status = &self.kernel.status;
+            status.send_modify(|status| status.statistics.forget_counters(change.table));
+        }
+        let is_firewall = |it: &Change| it.table == TableId::Firewall && it.action != Action::Keep;
+        if changes.iter().any(is_firewall) {
             tracing::info!(closed = desired.rules.plan.closed, "firewall rules active");
         }
         Ok(())
@@ -154,6 +154,7 @@ impl Writer {
                     if let (Some(kind @ ("chain" | "set" | "map")), Some(object)) =
                         (words.next(), words.next())
                         && !(kind == "chain" && keeps_hook(object, old_body, body))
+                        && !(object.starts_with(drops::SET_PREFIX) && body.contains(line))
                     {
                         let _ = writeln!(script, "delete {kind} {name} {object}");
                     }

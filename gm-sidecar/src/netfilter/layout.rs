@@ -87,6 +87,12 @@ impl TableId {
         }
     }
 
+    /// Returns the table of `member` that has this name.
+    pub(crate) fn find(member: &str, name: &str) -> Option<Self> {
+        let mut all = Self::ALL.into_iter();
+        all.find(|table| table.name(member).name == name)
+    }
+
     pub(crate) fn family(self) -> TableFamily {
         match self {
             Self::InterfaceFrames | Self::TunFrames | Self::FastPath => TableFamily::Netdev,

@@ -44,6 +44,7 @@ pub(crate) struct ListedElement {
     pub(crate) expires_in: Duration,
     /// Zero for an element without a counter.
     pub(crate) bytes: u64,
+    pub(crate) packets: u64,
 }
 
 impl ListedElement {
@@ -101,9 +102,14 @@ pub(crate) fn read_packet_counts(
     socket: &Socket,
     table: &str,
 ) -> io::Result<BTreeMap<String, u64>> {
-    let objects = request(socket, libc::NFT_MSG_GETOBJ, NLM_F_DUMP)?;
+    let objects = list_counters(socket)?;
     let own = objects.iter().filter(|it| it.table() == Some(table));
     Ok(own.filter_map(Message::counter).collect())
+}
+
+/// Returns the named counters of all tables.
+pub(crate) fn list_counters(socket: &Socket) -> io::Result<Vec<Message>> {
+    request(socket, libc::NFT_MSG_GETOBJ, NLM_F_DUMP)
 }
 
 /// Returns the ruleset's generation, which each transaction increments.
@@ -176,12 +182,13 @@ impl Message {
                     key: find(&[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?.to_vec(),
                     expires_in: Duration::from_millis(number(&[NFTA_SET_ELEM_EXPIRATION])),
                     bytes: number(&[NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, NFTA_COUNTER_BYTES]),
+                    packets: number(&[NFTA_SET_ELEM_EXPR, NFTA_EXPR_DATA, NFTA_COUNTER_PACKETS]),
                 })
             })
     }
 
     /// Returns the name and packet count of a counter.
-    fn counter(&self) -> Option<(String, u64)> {
+    pub(crate) fn counter(&self) -> Option<(String, u64)> {
         let packets = find_attribute(self.attribute(NFTA_OBJ_DATA)?, NFTA_COUNTER_PACKETS)?;
         let packets = u64::from_be_bytes(packets.try_into().ok()?);
         Some((self.text(NFTA_OBJ_NAME)?.to_owned(), packets))

@@ -280,16 +280,16 @@ impl SetElementClient {
 
     pub(crate) fn list_elements(
         &mut self,
-        table: &str,
+        table: &TableName,
         set: String,
     ) -> io::Result<Vec<ListedElement>> {
         let socket = self.0.take().map_or_else(super::connect, Ok)?;
         let attributes = vec![
-            SetElementList::Table(table.to_owned()),
+            SetElementList::Table(table.name.clone()),
             SetElementList::Set(set),
         ];
         let request = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
-        super::send(&socket, NetfilterProtoFamily::Inet, request, NLM_F_DUMP)?;
+        super::send(&socket, table.family.into(), request, NLM_F_DUMP)?;
         let mut found = Vec::new();
         netlink::receive(&socket, |response: Message| {
             found.extend(response.elements())

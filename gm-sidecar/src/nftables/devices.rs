@@ -6,6 +6,7 @@
 
 use std::net::Ipv4Addr;
 
+use super::drops::Reason;
 use super::match_expressions::format_interface_set;
 use super::{Elements, Firewall};
 use crate::netfilter::layout::Hook;
@@ -35,7 +36,8 @@ pub(super) fn render_tun_filter(firewall: &Firewall) -> String {
 fn render_filter(devices: &str, exceptions: &str) -> String {
     // `rtclassid >= 0` matches any packet that has a route.
     let hook = Hook::FRAMES.on_devices(devices);
-    format!("chain leaving {{ {hook}\nmeta rtclassid >= 0 accept\n{exceptions}counter drop\n}}\n")
+    let drop = Reason::PacketSocket.drop();
+    format!("chain leaving {{ {hook}\nmeta rtclassid >= 0 accept\n{exceptions}{drop}\n}}\n")
 }
 
 pub(super) fn render_fast_path(firewall: &Firewall) -> String {

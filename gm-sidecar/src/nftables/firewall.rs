@@ -6,13 +6,11 @@
 //! crashes, until `gm-sidecar cleanup` removes them. The member's own packets are identified by
 //! their socket mark, never by port.
 
-pub(crate) mod blocked_flows;
 mod fragments;
 mod host_rules;
 mod icmp_errors;
 mod nat_forwarding;
 mod operator_connections;
-pub(crate) mod plaintext_sources;
 mod rule_order;
 mod ruleset;
 pub(super) mod service_guard;
@@ -25,7 +23,6 @@ use crate::netfilter::layout::Mark;
 pub(crate) use fragments::needs_fragment_marking;
 pub(crate) use host_rules::UplinkAddresses;
 pub(crate) use operator_connections::OPERATOR_SOURCE_PORTS;
-pub(crate) use plaintext_sources::{PlaintextSource, PlaintextSourceTracker};
 pub(super) use ruleset::render;
 
 /// An empty chain that tells the next process that the pod encrypts nothing. Unlike a file, it
@@ -111,31 +108,13 @@ impl Firewall {
     }
 }
 
-/// The addresses that the firewall has recorded from traffic.
-#[derive(Debug, Default)]
-pub(crate) struct RecordedAddresses {
-    /// Samples of `(source, destination)`. See [`is_unmatched_source_counter`].
-    pub(crate) unmatched: Vec<(IpAddr, IpAddr)>,
-    /// Hosts that recently sent protected traffic in plaintext.
-    pub(crate) plaintext_sources: Vec<PlaintextSource>,
-}
-
-impl RecordedAddresses {
-    /// Parses the output of `nft list table`.
-    pub(crate) fn parse(listing: &str) -> Self {
-        let mut recorded = Self::default();
-        for set in listing.split("\tset ").skip(1) {
-            let name = set.split(' ').next().unwrap_or_default();
-            let body = set.split('}').next().unwrap_or_default();
-            if let Some(group_id) = plaintext_sources::parse_group_id(name) {
-                let sources = plaintext_sources::parse_sources(group_id, body);
-                recorded.plaintext_sources.extend(sources);
-            } else if name.starts_with(UNMATCHED_SOURCE_NAME_PREFIX) {
-                recorded.unmatched.extend(parse_address_pairs(body));
-            }
-        }
-        recorded
-    }
+/// Returns the samples of `(source, destination)` in the output of `nft list table`. See
+/// [`is_unmatched_source_counter`].
+pub(crate) fn parse_unmatched_sources(listing: &str) -> Vec<(IpAddr, IpAddr)> {
+    let sets = listing.split("\tset ").skip(1);
+    sets.filter(|set| set.starts_with(UNMATCHED_SOURCE_NAME_PREFIX))
+        .flat_map(|set| parse_address_pairs(set.split('}').next().unwrap_or_default()))
+        .collect()
 }
 
 /// Parses the address pairs in a set's elements.
@@ -149,13 +128,6 @@ fn parse_address_pairs(line: &str) -> impl Iterator<Item = (IpAddr, IpAddr)> + '
     })
 }
 
-/// Returns whether `counter` tracks dropped packets.
-pub(crate) fn is_drop_counter(counter: &str) -> bool {
-    !is_bypass_counter(counter)
-        && !is_fail_open_counter(counter)
-        && !is_unmatched_source_counter(counter)
-}
-
 /// Returns whether `counter` tracks plaintext packets allowed by the access list.
 pub(crate) fn is_bypass_counter(counter: &str) -> bool {
     counter.starts_with(BYPASS_COUNTER_PREFIX)
@@ -166,11 +138,6 @@ pub(crate) fn is_bypass_counter(counter: &str) -> bool {
 /// of this member.
 pub(crate) fn is_unmatched_source_counter(counter: &str) -> bool {
     counter.starts_with(UNMATCHED_SOURCE_NAME_PREFIX)
-}
-
-/// Returns whether the firewall also records source addresses for this counter.
-pub(crate) fn has_source_address_tracking(counter: &str) -> bool {
-    is_unmatched_source_counter(counter) || counter == "clear_inbound"
 }
 
 /// Returns whether `counter` tracks fail-open traffic: plaintext packets that passed before the

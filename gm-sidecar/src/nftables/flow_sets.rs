@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use crds::feed::FlowDirection::{self, Inbound, Outbound};
 use crds::feed::Treatment::{
-    self, Encrypted, Exception, Migrating, NetworkPolicy, NoRule, Outsider, Unclassified,
+    self, Encrypted, Exception, Migrating, NoRule, Outsider, Unclassified,
 };
 use crds::feed::Verdict;
 
 use super::match_expressions::FAMILIES;
-use crate::netfilter::layout::TableId;
 
 /// The set for `Unclassified` has the responses of all plaintext flows.
 #[derive(Clone, Copy)]
@@ -32,7 +31,6 @@ impl FlowSet {
             Exception,
             Unclassified,
             Encrypted,
-            NetworkPolicy,
         ]
         .into_iter()
         .flat_map(|treatment| {
@@ -43,15 +41,7 @@ impl FlowSet {
         })
     }
 
-    pub(crate) fn table(self) -> TableId {
-        if self.treatment == NetworkPolicy {
-            TableId::NetworkPolicies
-        } else {
-            TableId::Roster
-        }
-    }
-
-    /// Returns the prefix of three sets: `_ipv4`, `_ipv6`, and `_full` for what did not fit.
+    /// Returns the prefix of the names of its sets. See [`render_sets`].
     pub(crate) fn name(self) -> String {
         format!("{:?}_{:?}", self.treatment, self.direction).to_lowercase()
     }
@@ -74,26 +64,11 @@ impl FlowSet {
     }
 
     pub(super) fn render_declarations(self) -> String {
-        let (name, size, seconds) = (self.name(), self.capacity(), self.timeout().as_secs());
-        let options = |size| {
-            format!("size {size}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;")
-        };
-        let sets = FAMILIES.map(|(_, version)| {
-            format!(
-                "set {name}_{version} {{ type {version}_addr . inet_proto . inet_service; {} }}\n",
-                options(size)
-            )
-        });
-        let full = options(16);
-        format!(
-            "{}set {name}_full {{ type inet_proto; {full} }}\n",
-            sets.concat()
-        )
+        render_sets(&self.name(), self.capacity(), self.timeout())
     }
 
     /// Renders the rules that count a packet that travels in `direction`, and then apply `verdict`.
     pub(super) fn render_rules(self, direction: FlowDirection, verdict: &str) -> String {
-        let (name, peer, mut text) = (self.name(), peer_address_keyword(direction), String::new());
         let port = if direction == self.direction {
             "th dport"
         } else {
@@ -106,20 +81,59 @@ impl FlowSet {
             (Unclassified, Inbound) => Some("ct reply proto-src"),
             _ => None,
         };
-        for (protocols, port) in tcp_port.map(|it| ("tcp", it)).into_iter().chain([
-            ("tcp", port),
-            ("{ udp, sctp }", port),
-            ("!= { tcp, udp, sctp }", "th dport & 0"),
-        ]) {
-            for (ip, version) in FAMILIES {
-                let _ = writeln!(
-                    text,
-                    "meta l4proto {protocols} update @{name}_{version} {{ {ip} {peer} . meta l4proto . {port} counter }} {verdict}"
-                );
-            }
-        }
-        format!("{text}update @{name}_full {{ meta l4proto & 0 counter }}\n{verdict}\n")
+        let tcp = tcp_port.map(|port| ("meta l4proto tcp", format!("meta l4proto . {port}")));
+        let keys = tcp.into_iter().chain(port_keys(port));
+        render_updates(&self.name(), direction, keys, verdict)
     }
+}
+
+/// Declares three sets: `<name>_ipv4`, `<name>_ipv6`, and `<name>_full` for what did not fit.
+pub(super) fn render_sets(name: &str, capacity: usize, timeout: Duration) -> String {
+    let seconds = timeout.as_secs();
+    let options =
+        |size| format!("size {size}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;");
+    let sets = FAMILIES.map(|(_, version)| {
+        format!(
+            "set {name}_{version} {{ type {version}_addr . inet_proto . inet_service; {} }}\n",
+            options(capacity)
+        )
+    });
+    let full = options(16);
+    format!(
+        "{}set {name}_full {{ type inet_proto; {full} }}\n",
+        sets.concat()
+    )
+}
+
+/// Returns the conditions and keys that record a packet's protocol, and `port` if it has one.
+pub(super) fn port_keys(port: &str) -> [(&'static str, String); 3] {
+    [
+        ("meta l4proto tcp", port),
+        ("meta l4proto { udp, sctp }", port),
+        ("meta l4proto != { tcp, udp, sctp }", "th dport & 0"),
+    ]
+    .map(|(condition, port)| (condition, format!("meta l4proto . {port}")))
+}
+
+/// Renders the rules that count a packet in the sets of `name`, and then apply `verdict`. `keys`
+/// has conditions, each with the protocol and port to record.
+pub(super) fn render_updates(
+    name: &str,
+    direction: FlowDirection,
+    keys: impl IntoIterator<Item = (&'static str, String)>,
+    verdict: &str,
+) -> String {
+    let peer = peer_address_keyword(direction);
+    let mut text = String::new();
+    for (condition, key) in keys {
+        for (ip, version) in FAMILIES {
+            let _ = writeln!(
+                text,
+                "{condition} update @{name}_{version} {{ {ip} {peer} . {key} counter }} {verdict}"
+            );
+        }
+    }
+    format!("{text}update @{name}_full {{ meta l4proto & 0 counter }}\n{verdict}\n")
 }
 
 pub(super) fn peer_address_keyword(direction: FlowDirection) -> &'static str {

@@ -9,6 +9,7 @@ use crds::host::{HostSettings, single_address};
 use gm_core::ip::Family;
 use ipnet::IpNet;
 
+use super::drops::Reason;
 use super::match_expressions::{FAMILIES, family_keywords};
 use crate::netfilter::layout::{Hook, Mark};
 
@@ -97,12 +98,14 @@ impl HostRules {
 
     /// Renders the chain that drops packets to which a member would respond with plaintext.
     pub(super) fn render_source_check(&self, device: &str) -> Option<String> {
-        self.is_host().then(|| format!(
-            "counter undeclared_source {{ }}\nchain check_source {{ {}\noifname != \"{device}\" accept\n{} accept\n{}}}\n",
-            Hook::FIREWALL_OUT,
-            Mark::MEMBER.is_absent(),
-            self.undeclared_rules("saddr", "counter name undeclared_source drop"),
-        ))
+        self.is_host().then(|| {
+            format!(
+                "chain check_source {{ {}\noifname != \"{device}\" accept\n{} accept\n{}}}\n",
+                Hook::FIREWALL_OUT,
+                Mark::MEMBER.is_absent(),
+                self.undeclared_rules("saddr", &Reason::UndeclaredSource.drop()),
+            )
+        })
     }
 
     /// Returns the match for new flows to pods that a stale roster cannot tell from members.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::Rules;
+use super::drops::Reason;
 use super::match_expressions::FAMILIES;
 use crate::netfilter::conntrack_table::{ConntrackTable, SocketPair};
 use crate::netfilter::layout::{Hook, TUN_FLOW, TableId, TableName};
@@ -29,6 +30,7 @@ pub(super) fn render(rules: &Rules) -> Option<String> {
     if !is_needed(rules) {
         return None;
     }
+    let paused = Reason::ConnectionPaused.drop();
     let [mut sets, mut pause, mut drop] = [const { String::new() }; 3];
     for (ip, version) in FAMILIES {
         let _ = writeln!(
@@ -45,12 +47,12 @@ pub(super) fn render(rules: &Rules) -> Option<String> {
         }
         let _ = writeln!(
             drop,
-            "{ip} saddr . tcp sport . {ip} daddr . tcp dport @rerouted_{version} drop"
+            "{ip} saddr . tcp sport . {ip} daddr . tcp dport @rerouted_{version} {paused}"
         );
     }
     // A retransmitted SYN creates a new entry by itself.
     Some(format!(
-        "{sets}chain pause_rerouted {{\n{pause}drop\n}}\n\
+        "{sets}chain pause_rerouted {{\n{pause}{paused}\n}}\n\
          chain find_rerouted {{ {}\noifname != \"{}\" accept\nct mark & {TUN_FLOW:#x} != 0 accept\n\
          ct status & confirmed == 0 ct mark set ct mark | {TUN_FLOW:#x} accept\n\
          ct direction original ct status snat tcp flags & syn == 0 fib saddr type != local goto pause_rerouted\n}}\n\
@@ -96,7 +98,7 @@ impl PausedConnections {
         let mut batch = SetElementBatch::default();
         for (_, version) in FAMILIES {
             let set = format!("rerouted_{version}");
-            let elements = self.client.list_elements(&self.table.name, set.clone())?;
+            let elements = self.client.list_elements(&self.table, set.clone())?;
             for pair in elements
                 .iter()
                 .filter_map(|it| it.socket_addresses())

@@ -12,9 +12,6 @@ use crate::netfilter::layout::Mark;
 pub(super) const FAMILIES: [(&str, &str); 2] =
     [family_keywords(Family::V4), family_keywords(Family::V6)];
 
-pub(super) const REFUSE_CHAIN: &str =
-    "chain refuse { meta l4proto tcp reject with tcp reset; reject; }\n";
-
 /// ICMPv6 types that a link needs to work: neighbour discovery, router discovery and MLD.
 pub(crate) const ND_AND_MLD_TYPES: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, \
      nd-neighbor-advert, mld-listener-query, mld-listener-report, mld-listener-reduction, \

@@ -7,27 +7,22 @@
 use std::fmt::Write as _;
 
 use crds::feed::FlowDirection::{Inbound, Outbound};
-use crds::feed::Treatment;
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
 use crds::pod::{HELLO_PORT, PROBE_PORT};
 use crds::services::ServiceProtocol;
 use ipnet::IpNet;
 
-use super::flow_sets::{FlowSet, peer_address_keyword};
+use super::drops::Reason;
+use super::flow_sets::peer_address_keyword;
 use crate::netfilter::layout::{Hook, Mark};
-
-/// The reasons that the status and metrics report for packets that a NetworkPolicy drops. The
-/// nftables chains and counters have the same names.
-pub(crate) const DROP_REASONS: [&str; 2] = ["network_policy_ingress", "network_policy_egress"];
 
 pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
     let mut text = String::new();
-    let [ingress, egress] = DROP_REASONS;
-    for (chain, hook, interface, direction, allowed) in [
+    for (reason, hook, interface, direction, allowed) in [
         // A service mesh uses DNAT to redirect all ports to its proxy. Filter before DNAT, so that
         // the rules see the original destination port.
         (
-            ingress,
+            Reason::NetworkPolicyIngress,
             Hook::NETWORK_POLICIES_IN,
             "iifname",
             Inbound,
@@ -36,24 +31,18 @@ pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
         // Use postrouting, because in the output hook a packet to a Service still has its pre-DNAT
         // output interface.
         (
-            egress,
+            Reason::NetworkPolicyEgress,
             Hook::NETWORK_POLICIES_OUT,
             "oifname",
             Outbound,
             &policies.egress,
         ),
     ] {
+        let chain = reason.label();
         let _ = writeln!(text, "\tcounter {chain} {{ }}");
         // Every packet would pass the chain twice, before and after encryption.
         let Some(allowed) = allowed else { continue };
-        let (dropped, address) = (
-            FlowSet {
-                treatment: Treatment::NetworkPolicy,
-                direction,
-            },
-            peer_address_keyword(direction),
-        );
-        text += &dropped.render_declarations();
+        let address = peer_address_keyword(direction);
         let _ = write!(
             text,
             "\tchain {chain} {{\n\t\t{hook}\n\
@@ -78,11 +67,7 @@ pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
                 }
             }
         }
-        let _ = writeln!(
-            text,
-            "\t\tcounter name {chain}\n{}\t}}",
-            dropped.render_rules(direction, "drop")
-        );
+        let _ = writeln!(text, "\t\t{}\n\t}}", reason.drop());
     }
     text
 }
@@ -156,12 +141,11 @@ mod tests {
             "\t\tip saddr { 10.0.0.7/32, 10.0.1.0/24 } tcp dport 80-80 accept\n",
             "\t\tip6 saddr { fd00::7/128 } meta l4proto sctp accept\n",
             "\t\tip saddr { 10.2.0.0/16 } ip saddr != { 10.2.3.0/24, 10.2.5.0/24 } accept\n",
-            "\t\tudp dport 5000-5010 accept\n\t\tcounter name network_policy_ingress\n",
-            "\ndrop\n\t}",
+            "\t\tudp dport 5000-5010 accept\n\t\tgoto drop_network_policy_ingress\n",
         ] {
             assert!(text.contains(line), "{line}\n{text}");
         }
-        assert_eq!(text.matches("\ndrop").count(), 1, "{text}");
+        assert_eq!(text.matches("goto drop").count(), 1, "{text}");
         assert_eq!(text.matches("hook").count(), 1, "{text}");
     }
 
@@ -169,8 +153,8 @@ mod tests {
     #[ignore = "needs root"]
     fn the_kernel_accepts_the_rules() {
         in_new_netns(|| {
-            replace_table(&TableName::inet("t"), &render("getvpn0", &policies()))
-                .expect("accepted");
+            let body = crate::nftables::drops::add_chains(&render("getvpn0", &policies()));
+            replace_table(&TableName::inet("t"), &body).expect("accepted");
         });
     }
 }

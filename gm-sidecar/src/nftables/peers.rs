@@ -8,12 +8,11 @@ use std::fmt::Write as _;
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use gm_core::feed::{HELLO_PORT, Peer};
 
+use super::drops::Reason;
 use super::match_expressions::{FAMILIES, ND_AND_MLD_TYPES};
 use super::{Elements, Rules};
 use crate::netfilter::layout::{ENCRYPTED_FLOW, Mark, NEW_OWNER_FLOW, TableId};
 use crate::netfilter::set_elements::{SetElementBatch, set_for_address};
-
-pub(super) const RESET: &str = "reject with tcp reset";
 
 type Contains = fn(Peer) -> bool;
 
@@ -78,7 +77,10 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
     let was_encrypted = format!("ct mark & {ENCRYPTED_FLOW:#x} != 0");
     let only_if = |condition: bool, rule: String| if condition { rule } else { String::new() };
     // The firewall's hook cannot reject.
-    let (mut text, mut outbound) = render_resets(if is_roster { RESET } else { "drop" });
+    let (mut text, mut outbound) = render_resets(&match is_roster {
+        true => Reason::ConnectionReset.reject(),
+        false => Reason::ConnectionReset.drop(),
+    });
     let hosts = &rules.pod.hosts;
     let (mut members, mut inbound) = (
         only_if(!is_roster, hosts.skip_outsiders("saddr")),

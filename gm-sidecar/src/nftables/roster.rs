@@ -13,6 +13,7 @@ use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use gm_core::feed::{HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer};
 use gm_core::ip::Family;
 
+use super::drops::Reason;
 use super::match_expressions::{FAMILIES, family_keywords, format_selector_match};
 use super::{Elements, Rules, masqueraded_connections, peers};
 use crate::netfilter::layout::{ENCRYPTED_FLOW, Hook, Mark, NEW_OWNER_FLOW, TableId};
@@ -63,6 +64,7 @@ pub(super) fn render(rules: &Rules) -> String {
 /// Renders the chains that learn members and encrypted flows from decrypted packets.
 fn render_decrypted_chains(rules: &Rules) -> String {
     let [mut hellos, mut members, mut skip, mut learn, mut remember] = [const { String::new() }; 5];
+    let consume = Reason::Hello.drop();
     for (ip, version) in FAMILIES {
         let is_member = format!("{ip} saddr @members_{version}");
         let update = format!("update @learned_{version} {{ {ip} saddr }}");
@@ -73,7 +75,7 @@ fn render_decrypted_chains(rules: &Rules) -> String {
         // Mark incoming probes, because the NetworkPolicy rules exempt only marked probes.
         let _ = writeln!(
             hellos,
-            "udp length != 8 {is_migrating} {} accept\n{is_member} drop\nudp length 8 {update}",
+            "udp length != 8 {is_migrating} {} accept\n{is_member} {consume}\nudp length 8 {update}",
             Mark::MEMBER.set()
         );
         let _ = writeln!(members, "{is_member} goto remember_flow");
@@ -108,7 +110,7 @@ fn render_decrypted_chains(rules: &Rules) -> String {
     // An ICMP error shares the conntrack entry of the flow that it quotes, which may be with
     // another host.
     format!(
-        "chain hello {{\n{hellos}drop\n}}\n\
+        "chain hello {{\n{hellos}{consume}\n}}\n\
          chain remember_flow {{\nct mark & {ENCRYPTED_FLOW:#x} != 0 accept\nct state related accept\n{remember}}}\n\
          chain decrypted {{\nudp dport {HELLO_PORT} goto hello\n{members}{skip}{learn}goto remember_flow\n}}\n"
     )

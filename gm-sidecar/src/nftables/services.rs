@@ -19,7 +19,8 @@ use gm_core::feed::{DnatEntry, ServiceFrontend};
 use gm_core::ip::Family;
 use ipnet::IpNet;
 
-use super::match_expressions::{FAMILIES, REFUSE_CHAIN, family_keywords};
+use super::drops::Reason;
+use super::match_expressions::{FAMILIES, family_keywords};
 use super::{Elements, Rules};
 use crate::netfilter::layout::Hook;
 use crate::netfilter::set_elements::{
@@ -94,15 +95,20 @@ pub(super) fn is_guarded(target: &ServiceFrontend, entry: &DnatEntry) -> bool {
 }
 
 pub(super) fn render(rules: &Rules) -> String {
-    let (mut text, mut lookups) = (REFUSE_CHAIN.to_owned(), String::new());
+    let mut text = format!(
+        "chain no_endpoints {{ {}; }}\n",
+        Reason::NoEndpoints.reject()
+    );
+    let mut lookups = String::new();
     for (ip, version) in FAMILIES {
         // A datagram from a Service's address must not create a conntrack entry. The pod's requests
         // would count as its replies, and leave untranslated and unencrypted.
         let _ = writeln!(
             text,
             "set udp_services_{version} {{ type {version}_addr . inet_service; }}\n\
-             chain stray_responses_{version} {{ {} {ip} saddr . udp sport @udp_services_{version} drop; }}",
-            Hook::SERVICES_FORWARDED
+             chain stray_responses_{version} {{ {} {ip} saddr . udp sport @udp_services_{version} {}; }}",
+            Hook::SERVICES_FORWARDED,
+            Reason::StrayResponse.drop()
         );
         let _ = writeln!(text, "set nodes_{version} {{ type {version}_addr; }}");
     }
@@ -126,8 +132,9 @@ pub(super) fn render(rules: &Rules) -> String {
                 text,
                 "chain {kind}_try_{level} {{ meta nfproto {version} meta l4proto {{ tcp, udp, sctp }} \
                      dnat {ip} to {key} . numgen random mod {} map @{kind}_endpoints; }}\n\
-                     chain {kind}_pick_{level} {{ {attempts}jump {kind}_try_{last}; drop; }}",
-                1_u64 << level
+                     chain {kind}_pick_{level} {{ {attempts}jump {kind}_try_{last}; {}; }}",
+                1_u64 << level,
+                Reason::UntranslatedService.drop()
             );
         }
         let _ = writeln!(lookups, "{condition}{key} vmap @{kind}_targets");
@@ -204,7 +211,7 @@ fn replace_endpoints(
         if let Some(endpoints) = after {
             let chain = match level(endpoints) {
                 Some(level) => format!("{kind}_pick_{level}"),
-                None => "refuse".to_owned(),
+                None => "no_endpoints".to_owned(),
             };
             batch.add(
                 format!("{kind}_targets"),

@@ -24,7 +24,7 @@ impl DropLogLimiter {
         let mut to_log = Vec::new();
         for &(reason, count) in counters
             .iter()
-            .filter(|(reason, _)| is_unexpected_drop(*reason))
+            .filter(|(reason, _)| !reason.is_routine() && *reason != DropReason::TooBig)
         {
             let last_logged = self.last_logged.get(&reason);
             let new = count.saturating_sub(last_logged.map_or(0, |(count, _)| *count));
@@ -37,14 +37,6 @@ impl DropLogLimiter {
         }
         to_log
     }
-}
-
-/// Returns whether drops for `reason` are unexpected in normal operation.
-fn is_unexpected_drop(reason: DropReason) -> bool {
-    !matches!(
-        reason,
-        DropReason::Dummy | DropReason::IkeDatagram | DropReason::OwnPacket | DropReason::TooBig
-    )
 }
 
 #[cfg(test)]

@@ -1,5 +1,9 @@
 //! Builds the member's status report.
 
+use std::cmp::Reverse;
+
+use crds::member_report::BlockedFlow;
+use gm_core::recent_drops::DroppedPackets;
 use runtime::clock;
 
 use super::Runner;
@@ -10,29 +14,50 @@ use crate::control::report::{
     copy_sa_counters_to_reports,
 };
 use crate::kernel::Status;
+use crate::nftables::drops::{NETWORK_POLICY_REASONS, Reason};
 use crate::nftables::firewall::{
-    is_bypass_counter, is_drop_counter, is_fail_open_counter, is_unmatched_source_counter,
+    is_bypass_counter, is_fail_open_counter, is_unmatched_source_counter,
 };
+
+/// Number of dropped flows in a report.
+const MAX_RECENT_DROPS: usize = 64;
+
+fn is_guard_counter(counter: &str) -> bool {
+    Reason::from_label(counter).is_some() && !NETWORK_POLICY_REASONS.contains(&counter)
+}
+
+fn to_blocked_flow(flow: &DroppedPackets) -> Option<BlockedFlow> {
+    let closed = [Reason::ClosedOutbound, Reason::ClosedInbound].map(Reason::label);
+    let peer = flow.peer.filter(|_| closed.contains(&flow.reason))?;
+    Some(BlockedFlow::new(
+        flow.direction,
+        peer,
+        flow.protocol,
+        flow.port,
+    ))
+}
 
 impl Runner {
     fn build_firewall_report(&self, kernel: &Status) -> FirewallReport {
         let counted = |include: fn(&str) -> bool| {
-            let all = kernel.statistics.firewall.clone().into_iter();
+            let all = kernel.statistics.counts.clone().into_iter();
             all.filter(|(counter, _)| include(counter)).collect()
         };
         let example = |(source, destination): &(_, _)| format!("{source} to {destination}");
+        let drops = kernel.statistics.drops.as_slice().iter();
+        let mut blocked = Vec::from_iter(drops.filter_map(to_blocked_flow));
+        blocked.retain(|_| self.member.is_failing_closed());
+        blocked.sort_unstable();
         FirewallReport {
             installed: kernel.has_firewall,
             closed: self.member.is_failing_closed(),
             exposed: self.member.is_failing_open(),
             exposures: counted(is_fail_open_counter),
-            drops: counted(is_drop_counter),
+            drops: counted(is_guard_counter),
             bypassed: counted(is_bypass_counter),
             unmatched: counted(is_unmatched_source_counter),
             unmatched_examples: kernel.statistics.unmatched.iter().map(example).collect(),
-            blocked: (kernel.statistics.blocked.iter().copied())
-                .filter(|_| self.member.is_failing_closed())
-                .collect(),
+            blocked,
         }
     }
 
@@ -42,7 +67,13 @@ impl Runner {
         let mut offenders = self.data_path.replayed_packet_senders();
         let stale_since = self.feed.stale_since();
         let kernel = self.kernel.status();
-        offenders.extend_from_slice(kernel.statistics.plaintext_sources.recent_senders());
+        offenders.extend(kernel.statistics.plaintext_senders());
+        let mut drops = self.data_path.drop_counters().recent();
+        drops.extend(kernel.statistics.drops.as_slice());
+        drops.sort_by_key(|flow| Reverse(flow.last_seen));
+        drops.truncate(MAX_RECENT_DROPS);
+        let mut policy_drops = kernel.statistics.counts.clone();
+        policy_drops.retain(|counter, _| NETWORK_POLICY_REASONS.contains(&counter.as_str()));
         let ready = self.health.check_readiness();
         let now = clock::now();
         let mut groups = self.member.status(now);
@@ -72,9 +103,10 @@ impl Runner {
                 .drops
                 .iter()
                 .map(|(reason, count)| (reason.label().to_owned(), *count))
-                .chain(kernel.statistics.policy_drops.clone())
+                .chain(policy_drops)
                 .filter(|(_, count)| *count > 0)
                 .collect(),
+            recent_drops: drops.iter().map(|flow| flow.to_report(now)).collect(),
             replay_windows: build_replay_window_report(self.data_path.replay_window_usage()),
             access_list: build_access_list_report(&self.build_traffic_plan()),
             groups,

@@ -171,6 +171,11 @@ impl TestPod {
         assert!(result.is_ok(), "{:?}", self.health.check_readiness());
     }
 
+    pub(crate) fn read_statistics(&self) {
+        let reconciler = self.reconciler.as_ref().expect("a running member");
+        self.runtime.block_on(reconciler.read_statistics());
+    }
+
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut FeedState)) {
         let old = self.items.clone();
         change(&mut self.items);

@@ -8,6 +8,7 @@ use crds::text::to_single_line;
 use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, TrafficStatus};
 use kube::ResourceExt;
 use operator_core::objects::list_utils::counted;
+use operator_core::traffic::drops::DropKind;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -70,6 +71,8 @@ pub(crate) struct Conversation {
     verdict: Verdict,
     pub(crate) treatment: Treatment,
     pair_keys: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    drop_reason: Option<String>,
     pub(super) exceptions: BTreeSet<String>,
     pub(super) bytes: i64,
 }
@@ -99,6 +102,7 @@ impl Conversation {
             verdict: treatment.verdict(),
             treatment,
             pair_keys: edge.keying == Keying::Pairs,
+            drop_reason: edge.drop_reason.as_deref().map(to_single_line),
             exceptions: BTreeSet::new(),
             bytes: 0,
         }
@@ -111,9 +115,12 @@ impl Conversation {
             format_port(self.protocol_number, self.port),
             format_bytes(self.bytes),
             self.verdict.as_str().to_owned(),
-            match self.pair_keys {
-                true => "pair keys".to_owned(),
-                false => describe_reason(self.treatment, &self.exceptions),
+            match &self.drop_reason {
+                Some(label) => DropKind::find(label)
+                    .map_or(label.as_str(), |kind| kind.summary)
+                    .to_owned(),
+                None if self.pair_keys => "pair keys".to_owned(),
+                None => describe_reason(self.treatment, &self.exceptions),
             },
         ]
     }

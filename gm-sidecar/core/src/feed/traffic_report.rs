@@ -152,7 +152,7 @@ pub fn report_unencrypted_flows(
 mod tests {
     use ExposureReason::{Exception, Migrating, Outsider};
     use MigrationStep::{Bidirectional, InboundOnly, InboundOptional};
-    use crds::feed::{MAX_REQUEST_BYTES, Request, encode};
+    use crds::feed::{DroppedFlow, MAX_REQUEST_BYTES, Request, encode};
 
     use super::*;
 
@@ -290,6 +290,9 @@ mod tests {
         };
         report.problems = vec![(PEER, problem); TrafficReport::MAX_LIST_LEN];
         report.denied_flows = vec![flow(Migrating, u16::MAX); TrafficReport::MAX_SAMPLES];
+        let mut dropped = DroppedFlow::new("x".repeat(40), FlowDirection::Outbound, u64::MAX);
+        dropped.peer = Some(PEER);
+        report.drops = vec![dropped; TrafficReport::MAX_SAMPLES];
         report.plaintext_senders = vec![PEER; TrafficReport::MAX_SAMPLES];
         assert!((encode(&Request::Report(report)).len() as u64) < MAX_REQUEST_BYTES);
     }

@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use crds::feed::FlowDirection;
+
 use super::gso_batch::{GsoBatchPool, GsoLimit};
 use super::icmp_rate_limit::{IPV6_MIN_MTU, IcmpRateLimiter};
 use super::pair_ciphers::{PairCipher, PairCiphers, is_hello};
@@ -27,6 +29,7 @@ use crate::ip::membership_report::is_membership_report;
 use crate::ip::segmentation::{Segments, complete_checksum};
 use crate::ip::virtio::{self, GsoType, VirtioHeader};
 use crate::ip::{mss, protocol};
+use crate::recent_drops::DroppedPackets;
 use crate::spd::{FlowCache, Verdict, is_member_probe};
 
 /// Maximum length of an IP packet in bytes.
@@ -147,7 +150,9 @@ impl Outbound {
             Ok(packets) => OutboundOutcome::Sealed(packets),
             Err(DropReason::NoPolicy) if is_igmp_or_mld(read) => OutboundOutcome::Ignored,
             Err(reason) => {
-                self.stats.drops.add(reason, 1);
+                self.stats
+                    .drops
+                    .add(reason, describe_drop(reason, read, now));
                 OutboundOutcome::Dropped(reason)
             }
         }
@@ -508,6 +513,19 @@ impl Outbound {
 /// IPv6 sender go below that size.
 fn is_within_ipv6_min_mtu(packet: &[u8], header: &Header) -> bool {
     header.family == Family::V6 && packet.len() <= IPV6_MIN_MTU
+}
+
+#[cold]
+fn describe_drop(reason: DropReason, read: &[u8], now: Instant) -> DroppedPackets {
+    let packet = read.get(virtio::HEADER_LEN..).unwrap_or_default();
+    let header = Header::parse(packet).ok();
+    let peer = header.map(|header| header.destination);
+    let ports = header.and_then(|header| header.ports);
+    DroppedPackets {
+        protocol: header.map_or(0, |header| header.protocol),
+        port: ports.map_or(0, |(_, destination)| destination),
+        ..reason.packet(FlowDirection::Outbound, peer, packet.len(), now)
+    }
 }
 
 /// Returns whether a read from the TUN device contains an IGMP or MLD message.

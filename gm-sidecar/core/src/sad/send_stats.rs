@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use crds::feed::FlowDirection;
+
 use super::gso_batch::GsoBatch;
 use super::{PacketSink, PathMtuCache, SendOutcome};
 use crate::drop_reason::{DropCounters, DropReason};
@@ -28,16 +30,21 @@ impl SendStats {
     /// Sends a batch of ESP packets and updates the counters.
     pub(super) fn send(&mut self, batch: &mut GsoBatch, now: Instant, sink: &mut dyn PacketSink) {
         let Some(route) = batch.route() else { return };
-        match sink.send(route, batch.bytes(), batch.segment_size()) {
+        let reason = match sink.send(route, batch.bytes(), batch.segment_size()) {
             SendOutcome::Sent => {
                 self.sent_packets += batch.packet_count();
                 self.sent_bytes += batch.inner_bytes();
+                return;
             }
-            SendOutcome::Failed => self.drops.add(DropReason::SendFailed, batch.packet_count()),
+            SendOutcome::Failed => DropReason::SendFailed,
             SendOutcome::TooBig(mtu) => {
-                self.drops.add(DropReason::TooBig, batch.packet_count());
                 self.paths.record_path_mtu(route.destination, mtu, now);
+                DropReason::TooBig
             }
-        }
+        };
+        let peer = Some(route.destination);
+        let mut dropped = reason.packet(FlowDirection::Outbound, peer, batch.bytes().len(), now);
+        dropped.packets = batch.packet_count();
+        self.drops.add(reason, dropped);
     }
 }

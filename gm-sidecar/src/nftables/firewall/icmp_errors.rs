@@ -14,6 +14,7 @@ use gm_core::spd::Selector;
 use super::host_rules::UplinkAddresses;
 use super::rule_order::{Direction, access_list_in_match_order};
 use crate::netfilter::layout::{Hook, Mark};
+use crate::nftables::drops::Reason;
 use crate::nftables::match_expressions::family_keywords;
 
 /// Name of the chain that checks the packet quoted in an ICMP error.
@@ -78,8 +79,8 @@ pub(super) fn build_icmp_error_jump_rules(plan: &TrafficPlan) -> Vec<String> {
 pub(super) fn build_quoted_packet_rules(plan: &TrafficPlan) -> Vec<String> {
     let rule = |(selector, entry): &(Selector, &KernelPolicyEntry)| {
         let verdict = match entry.treatment {
-            FlowAction::Protect { outbound: true, .. } => "counter name clear_outbound drop",
-            FlowAction::Protect { .. } | FlowAction::Plaintext => "return",
+            FlowAction::Protect { outbound: true, .. } => Reason::ClearOutbound.drop(),
+            FlowAction::Protect { .. } | FlowAction::Plaintext => "return".to_owned(),
         };
         format!("{} {verdict}", format_quoted_packet_match(selector))
     };

@@ -21,6 +21,7 @@ use gm_core::member::traffic_plan::TrafficPlan;
 
 use super::host_rules::UplinkAddresses;
 use crate::netfilter::layout::{Hook, Mark};
+use crate::nftables::drops::Reason;
 use crate::nftables::match_expressions::{family_keywords, format_range};
 
 /// Name of the chain for plaintext packets that turn out to need encryption after source NAT. It
@@ -74,7 +75,7 @@ pub(super) fn build_chains(
             "meta nfproto {family} oifname \"{device}\" {mark} snat {ip} to {ip} saddr map @translations_{family}"
         ));
     }
-    drops.push("drop".to_owned());
+    drops.push(Reason::ClearOutbound.drop());
     for translated in ["reply ct status dnat", "original ct status snat"] {
         routes.push(format!(
             "{unmarked} ct direction {translated} jump {NAT_MARKING_CHAIN}"
@@ -135,7 +136,8 @@ fn build_masquerade_chains(
         other_devices,
         format!(
             "{unmarked} ct status & (snat | confirmed) == snat ip saddr {fallback} ct original ip saddr != @translated_on_tun \
-                 update @translated_on_tun {{ ct original ip saddr }} counter name clear_outbound drop"
+                 update @translated_on_tun {{ ct original ip saddr }} {}",
+            Reason::ClearOutbound.drop()
         ),
     ];
     Some([

@@ -10,6 +10,7 @@ use crds::pod::PROBE_PORT;
 
 use super::rule_order::Direction;
 use crate::netfilter::layout::{Hook, Mark};
+use crate::nftables::drops::Reason;
 use crate::nftables::match_expressions::format_address_match;
 
 /// Source ports for connections to the operator. They are outside the kernel's default ephemeral
@@ -54,13 +55,17 @@ pub(super) fn build_notrack_chains(
     let chain = |hook: Hook, direction, condition: &str| {
         let [ports, _] = build_match_expressions(operator, direction);
         let probe = format!("tcp sport {PROBE_PORT} tcp dport {PROBE_PORT}");
+        let reason = match direction {
+            Direction::Outbound => Reason::ReservedPortOutbound,
+            Direction::Inbound => Reason::ReservedPortInbound,
+        };
         [
             hook.to_string(),
             format!("{ports} {condition} notrack"),
             format!(
                 "{probe} tcp flags & (syn | rst) != 0 meta length <= {MAX_PROBE_BYTES} notrack accept"
             ),
-            format!("{probe} drop"),
+            format!("{probe} {}", reason.drop()),
         ]
     };
     [

@@ -22,10 +22,11 @@ use gm_core::spd::Selector;
 use super::rule_order::{Direction, access_list_in_match_order};
 use super::{
     BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, INBOUND_ONLY_CHAIN,
-    UNMATCHED_SOURCE_NAME_PREFIX, blocked_flows, fragments, host_rules, icmp_errors,
-    nat_forwarding, operator_connections, plaintext_sources, service_guard,
+    UNMATCHED_SOURCE_NAME_PREFIX, fragments, host_rules, icmp_errors, nat_forwarding,
+    operator_connections, service_guard,
 };
 use crate::netfilter::layout::{Hook, TableId};
+use crate::nftables::drops::Reason;
 use crate::nftables::match_expressions::{
     ND_AND_MLD_TYPES, family_keywords, format_address_match, format_interface_set, format_range,
     format_selector_match, has_ports, non_initial_fragment_expression, without_ports,
@@ -64,7 +65,7 @@ pub(in crate::nftables) fn render(rules: &Rules) -> String {
         outbound.push("jump mark_outbound".to_owned());
         inbound.push("jump mark_inbound".to_owned());
     } else if rules.pod.has_resets {
-        let (sets, resets) = peers::render_resets(peers::RESET);
+        let (sets, resets) = peers::render_resets(&Reason::ConnectionReset.reject());
         let _ = writeln!(
             text,
             "{sets}chain reset_connections {{ {}\n{resets}}}",
@@ -96,13 +97,6 @@ impl Firewall {
                 "\tset {UNMATCHED_SOURCE_NAME_PREFIX}{family} {{ type {family}_addr . {family}_addr; size {MAX_UNMATCHED_PACKET_SAMPLES}; flags dynamic; }}"
             );
         }
-        if !self.is_pod {
-            text.push_str("\tcounter routing_loop { }\n");
-        }
-        if plan.closed && !self.is_pod {
-            text.push_str(&blocked_flows::render_sets());
-        }
-        text.push_str(&plaintext_sources::format_set_declarations(plan));
         // Fail-close mode needs no NAT chains. It allows plaintext only for locally configured
         // exceptions, and those match a packet's addresses before NAT.
         let has_nat = self.host_has_nat && !plan.closed;
@@ -132,9 +126,6 @@ impl Firewall {
             icmp_errors::QUOTED_PACKET_CHAIN,
             &icmp_errors::build_quoted_packet_rules(plan),
         );
-        for (chain_name, rules) in plaintext_sources::build_drop_chains(plan) {
-            add_chain(&chain_name, &rules);
-        }
         // The firewall of a host may drop packets that conntrack has not seen.
         if let Some(operator) = self.operator.filter(|_| self.is_pod) {
             for (chain_name, rules) in
@@ -243,10 +234,10 @@ impl Firewall {
             Direction::Inbound => build_bypass_rule(&flow.reversed(), direction),
         };
         let mut rules = Vec::from_iter(plan.allow_plaintext.iter().map(allow));
-        if !self.is_pod {
-            rules.extend(blocked_flows::build_rules(direction));
-        }
-        rules.push(format!("counter name closed_{} drop", direction.name()));
+        rules.push(match direction {
+            Direction::Outbound => Reason::ClosedOutbound.drop(),
+            Direction::Inbound => Reason::ClosedInbound.drop(),
+        });
         rules
     }
 
@@ -280,8 +271,10 @@ impl Firewall {
         let mut rules = vec![hook.to_string()];
         if !self.is_pod {
             rules.push(format!(
-                "{} oifname \"{}\" counter name routing_loop drop",
-                self.mark, self.device
+                "{} oifname \"{}\" {}",
+                self.mark,
+                self.device,
+                Reason::RoutingLoop.drop()
             ));
         }
         rules.push(format!("oifname {exempt} accept"));
@@ -461,16 +454,14 @@ fn build_rules_for_entry(
             }
         };
     }
-    let drop_action = match (direction, entry.origin) {
-        (Direction::Inbound, RuleOrigin::Group(group_id)) => {
-            format!("jump {}", plaintext_sources::chain_name(group_id))
-        }
+    let verdict = match (direction, entry.origin) {
+        (Direction::Inbound, RuleOrigin::Group(id)) => Reason::ClearInbound.drop_for_group(id),
+        (Direction::Inbound, RuleOrigin::Local) => Reason::ClearInbound.drop(),
         (Direction::Outbound, _) if stage == PolicyCheckStage::AfterNat => {
-            format!("jump {}", nat_forwarding::POST_NAT_DROP_CHAIN)
+            format!("goto {}", nat_forwarding::POST_NAT_DROP_CHAIN)
         }
-        _ => "drop".to_owned(),
+        (Direction::Outbound, _) => Reason::ClearOutbound.drop(),
     };
-    let verdict = format!("counter name clear_{} {drop_action}", direction.name());
     let mut rules = vec![format!("{conditions} {verdict}")];
     // Add a second rule that drops non-initial fragments by address and protocol. Forwarded
     // fragments after the first carry no ports, so the port rule would miss them.

@@ -10,7 +10,8 @@ use gm_core::ip::Family;
 
 use crate::netfilter::layout::{Hook, TableId};
 use crate::netfilter::set_elements::SetElementBatch;
-use crate::nftables::match_expressions::{FAMILIES, REFUSE_CHAIN, family_keywords};
+use crate::nftables::drops::Reason;
+use crate::nftables::match_expressions::{FAMILIES, family_keywords};
 use crate::nftables::services::{
     frontend_key, frontend_kind, is_guarded, name_prefix, render_lookup,
 };
@@ -54,12 +55,24 @@ pub(super) fn render(rules: &Rules) -> String {
     for kind in rules.pod.services.kinds() {
         let (name, (condition, key)) = (name_prefix(kind), render_lookup(kind));
         let _ = writeln!(text, "set {name}_targets {{ typeof {key}; }}");
-        let _ = writeln!(lookups, "{condition}{key} @{name}_targets counter drop");
+        let _ = writeln!(
+            lookups,
+            "{condition}{key} @{name}_targets {}",
+            Reason::UntranslatedService.drop()
+        );
         if condition.is_empty() {
             // Match `Frontend::ALL_PORTS`.
-            let _ = writeln!(lookups, "{key} & 0 @{name}_targets counter drop");
+            let _ = writeln!(
+                lookups,
+                "{key} & 0 @{name}_targets {}",
+                Reason::BlockedService.drop()
+            );
         }
-        let _ = writeln!(forwarded, "{condition}{key} @{name}_targets goto refuse");
+        let _ = writeln!(
+            forwarded,
+            "{condition}{key} @{name}_targets {}",
+            Reason::UntranslatedService.reject()
+        );
     }
     let encrypts = rules.plan.outbound_rules().any(|(encrypts, _)| encrypts)
         && rules.pod.step > MigrationStep::InboundOnly;
@@ -77,14 +90,15 @@ pub(super) fn render(rules: &Rules) -> String {
         let (ip, version) = family_keywords(Family::from_address(network.addr()));
         let _ = writeln!(
             guard,
-            "{ip} daddr {network} {ip} daddr != @passed_{version} counter drop"
+            "{ip} daddr {network} {ip} daddr != @passed_{version} {}",
+            Reason::UnknownService.drop()
         );
     }
     // The member cannot take over a forwarded connection, because it has no socket in the pod.
     if encrypts && rules.only_from_inside().is_some() {
         let _ = writeln!(
             text,
-            "{REFUSE_CHAIN}chain forwarded_untranslated {{ {}\n{forwarded}}}",
+            "chain forwarded_untranslated {{ {}\n{forwarded}}}",
             Hook::FIREWALL_FORWARD
         );
     }

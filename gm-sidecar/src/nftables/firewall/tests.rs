@@ -10,7 +10,7 @@ use socket2::SockRef;
 use std::net::UdpSocket;
 
 use crate::netfilter::layout::TableId;
-use crate::netfilter::nft::{FirewallError, run_nft_list};
+use crate::netfilter::nft::FirewallError;
 use crate::netfilter::{connect, messages};
 use crate::nftables::Rules;
 use crate::test_support::test_netns::{in_new_netns, ip};
@@ -143,7 +143,7 @@ fn registration_removes_fail_close_rules() {
         test_firewall().build_ruleset(&closed_plan()),
         test_firewall().build_ruleset(&open),
     );
-    for rule in ["sport 22-22", "counter name closed_outbound drop"] {
+    for rule in ["sport 22-22", "goto drop_closed_outbound"] {
         assert!(closed.contains(rule), "{closed}");
         assert!(!open.contains(rule), "{open}");
     }
@@ -270,57 +270,17 @@ fn drops_plaintext_icmp_error_quoting_protected_packet() {
 }
 
 #[test]
-#[ignore = "needs root"]
-fn records_senders_of_plaintext_protected_traffic() {
-    in_new_netns(|| {
-        ip("link set lo up");
-        let firewall = Firewall {
-            interfaces: vec!["lo".to_owned()],
-            ..test_firewall()
-        };
-        let plan = TrafficPlan {
-            entries: vec![KernelPolicyEntry {
-                origin: RuleOrigin::Group(7),
-                treatment: FlowAction::Protect {
-                    outbound: false,
-                    inbound: true,
-                },
-                selector: between("127.0.0.0/8", "127.0.0.0/8"),
-            }],
-            ..TrafficPlan::default()
-        };
-        firewall.install(&plan).expect("rules");
-        let inspect =
-            || RecordedAddresses::parse(&run_nft_list("table inet getvpn_pod").expect("nft"));
-        let before = inspect();
-        assert!(before.plaintext_sources.is_empty());
-        let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
-        for _ in 0..3 {
-            socket.send_to(b"clear", "127.0.0.9:9").expect("sent");
-        }
-        wait_until("three drops", || {
-            inspect().plaintext_sources.iter().any(|it| it.packets == 3)
-        });
-        let after = inspect();
-        let [seen] = after.plaintext_sources.as_slice() else {
-            panic!("one source: {after:?}");
-        };
-        assert_eq!((seen.group_id, seen.source), (7, [127, 0, 0, 1].into()));
-    });
-}
-
-#[test]
 fn parses_the_samples_of_unmatched_sources() {
     let listing = |elements: &str| {
         format!(
             "table inet getvpn_m-1 {{\n\tset unmatched_ipv4 {{\n\t\ttype ipv4_addr . ipv4_addr\n\t\tsize 16\n\t\tflags dynamic\n{elements}\t}}\n}}\n"
         )
     };
-    let none = RecordedAddresses::parse(&listing(""));
-    let some = RecordedAddresses::parse(&listing(
+    let none = parse_unmatched_sources(&listing(""));
+    let some = parse_unmatched_sources(&listing(
         "\t\telements = { 192.0.2.2 . 10.1.0.2,\n\t\t\t     192.0.2.9 . 10.1.0.3 }\n",
     ));
-    assert_eq!(none.unmatched, []);
+    assert_eq!(none, []);
     let pair = |source: &str, destination: &str| {
         (
             source.parse().expect("address"),
@@ -328,7 +288,7 @@ fn parses_the_samples_of_unmatched_sources() {
         )
     };
     assert_eq!(
-        some.unmatched,
+        some,
         [pair("192.0.2.2", "10.1.0.2"), pair("192.0.2.9", "10.1.0.3")]
     );
 }

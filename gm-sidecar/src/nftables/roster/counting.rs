@@ -14,13 +14,13 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{FlowAction, RuleOrigin};
 use gm_core::spd::Selector;
 
-use crate::netfilter::layout::{Hook, TableId};
+use crate::netfilter::layout::Hook;
 use crate::nftables::Rules;
+use crate::nftables::drops::Reason;
 use crate::nftables::firewall::OPERATOR_SOURCE_PORTS;
 use crate::nftables::flow_sets::{FlowSet, peer_address_keyword};
 use crate::nftables::match_expressions::{
-    FAMILIES, ND_AND_MLD_TYPES, REFUSE_CHAIN, family_keywords, format_selector_match,
-    format_transport_match,
+    FAMILIES, ND_AND_MLD_TYPES, family_keywords, format_selector_match, format_transport_match,
 };
 
 fn chain_name(direction: FlowDirection, treatment: Treatment) -> String {
@@ -31,15 +31,11 @@ fn chain_name(direction: FlowDirection, treatment: Treatment) -> String {
     .name()
 }
 
-fn sets() -> impl Iterator<Item = FlowSet> {
-    FlowSet::all().filter(|it| it.table() == TableId::Roster)
-}
-
 pub(super) fn render_sets() -> String {
     let peers = FAMILIES.map(|(_, version)| format!("set peers_{version} {{ type {version}_addr; size 512; flags dynamic,timeout; timeout 3600s; gc-interval 60s; }}\n"));
     peers
         .into_iter()
-        .chain(sets().map(FlowSet::render_declarations))
+        .chain(FlowSet::all().map(FlowSet::render_declarations))
         .collect()
 }
 
@@ -53,18 +49,19 @@ fn opposite(direction: FlowDirection) -> FlowDirection {
 
 /// Renders the chains that count the requests and the responses of each set.
 fn render_counting_chains(rules: &Rules) -> String {
-    let mut text = REFUSE_CHAIN.to_owned();
+    let mut text = String::new();
     for set @ FlowSet {
         treatment,
         direction,
-    } in sets()
+    } in FlowSet::all()
     {
         let is_rejected =
             rules.pod.denies_outsiders && (direction, treatment) == (Inbound, Outsider);
-        let (name, verdict) = (
-            set.name(),
-            if is_rejected { "goto refuse" } else { "accept" },
-        );
+        let name = set.name();
+        let verdict = &match is_rejected {
+            true => Reason::Outsider.reject(),
+            false => "accept".to_owned(),
+        };
         if treatment != Unclassified {
             let _ = writeln!(
                 text,

@@ -1,69 +1,14 @@
 //! Reports the packets that a member drops.
 //!
 //! A member counts drops since it started, so a counter does not show whether a fault is over. Drops
-//! are a problem only if the counter grows between two reports, or if their sender is recent.
-
-use std::collections::BTreeMap;
+//! are a problem only if the counter grows between two reports, or if their flow is recent.
 
 use crds::member_report::{DropSourceReport, Report};
-use operator_core::objects::list_utils::counted;
+use operator_core::objects::list_utils::{counted, join_truncated};
+use operator_core::traffic::drops::{DropKind, Level, describe_peer, find_outbound_fault};
 
 use super::finding::{FindingRecorder, Severity};
 
-/// Pairs of packet drop reason and suggested fix. Only reasons that indicate a problem are listed.
-const REMEDIES_BY_DROP_REASON: &[(&str, &str)] = &[
-    (
-        "outside_time_window",
-        "the pseudotimes of the sender and this member differ, or the network delays packets: see docs/how-to/runbooks/pseudotime-drift.md",
-    ),
-    (
-        "replayed",
-        "packets arrive twice: see docs/how-to/runbooks/replay-drops-high.md",
-    ),
-    (
-        "authentication_failed",
-        "a sender uses another key with a known SPI: compare `kubectl getvpn sa` with the sender's keys",
-    ),
-    (
-        "address_mismatch",
-        "addresses of encrypted packets are translated in transit, often where they leave the pod network: exempt the other members from NAT; see docs/how-to/gateway.md",
-    ),
-    (
-        "group_key_refused",
-        "a sender uses the group key for traffic that needs pair keys, so it missed a rekey or forges packets: see docs/how-to/pair-keys.md",
-    ),
-    (
-        "volume_exhausted",
-        "the member reached a key's volume limit before the next key arrived: raise `traffic.lifetimeKilobytes`",
-    ),
-    (
-        "counter_exhausted",
-        "the member sent more packets than one key allows: shorten `traffic.lifetimeSeconds` or set `traffic.lifetimeKilobytes`",
-    ),
-];
-
-/// Pairs of packet drop reason and suggested fix, for drops that may be intentional.
-const NOTES_BY_DROP_REASON: &[(&str, &str)] = &[
-    (
-        "network_policy_ingress",
-        "no NetworkPolicy allows this traffic into the pod; if it is needed, add an ingress rule: see docs/how-to/network-policies.md",
-    ),
-    (
-        "network_policy_egress",
-        "no NetworkPolicy allows this traffic out of the pod; if it is needed, add an egress rule: see docs/how-to/network-policies.md",
-    ),
-    (
-        "no_peer_key",
-        "the roster has no public key for a peer, which is normal while that pod starts: see docs/how-to/pair-keys.md",
-    ),
-    (
-        UNKNOWN_SPI,
-        "the sender belongs to another group, was evicted, or missed a rekey; pods that call each other need the same group: check with `kubectl getvpn explain`",
-    ),
-];
-
-/// The drop reason of packets with a key that the member lacks. A few are normal while it starts.
-const UNKNOWN_SPI: &str = "unknown_spi";
 /// Name prefix of the firewall's counters for unencrypted packets of protected flows.
 const PLAINTEXT_COUNTER_PREFIX: &str = "clear_";
 
@@ -71,12 +16,18 @@ const PLAINTEXT_COUNTER_PREFIX: &str = "clear_";
 const RECENT_PLAINTEXT_WINDOW_SECONDS: u64 = 600;
 /// How long such a source address is a problem.
 const ACTIVE_PLAINTEXT_WINDOW_SECONDS: u64 = 60;
+/// How long a failed flow of the pod is a problem. Its client may wait before it tries again.
+const FAILED_FLOW_WINDOW_SECONDS: u64 = 30;
 
 /// Returns whether a member has counted drops, so that [`check`] needs a later report.
 pub(crate) fn has_drops(report: &Report) -> bool {
-    let reasons = REMEDIES_BY_DROP_REASON.iter().map(|(reason, _)| *reason);
-    let mut counts = (reasons.chain([UNKNOWN_SPI])).filter_map(|reason| report.drops.get(reason));
-    counts.any(|count| *count > 0) || plaintext_counters(report).next().is_some()
+    list_drops(report).any(|(kind, _)| kind.level != Level::Intended)
+}
+
+fn list_drops(report: &Report) -> impl Iterator<Item = (&'static DropKind, u64)> {
+    let counters = report.drops.iter().chain(&report.guard.drops);
+    counters
+        .filter_map(|(label, count)| Some((DropKind::find(label)?, *count)).filter(|_| *count > 0))
 }
 
 /// Checks the drop counters in `report`. Without a `later` report, all drops count as current.
@@ -88,47 +39,43 @@ pub(super) fn check(
     lists_senders: bool,
     recorder: &mut FindingRecorder<'_>,
 ) {
-    let has_grown = |counters: fn(&Report) -> &BTreeMap<String, u64>, name: &str| {
-        later.is_none_or(|later| counters(later).get(name) > counters(report).get(name))
-    };
-    for (severity, remedies) in [
-        (Severity::Warning, REMEDIES_BY_DROP_REASON),
-        (Severity::Note, NOTES_BY_DROP_REASON),
-    ] {
-        for &(reason, remedy) in remedies {
-            let Some(count @ 1..) = report.drops.get(reason) else {
-                continue;
-            };
-            let message = format!(
-                "{} dropped as `{reason}` since the member started",
-                counted(count, "packet was", "packets were")
-            );
-            let is_current = has_grown(|it| &it.drops, reason);
-            match severity {
-                Severity::Warning if !is_current => add_past_drops(recorder, reason, &message),
-                _ if reason == UNKNOWN_SPI && !is_current => {}
-                _ => recorder.add(severity, reason, &message, remedy),
-            }
-        }
-    }
-    for (rule, count) in plaintext_counters(report) {
+    let latest = later.unwrap_or(report);
+    for (kind, count) in list_drops(report) {
+        let label = kind.label;
+        let mut is_current = later.is_none_or(|later| {
+            list_drops(later).any(|(other, new)| other.label == label && new > count)
+        });
+        let flows = || {
+            latest
+                .recent_drops
+                .iter()
+                .filter(|flow| flow.reason == label)
+        };
+        let mut peers = join_truncated(flows().map(describe_peer));
         let mut message =
             format!("the firewall dropped {count} unencrypted packets of protected flows");
-        let mut is_current = has_grown(|it| &it.guard.drops, rule);
-        // The member records the senders only of inbound packets.
-        if rule == "clear_inbound" && lists_senders {
-            let senders = recent_plaintext_senders(later.unwrap_or(report));
+        if !label.starts_with(PLAINTEXT_COUNTER_PREFIX) {
+            let packets = counted(count, "packet was", "packets were");
+            message = format!("{packets} dropped as `{label}` since the member started");
+            is_current |= flows().any(|flow| {
+                flow.last_seen_seconds <= FAILED_FLOW_WINDOW_SECONDS
+                    && find_outbound_fault(flow).is_some()
+            });
+        } else if label == "clear_inbound" && lists_senders {
+            let senders = recent_plaintext_senders(latest);
             let Some(age) = senders.iter().map(|it| it.last_seen_seconds).min() else {
                 continue;
             };
             is_current = age <= ACTIVE_PLAINTEXT_WINDOW_SECONDS;
             let senders = Vec::from_iter(senders.into_iter().map(describe_sender));
-            message = format!("{message}, most recently from {}", senders.join(", "));
+            peers = Some(format!("from {}", senders.join(", ")));
         }
-        if is_current {
-            recorder.add_warning(rule, &message, "see docs/how-to/runbooks/clear-traffic.md");
-        } else {
-            add_past_drops(recorder, rule, &message);
+        message.extend(peers.map(|peers| format!(", most recently {peers}")));
+        match (kind.level, is_current) {
+            (Level::Fault, true) => recorder.add_warning(label, &message, kind.remedy),
+            (Level::Fault, false) => add_past_drops(recorder, label, &message),
+            (Level::Transient, false) => {}
+            _ => recorder.add(Severity::Note, label, &message, kind.remedy),
         }
     }
 }
@@ -137,11 +84,6 @@ fn add_past_drops(recorder: &mut FindingRecorder<'_>, reason: &str, message: &st
     let message = format!("{message}; none were dropped during this check");
     let remedy = "nothing, unless traffic still fails; then run this command while it fails";
     recorder.add(Severity::Note, reason, &message, remedy);
-}
-
-fn plaintext_counters(report: &Report) -> impl Iterator<Item = (&String, &u64)> {
-    let counters = report.guard.drops.iter();
-    counters.filter(|(rule, count)| rule.starts_with(PLAINTEXT_COUNTER_PREFIX) && **count > 0)
 }
 
 fn recent_plaintext_senders(report: &Report) -> Vec<&DropSourceReport> {

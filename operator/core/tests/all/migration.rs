@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::{
-    FeedState, Flow, JoinRequest, MigrationProblem, Request, Response, TrafficReport,
+    DroppedFlow, FeedState, Flow, JoinRequest, MigrationProblem, Request, Response, TrafficReport,
 };
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
@@ -303,6 +303,25 @@ fn on_failure_hold_pauses_migration_while_pod_is_unready() {
     sim.pods[WEB].status = healthy;
     assert_eq!(sim.run(9)[WEB], InboundOptional);
     assert_eq!(sim.run(9)[WEB], Bidirectional);
+}
+
+#[test]
+fn a_flow_that_a_member_keeps_dropping_holds_the_migration_and_is_named() {
+    for (reason, packets, is_held) in [
+        ("untranslated_service", 9, true),
+        ("untranslated_service", 1, false),
+        ("no_endpoints", 9, false),
+    ] {
+        let mut sim = Simulation::new("");
+        let mut flow = DroppedFlow::new(reason, FlowDirection::Outbound, packets);
+        (flow.peer, flow.protocol, flow.port) = (Some([10, 96, 0, 7].into()), 6, 80);
+        sim.report(WEB).drops.push(flow);
+        assert_eq!(sim.run(60)[WEB] == InboundOnly, is_held, "{reason}");
+        assert_eq!(
+            sim.message(WEB).contains("`web` to 10.96.0.7 TCP 80"),
+            is_held
+        );
+    }
 }
 
 #[test]

@@ -96,6 +96,31 @@ fn logs_are_not_recommended_for_pods_that_never_started() {
 }
 
 #[test]
+fn a_flow_that_failed_just_now_is_a_problem_and_names_its_peer() {
+    for (age, severity) in [(5, Severity::Warning), (500, Severity::Note)] {
+        let snapshot = || {
+            with_member(json!({
+                "guard": {"drops": {"blocked_service": 4}},
+                "recentDrops": [{
+                    "reason": "blocked_service", "direction": "Outbound", "peer": "10.96.0.7",
+                    "protocol": 6, "port": 80, "packets": 4, "lastSeenSeconds": age,
+                }],
+            }))
+        };
+        let findings = diagnose(&NamespaceSnapshot {
+            later_reports: snapshot().members.into_iter().collect(),
+            ..snapshot()
+        });
+        assert_eq!(findings[0].severity, severity);
+        assert!(
+            findings[0]
+                .message
+                .contains("most recently to 10.96.0.7 TCP 80")
+        );
+    }
+}
+
+#[test]
 fn drops_are_a_problem_only_while_their_counters_grow() {
     let dropped = |count: u64| {
         with_member(json!({

@@ -14,6 +14,7 @@ use crate::migration::format_problem_and_affected_objects;
 use crate::objects::list_utils::join_truncated;
 use crate::pods::network_policies;
 use crate::resources::opt_out;
+use crate::traffic::drops::{describe_peer, find_outbound_fault};
 
 /// Number of seconds without a probe response after which a peer counts as failed.
 const PROBE_TIMEOUT_SECONDS: u32 = 8;
@@ -26,6 +27,8 @@ enum Problem {
     Reported(MigrationProblem),
     /// A member would drop a connection that the network delivers.
     Denied,
+    /// A member drops its pod's packets.
+    Dropping,
     /// A member has not acknowledged the step.
     Unconfirmed,
 }
@@ -81,6 +84,8 @@ impl MemberMigrationInputs<'_> {
         let mut found = vec![problems.describe(PROBES_LOST, |it| {
             matches!(it, Problem::Reported(Unanswered(2..)))
         })];
+        let text = "members drop packets; `kubectl getvpn diagnose` has the remedy";
+        found.push(problems.describe(text, |it| *it == Problem::Dropping));
         if step > InboundOnly {
             let text = "packets are still unencrypted";
             found.push(problems.describe(text, |it| *it == Problem::Reported(Unencrypted)));
@@ -172,6 +177,12 @@ impl MemberMigrationInputs<'_> {
                     pods,
                     Problem::Reported(discount_silence(*problem, peer)),
                 );
+            }
+            for flow in report.drops.iter().filter(|_| is_own) {
+                if let Some(kind) = find_outbound_fault(flow) {
+                    let pods = format!("{} {} ({})", name(), describe_peer(flow), kind.summary);
+                    record(self.namespace(), pods, Problem::Dropping);
+                }
             }
             for flow in &report.denied_flows {
                 if let Some((peer, namespace)) = find_pair(&flow.peer)

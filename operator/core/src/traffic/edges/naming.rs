@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::pods::presets::preset_name;
 use crate::resources::group_member::pods::{pod_ip_addresses, workload_name};
 use crate::resources::rule_expansion::covers_ports;
+use crate::traffic::drops::DropKind;
 use crate::traffic::explain::rules_in_order;
 
 /// Time for which an address keeps the name of an owner that is gone, because counts arrive late.
@@ -137,6 +138,12 @@ impl PeerDirectory {
             port: flow.port.into(),
             treatment: flow.treatment,
             exception,
+            // Only known labels are stored, so a member cannot put its own text into the status.
+            drop_reason: flow.drop_reason.as_deref().map(|label| {
+                DropKind::find(label)
+                    .map_or("other", |kind| kind.label)
+                    .to_owned()
+            }),
             bytes: bytes.try_into().unwrap_or(i64::MAX),
         }
     }
