@@ -163,6 +163,7 @@ impl Feed {
                 }
                 // A group that is added later must still admit the pod.
                 state.pod.has_started = false;
+                state.rules.addresses.clone_from(&settings.addresses);
                 state.rules.denies_outsiders = settings.denies_outsiders;
                 state.rules.hosts.own = settings.host.clone().unwrap_or_default();
             }

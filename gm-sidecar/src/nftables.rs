@@ -56,6 +56,8 @@ pub(crate) struct Rules {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PodRules {
     pub(crate) step: MigrationStep,
+    /// The addresses by which other members know this one.
+    pub(crate) addresses: Vec<IpAddr>,
     pub(crate) denies_outsiders: bool,
     /// Whether the previous process left a roster. It is kept until the policy is known.
     pub(crate) inherited_roster: bool,

@@ -107,7 +107,7 @@ struct CompiledRule {
     group: Option<u16>,
     action: Action,
     /// Whether the rule selects traffic between member pods. The kernel checks the pods' addresses,
-    /// so `source` and `destination` match everything here.
+    /// so every unicast address matches here.
     between_members: bool,
 }
 
@@ -115,6 +115,7 @@ impl CompiledRule {
     fn matches(&self, flow: &Flow) -> bool {
         self.source.contains(&flow.source)
             && self.destination.contains(&flow.destination)
+            && !(self.between_members && flow.is_multicast())
             && self
                 .protocol
                 .is_none_or(|protocol| protocol == flow.protocol)

@@ -317,13 +317,12 @@ fn a_macvlan_device_inherits_the_protection_of_its_parent() {
         pod.flush();
         assert_eq!(pod.send(&socket(), MEMBER), Encrypted);
 
-        let server = UdpSocket::bind("10.1.0.254:53").expect("a server");
+        let server = UdpSocket::bind((OWN, 53)).expect("a server");
         ip("link set vrrp.8 address 02:00:00:00:00:08");
         pod.far_away(|| {
-            ip("neighbour replace 10.1.0.254 lladdr 02:00:00:00:00:08 dev far");
+            ip("neighbour replace 10.1.0.9 lladdr 02:00:00:00:00:08 dev far");
             for source in [MEMBER, OUTSIDER] {
-                let sent =
-                    UdpSocket::bind((source, 0)).and_then(|it| it.send_to(b"", "10.1.0.254:53"));
+                let sent = UdpSocket::bind((source, 0)).and_then(|it| it.send_to(b"", (OWN, 53)));
                 sent.expect("sent");
             }
         });

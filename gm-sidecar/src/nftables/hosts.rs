@@ -6,11 +6,10 @@ use std::ops::RangeBounds;
 
 use crds::feed::MigrationStep;
 use crds::host::{HostSettings, single_address};
-use gm_core::ip::Family;
 use ipnet::IpNet;
 
 use super::drops::Reason;
-use super::match_expressions::{FAMILIES, family_keywords};
+use super::match_expressions::{FAMILIES, format_set};
 use crate::netfilter::layout::{Hook, Mark};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,19 +20,6 @@ pub(crate) struct HostRules {
     pub(crate) own: HostSettings,
     /// Whether this is a host whose roster may lack members.
     pub(crate) is_stale: bool,
-}
-
-/// Formats those `networks` that belong to the header keyword `ip` as an anonymous set.
-fn format_set<'a>(ip: &str, networks: impl IntoIterator<Item = &'a IpNet>) -> Option<String> {
-    let matching = networks
-        .into_iter()
-        .filter(|it| family_keywords(Family::from_address(it.addr())).0 == ip);
-    let merged = Vec::from_iter(
-        IpNet::aggregate(&matching.copied().collect())
-            .iter()
-            .map(ToString::to_string),
-    );
-    (!merged.is_empty()).then(|| format!("{{ {} }}", merged.join(", ")))
 }
 
 impl HostRules {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::spd::{AddressRange, Selector};
+use ipnet::IpNet;
 
 use crate::netfilter::layout::Mark;
 
@@ -40,6 +41,22 @@ pub(super) fn format_interface_set(
 ) -> String {
     let all: Vec<String> = all.into_iter().map(|name| format!("\"{name}\"")).collect();
     format!("{{ {} }}", all.join(", "))
+}
+
+/// Formats those `networks` that belong to the header keyword `ip` as an anonymous set.
+pub(super) fn format_set<'a>(
+    ip: &str,
+    networks: impl IntoIterator<Item = &'a IpNet>,
+) -> Option<String> {
+    let matching = networks
+        .into_iter()
+        .filter(|it| family_keywords(Family::from_address(it.addr())).0 == ip);
+    let merged = Vec::from_iter(
+        IpNet::aggregate(&matching.copied().collect())
+            .iter()
+            .map(ToString::to_string),
+    );
+    (!merged.is_empty()).then(|| format!("{{ {} }}", merged.join(", ")))
 }
 
 pub(super) fn has_ports(selector: &Selector) -> bool {

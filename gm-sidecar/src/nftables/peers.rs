@@ -2,17 +2,33 @@
 //!
 //! The roster's table and the firewall each have a copy. One routes marked packets into the TUN
 //! device and the other drops them elsewhere, so either alone prevents plaintext.
+//!
+//! A packet is between members if both its addresses are in the roster. A sender looks up the
+//! destination. A receiver looks up the source, and uses [`match_other_destinations`] for the rest.
+
+#[cfg(test)]
+mod tests;
 
 use std::fmt::Write as _;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use gm_core::feed::{HELLO_PORT, Peer};
+use ipnet::IpNet;
 
 use super::drops::Reason;
-use super::match_expressions::{FAMILIES, ND_AND_MLD_TYPES};
+use super::match_expressions::{FAMILIES, ND_AND_MLD_TYPES, format_set};
 use super::{Elements, Rules};
 use crate::netfilter::layout::{ENCRYPTED_FLOW, Mark, NEW_OWNER_FLOW, TableId};
 use crate::netfilter::set_elements::{SetElementBatch, set_for_address};
+
+/// Multicast, broadcast and link-local addresses.
+const NEVER_MEMBERS: [IpNet; 4] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::BROADCAST), 32),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10),
+];
 
 type Contains = fn(Peer) -> bool;
 
@@ -70,6 +86,25 @@ pub(super) fn render_resets(verdict: &str) -> (String, String) {
     FAMILIES.into_iter().map(render).unzip()
 }
 
+/// Returns the match for destinations that reach this member but are in no roster, so that other
+/// members send to them unencrypted.
+pub(super) fn match_other_destinations(rules: &Rules, ip: &str) -> String {
+    let (subnets, known) = (&rules.firewall.uplinks.subnets, &rules.pod.addresses);
+    let with_broadcast = subnets
+        .iter()
+        .filter(|subnet| subnet.addr().is_ipv4() && subnet.prefix_len() < 31);
+    let unknown = subnets
+        .iter()
+        .map(IpNet::addr)
+        .filter(|address| rules.firewall.is_pod && !known.is_empty() && !known.contains(address));
+    let addresses = with_broadcast.map(IpNet::broadcast).chain(unknown);
+    let networks = Vec::from_iter(addresses.map(IpNet::from).chain(NEVER_MEMBERS));
+    format!(
+        "{ip} daddr {}",
+        format_set(ip, &networks).unwrap_or_default()
+    )
+}
+
 /// Renders the sets, and the chains `mark_outbound` and `mark_inbound` for `table`.
 pub(super) fn render(rules: &Rules, table: TableId) -> String {
     let (step, is_roster) = (rules.pod.step, table == TableId::Roster);
@@ -100,8 +135,10 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
             let rule = format!("update @peers_{version} {{ {ip} {field} }}\n");
             only_if(is_roster && step < Bidirectional, rule)
         };
-        let control =
-            format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} return\nudp dport {HELLO_PORT} {mark}\n");
+        let other = match_other_destinations(rules, ip);
+        let control = format!(
+            "{other} return\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} return\nudp dport {HELLO_PORT} {mark}\n"
+        );
         // Nearly all packets match this rule, so it comes first unless peers must be recorded.
         let known_flow = format!("{was_encrypted} {mark}\n");
         // Encryption can start while a packet is between the two tables. Until the next step, the

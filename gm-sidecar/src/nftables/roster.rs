@@ -96,7 +96,8 @@ fn render_decrypted_chains(rules: &Rules) -> String {
         if rules.pod.step > InboundOnly {
             let _ = writeln!(
                 remember,
-                "{ip} saddr != @sends_plain_{version} ct mark set ct mark | {ENCRYPTED_FLOW:#x}"
+                "{} accept\n{ip} saddr != @sends_plain_{version} ct mark set ct mark | {ENCRYPTED_FLOW:#x}",
+                peers::match_other_destinations(rules, ip)
             );
         }
     }

@@ -135,7 +135,7 @@ impl TestPod {
                 group_id: GROUP,
                 name: "shop/wan".to_owned(),
             }],
-            addresses: vec![address(OWN)],
+            addresses: vec![address(OWN), address("fd01::9")],
             ..SubscriptionSettings::default()
         }));
         self.feed

@@ -44,6 +44,13 @@ impl Flow {
         }
     }
 
+    pub fn is_multicast(&self) -> bool {
+        match self.family {
+            Family::V4 => self.destination >> 28 == 0xe,
+            Family::V6 => self.destination >> 120 == 0xff,
+        }
+    }
+
     /// Returns a non-cryptographic hash of the flow, for caches and load distribution.
     #[inline]
     pub fn hash(&self) -> u64 {

@@ -28,6 +28,11 @@ impl Selector {
         Family::from_address(self.source.start())
     }
 
+    /// Returns whether the selector matches only multicast packets.
+    pub fn is_multicast(&self) -> bool {
+        self.destination.start().is_multicast() && self.destination.end().is_multicast()
+    }
+
     /// Returns a selector for the packets that match both selectors, or `None` if they are
     /// disjoint.
     pub fn intersection(&self, other: &Self) -> Option<Self> {

@@ -39,6 +39,18 @@ fn flow(source: [u8; 4], destination: [u8; 4], ports: Option<(u16, u16)>) -> Flo
     }
 }
 
+#[test]
+fn a_rule_between_members_does_not_match_multicast() {
+    let members = AddressRange::from_network(MEMBERS[0]);
+    let list = AccessList::new(&[], [&[permit(selector(members, members), 3)][..]]);
+    let to = |destination| list.lookup(&flow([10, 0, 0, 1], destination, None));
+    assert_ne!(to([223, 255, 0, 1]), Verdict::NoRule);
+    assert_eq!(
+        [to([224, 0, 0, 251]), to([239, 1, 1, 1])],
+        [Verdict::NoRule; 2]
+    );
+}
+
 // GET VPN row 118
 #[test]
 fn first_match_wins_and_local_bypass_comes_first() {

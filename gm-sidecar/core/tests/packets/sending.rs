@@ -392,7 +392,7 @@ fn unmatched_igmp_and_mld_are_not_counted_as_drops() {
     assert_eq!(member.seal(&mld(143)), OutboundOutcome::Sealed(1));
     member.plane.groups[0].rules.clear();
     member.install();
-    for report in [igmp(2), mld(130), mld(131), mld(132), mld(143)] {
+    for report in [igmp(2), mld(130), mld(131), mld(132), mld(133), mld(143)] {
         assert_eq!(member.seal(&report), OutboundOutcome::Ignored);
     }
     let dropped = OutboundOutcome::Dropped(DropReason::NoPolicy);

@@ -15,13 +15,13 @@ use gm_core::member::traffic_plan::{FlowAction, RuleOrigin};
 use gm_core::spd::Selector;
 
 use crate::netfilter::layout::Hook;
-use crate::nftables::Rules;
 use crate::nftables::drops::Reason;
 use crate::nftables::firewall::OPERATOR_SOURCE_PORTS;
 use crate::nftables::flow_sets::{FlowSet, peer_address_keyword};
 use crate::nftables::match_expressions::{
     FAMILIES, ND_AND_MLD_TYPES, family_keywords, format_selector_match, format_transport_match,
 };
+use crate::nftables::{Rules, peers};
 
 fn chain_name(direction: FlowDirection, treatment: Treatment) -> String {
     FlowSet {
@@ -157,6 +157,7 @@ pub(super) fn render_chains(rules: &Rules) -> String {
 fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> String {
     let (mut exceptions, mut outsiders, mut members) =
         (String::new(), String::new(), String::new());
+    let mut others = String::new();
     for entry in &rules.plan.entries {
         let selector = match (entry.origin, direction) {
             (RuleOrigin::Local, Inbound) => entry.selector.reversed(),
@@ -183,9 +184,22 @@ fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> Strin
                 "{} goto {chain}",
                 format_selector_match(&selector)
             );
+        } else if selector.is_multicast() {
+            let _ = writeln!(others, "{} goto {chain}", format_selector_match(&selector));
         }
     }
+    // Nothing shows that such a packet is from the member whose address it has.
+    let unauthenticated = match direction {
+        Inbound if rules.pod.denies_outsiders => Outsider,
+        _ => NoRule,
+    };
     for (ip, version) in FAMILIES {
+        let other = peers::match_other_destinations(rules, ip);
+        let _ = writeln!(
+            others,
+            "{other} goto {}",
+            chain_name(direction, unauthenticated)
+        );
         let sets = [format!("@members_{version}")]
             .into_iter()
             .chain(rules.pod.hosts.network_set(ip, ..));
@@ -198,8 +212,12 @@ fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> Strin
         }
         let _ = writeln!(outsiders, "goto {}", chain_name(direction, Outsider));
     }
+    let by_address = match direction {
+        Inbound => outsiders + &others,
+        Outbound => others + &outsiders,
+    };
     format!(
-        "{exceptions}{outsiders}{members}goto {}\n",
+        "{exceptions}{by_address}{members}goto {}\n",
         chain_name(direction, NoRule)
     )
 }
