@@ -47,6 +47,7 @@ pub(crate) struct Status {
     pub(crate) has_firewall: bool,
     /// Protected interfaces that do not support multicast.
     pub(crate) without_multicast: Vec<String>,
+    redirects_inbound: bool,
     pub(crate) statistics: Statistics,
     pub(crate) cut_off: Option<cut_off::CutOff>,
 }
@@ -67,10 +68,20 @@ pub(crate) struct ReconcilerOptions {
     /// The routing of the process that this one replaces.
     pub(crate) inherited: Option<RoutingIdsInUse>,
     pub(crate) health: Health,
+    pub(crate) redirect: Redirect,
+}
+
+/// How far the interface may stand in for the TUN device. See [`crate::nftables::redirect`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Redirect {
+    Off,
+    Outbound,
+    Both,
 }
 
 enum Request {
     ReadStatistics(oneshot::Sender<()>),
+    StopRedirecting,
     Stop { has_successor: bool },
 }
 
@@ -146,6 +157,11 @@ impl Kernel {
         })
     }
 
+    /// Returns whether decrypted packets arrive on the pod's interface.
+    pub(crate) fn redirects_inbound(&self) -> bool {
+        self.status().redirects_inbound
+    }
+
     pub(crate) fn status(&self) -> watch::Ref<'_, Status> {
         self.status.borrow()
     }
@@ -176,6 +192,11 @@ impl ReconcilerHandle {
         let (sender, done) = oneshot::channel();
         let _ = self.requests.send(Request::ReadStatistics(sender));
         let _ = done.await;
+    }
+
+    /// Removes the redirect, which an older release could neither use nor remove.
+    pub(crate) fn stop_redirecting(&self) {
+        let _ = self.requests.send(Request::StopRedirecting);
     }
 
     /// Waits until the reconciler exits, which it does unasked only for a fatal error. Cancel-safe.

@@ -207,6 +207,17 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    TUN_DEVICE_VISIBLE {
+        code: "tun_device_visible",
+        severity: Warning,
+        text: "this kernel cannot redirect packets; applications see members' packets on the TUN device",
+        advice: "Programs that bind to an interface or send multicast then miss encrypted traffic. \
+                 The redirect requires Linux 5.16 or later with `CONFIG_NETFILTER_EGRESS`, \
+                 `CONFIG_IP_ROUTE_CLASSID`, and the modules `nft_fwd_netdev`, `sch_ingress`, \
+                 `cls_u32` and `act_mirred`.",
+        cisco: "",
+        kubernetes: "",
+    }
     PACKET_SOCKETS_OPEN {
         code: "packet_sockets_open",
         severity: Warning,

@@ -11,6 +11,7 @@ mod error;
 mod events;
 mod handover;
 mod host_routes;
+mod inbound_redirect;
 mod interface_address;
 mod interfaces;
 mod kernel;
@@ -136,6 +137,10 @@ pub struct RoutingManager {
     /// Whether the member runs in a pod whose NAT rules may redirect connections, for example to a
     /// service mesh proxy.
     pub(crate) pod_has_nat: bool,
+    /// The interface from which protected packets are diverted to the TUN device.
+    pub(crate) redirect: Option<String>,
+    /// Whether decrypted packets arrive on that interface. `None` until that is decided.
+    redirects_inbound: Option<bool>,
 }
 
 impl RoutingManager {
@@ -175,6 +180,8 @@ impl RoutingManager {
             taking_over: false,
             saved_rp_filters: Vec::new(),
             pod_has_nat: false,
+            redirect: None,
+            redirects_inbound: (!firewall.is_pod).then_some(false),
         })
     }
 
@@ -218,8 +225,8 @@ impl RoutingManager {
             return Err(NetworkError::DeviceGone(self.params.tun.clone()));
         }
         self.relax_rp_filters().await?;
-        self.assign_tun_addresses(tun_index, &host.addresses)
-            .await?;
+        self.assign_tun_addresses(tun_index, &host).await?;
+        host.redirect.clone_from(&self.redirect);
         let inputs = RoutingInputs {
             plan: plan.clone(),
             host,

@@ -12,6 +12,7 @@ pub(crate) mod masqueraded_connections;
 mod match_expressions;
 mod network_policies;
 mod peers;
+pub(crate) mod redirect;
 pub(crate) mod roster;
 mod services;
 
@@ -128,7 +129,8 @@ impl Rules {
     /// Returns whether the pod sends all of its own traffic as plaintext. No rule may drop any of
     /// it then, because the member might never update that rule.
     pub(crate) fn encrypts_nothing(&self) -> bool {
-        let mut rules = self.plan.outbound_rules();
+        let plan = self.enforced_plan();
+        let mut rules = plan.outbound_rules();
         self.pod.step == MigrationStep::InboundOnly
             && !self.plan.closed
             && rules.all(|(encrypts, selector)| !encrypts || selector.is_between_members())
@@ -149,10 +151,15 @@ impl Rules {
             Services => self.pod.services.has_frontends(),
             SnatExemption => self.host_has_snat,
             NetworkPolicies => self.network_policies.is_some(),
-            InterfaceFrames => self.has(TunFrames) && !self.encrypts_nothing(),
-            TunFrames => self.firewall.restrict_mark_to_ports.is_some(),
+            Redirect => self.firewall.redirect.is_some(),
+            InterfaceFrames => self.has(Redirect) || self.filters_interface_frames(),
+            TunFrames => self.has(Redirect) || self.firewall.restrict_mark_to_ports.is_some(),
             FastPath => self.has_fast_path,
         }
+    }
+
+    fn filters_interface_frames(&self) -> bool {
+        self.firewall.restrict_mark_to_ports.is_some() && !self.encrypts_nothing()
     }
 
     /// Returns the declarations and chains of `table`.
@@ -166,9 +173,12 @@ impl Rules {
                 )
             }
             TableId::Roster => roster::render(self),
+            TableId::Redirect => (self.firewall.redirect.iter())
+                .map(|interface| redirect::render_tagging(self, interface))
+                .collect(),
             TableId::Services => services::render(self),
             TableId::NetworkPolicies => (self.network_policies.iter())
-                .map(|it| network_policies::render(&self.firewall.device, it))
+                .map(|it| network_policies::render(&self.firewall, it))
                 .collect(),
             // Receivers drop ESP whose source address was rewritten. The kernel translates each
             // connection only once, so a no-op SNAT keeps the host's rules from applying.
@@ -178,7 +188,7 @@ impl Rules {
                 Hook::SNAT_EXEMPTION,
                 own = self.firewall.mark,
             ),
-            TableId::InterfaceFrames => devices::render_interface_filter(&self.firewall),
+            TableId::InterfaceFrames => devices::render_interface_filter(self),
             TableId::TunFrames => devices::render_tun_filter(&self.firewall),
             TableId::FastPath => devices::render_fast_path(&self.firewall),
         })
@@ -212,7 +222,7 @@ impl Rules {
 pub(crate) fn sets_to_flush(table: TableId) -> Option<Vec<String>> {
     match table {
         TableId::Roster => Some(peers::set_names().collect()),
-        TableId::NetworkPolicies | TableId::Connections => Some(Vec::new()),
+        TableId::NetworkPolicies | TableId::Connections | TableId::Redirect => Some(Vec::new()),
         _ => None,
     }
 }

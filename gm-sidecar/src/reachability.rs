@@ -16,6 +16,7 @@ use nix::net::if_::if_nametoindex;
 use serde::Serialize;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
+use crate::netfilter::layout::Mark;
 use crate::netfilter::nft::FirewallError;
 use plaintext_counter::PlaintextCounter;
 
@@ -135,24 +136,37 @@ fn open_socket(probe: &ReachabilityProbe) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Attaches a filter that accepts only packets from the interface with index `device`.
+/// Attaches a filter that accepts only packets from the interface with index `device`, including
+/// those that a pod's member has moved to its own interface.
 fn filter_by_interface(socket: &Socket, device: u32) -> io::Result<()> {
-    // Compute the special offset from which a BPF program loads a packet's interface index.
-    let ifindex_offset = libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX;
     // Build a classic BPF instruction. Opcodes have at most nine bits, so the cast to `u16` is
     // lossless.
-    let instruction = |code: u32, jump_if_false: u8, operand: u32| {
-        SockFilter::new(code as u16, 0, jump_if_false, operand)
+    let instruction = |code: u32, jump_if_true: u8, jump_if_false: u8, operand: u32| {
+        SockFilter::new(code as u16, jump_if_true, jump_if_false, operand)
     };
-    socket.attach_filter(&[
+    let load = |field| {
+        let offset = libc::SKF_AD_OFF + field;
         instruction(
             libc::BPF_LD | libc::BPF_W | libc::BPF_ABS,
             0,
-            ifindex_offset as u32,
+            0,
+            offset as u32,
+        )
+    };
+    let jump_if_equal = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
+    socket.attach_filter(&[
+        load(libc::SKF_AD_IFINDEX),
+        instruction(jump_if_equal, 3, 0, device),
+        load(libc::SKF_AD_MARK),
+        instruction(
+            libc::BPF_ALU | libc::BPF_AND | libc::BPF_K,
+            0,
+            0,
+            Mark::DECRYPTED.mask,
         ),
-        instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, device),
-        instruction(libc::BPF_RET | libc::BPF_K, 0, u32::MAX),
-        instruction(libc::BPF_RET | libc::BPF_K, 0, 0),
+        instruction(jump_if_equal, 0, 1, Mark::DECRYPTED.value),
+        instruction(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX),
+        instruction(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
     ])
 }
 

@@ -37,6 +37,7 @@ use drop_log::DropLogLimiter;
 use event_log::EventLog;
 use monitoring::TICK_INTERVAL;
 
+pub(crate) use handover::connect_to_predecessor;
 pub use handover::{Handover, HandoverState};
 pub(crate) use reconfiguration::changes_needing_restart;
 pub use start::RunError;
@@ -357,7 +358,8 @@ impl Runner {
             self.install_data_plane();
         }
         self.multicast.set_policy(&plan);
-        self.multicast.sync_memberships();
+        self.multicast
+            .sync_memberships(self.kernel.redirects_inbound());
         if self.kernel.status().applied.is_some() {
             self.feed
                 .finish_policy(&plan, self.data_path.tun_mtu().into());

@@ -10,8 +10,8 @@ use crate::ip::flow::Flow;
 use crate::ip::header::Header;
 use crate::ip::virtio;
 
-/// Size of a read buffer in bytes: the virtio header plus the largest GSO packet.
-const READ_BUFFER_LEN: usize = virtio::HEADER_LEN + 65_536;
+/// Size of a read buffer in bytes: the headers plus the largest GSO packet.
+const READ_BUFFER_LEN: usize = virtio::HEADER_LEN + virtio::ETHERNET_HEADER_LEN + 65_536;
 /// Minimum size of a bulk packet, in bytes. Bulk packets are queued, because encrypting them
 /// immediately would delay other flows.
 const MIN_BULK_PACKET_LEN: usize = 16_384;
@@ -109,7 +109,7 @@ impl SendBacklog {
 /// Returns the flow hash of a packet that starts with a virtio header, or 0 if the IP header is
 /// malformed.
 fn flow_hash(read: &[u8]) -> u64 {
-    let header = read.get(virtio::HEADER_LEN..).map(Header::parse);
+    let header = read.get(virtio::packet_offset(read)..).map(Header::parse);
     match header {
         Some(Ok(header)) => Flow::from_header(&header).hash(),
         _ => 0,

@@ -16,6 +16,10 @@ pub mod virtio;
 
 use std::net::IpAddr;
 
+/// All IPv4 multicast addresses (RFC 5771 §3).
+pub const IPV4_MULTICAST: ipnet::IpNet =
+    ipnet::IpNet::new_assert(IpAddr::V4(std::net::Ipv4Addr::new(224, 0, 0, 0)), 4);
+
 use gikev2::wire::AddressRange;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

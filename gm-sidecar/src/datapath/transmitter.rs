@@ -80,7 +80,10 @@ impl<'a> Transmitter<'a> {
             self.set_dont_fragment(socket, route.dont_fragment)?;
         }
         if route.fragment_outer {
-            return self.send_in_fragments(socket, to, &options, batch);
+            return match route.family {
+                Family::V4 => sys::send(socket, to, &options, batch),
+                Family::V6 => self.send_in_fragments(socket, to, &options, batch),
+            };
         }
         if route.encapsulation == Encapsulation::Raw {
             let through_stack =
@@ -135,8 +138,7 @@ impl<'a> Transmitter<'a> {
         Ok(())
     }
 
-    /// Sends one ESP packet and lets the kernel fragment it. Used only for inner IPv6 packets of at
-    /// most 1280 bytes, which IPv6 requires every link to carry.
+    /// Sends one ESP packet over IPv6 and lets the kernel fragment it.
     fn send_in_fragments(
         &self,
         socket: RawFd,

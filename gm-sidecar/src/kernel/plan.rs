@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::netfilter::layout::TableFamily;
-use crate::netfilter::layout::TableId::{self, Connections, Firewall, Roster, Services};
+use crate::netfilter::layout::TableId::{
+    self, Connections, Firewall, InterfaceFrames, Redirect, Roster, Services,
+};
 use crate::netfilter::set_elements::SetElementBatch;
 use crate::nftables::{Elements, Rules, Ruleset, sets_to_flush};
 
@@ -86,17 +88,26 @@ pub(super) trait Backend {
 /// Orders the writes so that no packet is dropped or leaks on the way.
 ///
 /// To start encrypting a flow, the routes come before the firewall. To stop, they come after it.
-/// The roster's marks exist for as long as the routes use them.
+/// The roster's marks exist for as long as the routes use them, and the diversion at the interface
+/// for as long as packets are tagged for it.
 pub(super) fn plan(installed: &Installed, desired: &Rules) -> Vec<Step> {
     let (inet, netdev): (Vec<_>, Vec<_>) =
         (TableId::ALL.into_iter()).partition(|it| it.family() == TableFamily::Inet);
+    let mut netdev = netdev.into_iter().map(|table| Step::Tables(vec![table]));
     let mut steps = Vec::new();
+    if desired.has(Redirect) {
+        steps.extend(netdev.by_ref());
+    }
     if !installed.tables.contains_key(&Connections) {
         // Conntrack must know the open connections before any other rule enables it.
         steps.push(Step::Tables(vec![Connections]));
     }
     let old = installed.routes.as_deref();
-    if old.is_none_or(|it| !std::ptr::eq(it, desired) && it.plan != desired.plan) {
+    let has_same_routes = |old: &Rules| {
+        std::ptr::eq(old, desired)
+            || (old.plan == desired.plan && old.has(Redirect) == desired.has(Redirect))
+    };
+    if !old.is_some_and(has_same_routes) {
         let firewall_first = desired.plan.closed
             || old.is_some_and(|it| it.plan.may_downgrade_to_plaintext(&desired.plan))
             || matches!(
@@ -105,7 +116,7 @@ pub(super) fn plan(installed: &Installed, desired: &Rules) -> Vec<Step> {
             );
         let is_early = |table: &TableId| match table {
             Firewall => firewall_first,
-            Roster => desired.has(Roster),
+            Roster | Redirect => desired.has(*table),
             _ => true,
         };
         steps.push(Step::Tables(
@@ -114,7 +125,7 @@ pub(super) fn plan(installed: &Installed, desired: &Rules) -> Vec<Step> {
         steps.push(Step::Routes);
     }
     steps.push(Step::Tables(inet));
-    steps.extend(netdev.into_iter().map(|it| Step::Tables(vec![it])));
+    steps.extend(netdev);
     steps
 }
 
@@ -130,10 +141,11 @@ impl Installed {
     ) -> BTreeMap<TableId, String> {
         let mut errors = BTreeMap::new();
         for step in plan(self, &desired.rules) {
-            let Step::Tables(tables) = step else {
+            let Step::Tables(mut tables) = step else {
                 backend.write_routes(&desired.rules).await;
                 continue;
             };
+            tables.retain(|table| *table != Redirect || !errors.contains_key(&InterfaceFrames));
             errors.retain(|table, _| !tables.contains(table));
             if self.write(&tables, desired, false, backend).is_ok() {
                 continue;
@@ -146,7 +158,8 @@ impl Installed {
                     _ => self.write(&[table], desired, true, backend),
                 };
                 if let Err(error) = result {
-                    if table.family() == TableFamily::Netdev {
+                    let is_optional = table == TableId::FastPath || !desired.rules.has(Redirect);
+                    if table.family() == TableFamily::Netdev && is_optional {
                         self.tables.entry(table).or_insert(TableState::Unsupported);
                     }
                     errors.insert(table, error);

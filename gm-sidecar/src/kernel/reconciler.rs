@@ -14,14 +14,14 @@ use super::cut_off::{self, CutOff, FirewallCheck};
 use super::events::RulesetWatcher;
 use super::plan::{Backend, Installed, TableState};
 use super::writer::Writer;
-use super::{Kernel, KernelError, ReconcilerOptions, Request, conntrack};
+use super::{Kernel, KernelError, ReconcilerOptions, Redirect, Request, conntrack};
 use crate::netfilter::has_legacy_table;
 use crate::netfilter::layout::{TABLE_PREFIX, TableId};
 use crate::netfilter::messages::list_chains;
-use crate::netfilter::nft::FirewallError;
+use crate::netfilter::nft::{FirewallError, check_nft_script};
 use crate::network::{NetworkError, NetworkEvents, RoutingIdsInUse, RoutingManager};
-use crate::nftables::Ruleset;
 use crate::nftables::masqueraded_connections::{self, PausedConnections};
+use crate::nftables::{Ruleset, redirect};
 use crate::{messages, netfilter};
 
 /// Interval for reading the counters and retrying failed writes.
@@ -42,6 +42,7 @@ struct Reconciler {
     firewall_check: FirewallCheck,
     /// The last result of `firewall_check`.
     firewall_cut_off: Option<CutOff>,
+    may_redirect_inbound: bool,
 }
 
 pub(super) async fn run(
@@ -93,6 +94,10 @@ pub(super) async fn run(
             }
             request = requests.recv() => match request {
                 Some(Request::ReadStatistics(_done)) => this.writer.read_statistics(&member),
+                Some(Request::StopRedirecting) => {
+                    kernel.update_rules(|it| it.firewall.redirect = None);
+                    this.update_inbound_redirect().await;
+                }
                 Some(Request::Stop { has_successor }) => break has_successor,
                 None => return Ok(this.writer.network.routing_ids_in_use()),
             },
@@ -120,10 +125,21 @@ impl Reconciler {
         // The first tables must already carry the traffic that a pod forwards.
         let uplinks = network.read_uplinks(options.tun_index).await?;
         kernel.update_rules(|it| (it.firewall.uplinks, it.is_forwarding) = uplinks);
+        if options.redirect != Redirect::Off
+            && let Some(interface) = network.only_ethernet_interface().await
+        {
+            match check_nft_script(&redirect::render_feature_check(
+                &interface,
+                &firewall.device,
+            )) {
+                Ok(()) => _ = kernel.update_rules(|it| it.firewall.redirect = Some(interface)),
+                Err(error) => log_event!(&messages::TUN_DEVICE_VISIBLE, %error),
+            }
+        }
         let existing = TableId::ALL
             .into_iter()
             .filter(|it| netfilter::has_table(&it.name(&firewall.member)));
-        let this = Self {
+        let mut this = Self {
             kernel: kernel.clone(),
             health: options.health,
             installed: Installed {
@@ -142,8 +158,13 @@ impl Reconciler {
             network_events,
             firewall_check: FirewallCheck::default(),
             firewall_cut_off: None,
+            may_redirect_inbound: options.redirect == Redirect::Both,
         };
         this.observe_nat()?;
+        if !kernel.desired_rules().has(TableId::Redirect) {
+            // The previous process's filter must go before its firewall rules do.
+            this.update_inbound_redirect().await;
+        }
         Ok(this)
     }
 
@@ -157,6 +178,7 @@ impl Reconciler {
                 .record_cpu_time(thread_cpu_time().saturating_sub(start));
         }
         let (generation, applied) = self.apply().await;
+        self.update_inbound_redirect().await;
         if let Some(gone) = self
             .writer
             .routing_error
@@ -172,6 +194,27 @@ impl Reconciler {
             (it.generation, it.applied, it.has_firewall) = (generation, applied, has_firewall)
         });
         Ok(())
+    }
+
+    async fn update_inbound_redirect(&mut self) {
+        let firewall = &self.kernel.desired_rules().firewall;
+        let installed = self.installed.tables.get(&TableId::Firewall);
+        // A device above the interface would look for an Ethernet header, which these packets lack.
+        let interface = firewall.redirect.as_deref().filter(|_| {
+            self.may_redirect_inbound
+                && firewall.stacked_interfaces.is_empty()
+                && installed.and_then(TableState::current).is_some()
+        });
+        let (network, tun) = (&mut self.writer.network, self.writer.tun_index);
+        if let Err(error) = network.redirect_inbound(tun, interface).await {
+            log_event!(&messages::TUN_DEVICE_VISIBLE, %error);
+            self.may_redirect_inbound = false;
+            let _ = network.redirect_inbound(tun, None).await;
+        }
+        let is_active = network.redirects_inbound();
+        self.kernel
+            .status
+            .send_modify(|it| it.redirects_inbound = is_active);
     }
 
     /// Runs one plan. Returns the generation that it was for, and the tables if it succeeded.

@@ -54,6 +54,7 @@ impl Backend for Writer {
 
     async fn write_routes(&mut self, rules: &Rules) {
         self.network.pod_has_nat = rules.firewall.host_has_nat && rules.firewall.is_pod;
+        self.network.redirect.clone_from(&rules.firewall.redirect);
         self.routing_error = self
             .network
             .install_routing(&rules.plan, self.tun_index)

@@ -13,15 +13,17 @@ pub(crate) enum TableId {
     Connections,
     /// Marks packets between members, which routes them into the TUN device.
     Roster,
+    /// Tags protected packets that are about to leave on the interface.
+    Redirect,
     /// Translates Service addresses before encryption.
     Services,
     /// Filters the packets inside ESP.
     NetworkPolicies,
     /// Keeps the host's source NAT away from ESP.
     SnatExemption,
-    /// Drops what packet sockets write to the protected interfaces.
+    /// Drops what packet sockets write to the protected interfaces, and diverts tagged packets.
     InterfaceFrames,
-    /// Drops what packet sockets write to the TUN device.
+    /// Drops what packet sockets write to the TUN device, and tagged packets that were not diverted.
     TunFrames,
     /// Diverts known raw ESP flows from the IP stack.
     FastPath,
@@ -55,10 +57,11 @@ pub(crate) const HOST_EXEMPTION_TABLE_PREFIX: &str = "getvpn_hosts.";
 pub(crate) const PROBE_TABLE_PREFIX: &str = "getvpn-reach-";
 
 impl TableId {
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Firewall,
         Self::Connections,
         Self::Roster,
+        Self::Redirect,
         Self::Services,
         Self::NetworkPolicies,
         Self::SnatExemption,
@@ -68,12 +71,13 @@ impl TableId {
     ];
 
     /// Returns the table's name. After a rollback, an older release takes over the tables that it
-    /// knows, so a new table would stay behind.
+    /// knows, so a member removes a newer table before it hands over to one.
     pub(crate) fn name(self, member: &str) -> TableName {
         let suffix = match self {
             Self::Firewall => "",
             Self::Connections => "_connections",
             Self::Roster => "_roster",
+            Self::Redirect => "_redirect",
             Self::Services => "_services",
             Self::NetworkPolicies => "_network_policies",
             Self::SnatExemption => "_addresses",
@@ -126,6 +130,7 @@ pub(crate) struct Hook(&'static str, &'static str, i32);
 
 impl Hook {
     // Arriving packets, encrypted or decrypted.
+    pub(crate) const TAG_DECRYPTED: Self = Self("filter", "ingress", -500);
     pub(crate) const FAST_PATH: Self = Self("filter", "ingress", 0);
     pub(crate) const BEFORE_CONNTRACK_IN: Self = Self("filter", "prerouting", -300);
     // -200: conntrack
@@ -147,6 +152,7 @@ impl Hook {
     pub(crate) const LAST_IN: Self = Self("filter", "input", i32::MAX - 1);
     pub(crate) const FIREWALL_FORWARD: Self = Self("filter", "forward", 0);
     pub(crate) const RECORD_PLAINTEXT_FORWARDED: Self = Self("filter", "forward", 10);
+    pub(crate) const ROSTER_RELAYED: Self = Self("filter", "forward", 20);
 
     // Packets of local sockets.
     pub(crate) const FIRST_OUT: Self = Self("filter", "output", -1000);
@@ -158,6 +164,7 @@ impl Hook {
     pub(crate) const ICMP_ERROR_SOURCE: Self = Self("route", "output", -85);
 
     // Leaving packets, local or forwarded, to the TUN device or an interface.
+    pub(crate) const TAG_REDIRECTED: Self = Self("filter", "postrouting", -10);
     pub(crate) const NETWORK_POLICIES_OUT: Self = Self("filter", "postrouting", 0);
     pub(crate) const FIREWALL_BEFORE_SNAT: Self = Self("filter", "postrouting", 0);
     pub(crate) const COUNT_PROBES_OUT: Self = Self("filter", "postrouting", 10);
@@ -174,6 +181,13 @@ impl Hook {
     pub(crate) const FIREWALL_OUT: Self = Self("filter", "postrouting", i32::MAX - 1);
     pub(crate) const RECORD_PLAINTEXT_OUT: Self = Self("filter", "postrouting", i32::MAX);
     pub(crate) const FRAMES: Self = Self("filter", "egress", 0);
+    pub(crate) const NOT_DIVERTED: Self = Self("filter", "egress", 10);
+
+    /// Formats an `inet` hook for one device.
+    pub(crate) fn on_device(self, device: &str) -> String {
+        let Self(kind, hook, priority) = self;
+        format!("type {kind} hook {hook} device \"{device}\" priority {priority}; policy accept;")
+    }
 
     /// Formats a `netdev` hook for an `nft` set of devices.
     pub(crate) fn on_devices(self, devices: &str) -> String {
@@ -212,6 +226,17 @@ impl Mark {
     pub(crate) const MEMBER: Self = Self {
         value: 0x4b,
         mask: DEFAULT_MARK_MASK,
+    };
+
+    /// Accompanies [`Tag::DECRYPTED`], because the kernel resets the priority of what it forwards.
+    pub(crate) const DECRYPTED: Self = Self {
+        value: 0x4c,
+        ..Self::MEMBER
+    };
+    /// The mark of packets that the firewall has accepted only because of [`Tag::REDIRECTED`].
+    pub(crate) const REDIRECTED: Self = Self {
+        value: 0x4d,
+        ..Self::MEMBER
     };
 
     /// Returns the mark of the member's own sockets (`0x47`), given `network.mark` if it is set.
@@ -270,6 +295,32 @@ impl fmt::Display for Mark {
     }
 }
 
+/// A value of the packet's priority, which the rules of a service mesh leave alone, unlike the
+/// mark. Displays as an `nft` match.
+#[derive(Clone, Copy)]
+pub(crate) struct Tag(u32);
+
+impl Tag {
+    /// The packet is on the interface, but came from the data path.
+    pub(crate) const DECRYPTED: Self = Self(0x4756_0001);
+    /// The packet is routed to the interface, but will go to the data path.
+    pub(crate) const REDIRECTED: Self = Self(0x4756_0002);
+
+    pub(crate) fn set(self) -> String {
+        format!("meta priority set {:#x}", self.0)
+    }
+
+    pub(crate) fn is_absent(self) -> String {
+        format!("meta priority != {:#x}", self.0)
+    }
+}
+
+impl fmt::Display for Tag {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "meta priority {:#x}", self.0)
+    }
+}
+
 /// Bit of a pod's conntrack mark: the flow was encrypted, and no migration step has released it.
 /// Istio uses the bits below.
 pub(crate) const ENCRYPTED_FLOW: u32 = 0x1000;
@@ -277,3 +328,6 @@ pub(crate) const ENCRYPTED_FLOW: u32 = 0x1000;
 pub(crate) const NEW_OWNER_FLOW: u32 = 0x2000;
 /// Bit of a pod's conntrack mark: the flow keeps its source NAT when it enters the TUN device.
 pub(crate) const TUN_FLOW: u32 = 0x4000;
+/// Bit of a pod's conntrack mark: the pod relays the flow between two peers. Only one of them may be
+/// a member, so the flow never gets [`ENCRYPTED_FLOW`].
+pub(crate) const RELAYED_FLOW: u32 = 0x8000;

@@ -49,6 +49,11 @@ pub(crate) fn apply_nft_script(script: &str) -> Result<u32, FirewallError> {
     run(&["-f", "-"], script).map(|(id, _)| id)
 }
 
+/// Has the kernel check a script without applying it.
+pub(crate) fn check_nft_script(script: &str) -> Result<(), FirewallError> {
+    run(&["--check", "-f", "-"], script).map(drop)
+}
+
 /// Runs `nft list` and returns its output.
 pub(crate) fn run_nft_list(what: &str) -> Result<String, FirewallError> {
     let (_, output) = run(&["list", what], "")?;

@@ -7,6 +7,7 @@ mod host;
 mod links;
 mod next_hops;
 mod routing;
+mod traffic_control;
 
 use std::net::IpAddr;
 

@@ -53,8 +53,11 @@ impl MulticastMirror {
     }
 
     /// Joins or leaves protected multicast groups, so that the TUN device and the protected
-    /// interfaces have the same memberships.
-    pub fn sync_memberships(&mut self) {
+    /// interfaces have the same memberships. A pod that `redirects_inbound` packets needs none.
+    pub fn sync_memberships(&mut self, redirects_inbound: bool) {
+        if redirects_inbound {
+            return self.joined.clear();
+        }
         if self.ranges.is_empty() && self.joined.is_empty() {
             return;
         }
@@ -86,6 +89,21 @@ impl MulticastMirror {
                 }
             }
         }
+    }
+
+    /// Returns whether an application has joined a group on the TUN device alone, as it did under
+    /// a release that routed multicast there.
+    pub fn has_tun_listeners(&self) -> bool {
+        let memberships = BTreeMap::from_iter(read_multicast_memberships());
+        let is_joined = |group, device: &u32| memberships.contains_key(&(group, *device));
+        let Some((tun, interfaces)) = self.devices.split_last() else {
+            return false;
+        };
+        memberships.keys().any(|&(group, device)| {
+            device == *tun
+                && !is_link_scope(group)
+                && !interfaces.iter().any(|other| is_joined(group, other))
+        })
     }
 
     fn multicast_groups_to_prejoin(&self) -> BTreeSet<IpAddr> {

@@ -16,7 +16,7 @@ mod transit_esp;
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 
-use gm_core::ip::Family;
+use gm_core::ip::{Family, IPV4_MULTICAST};
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::Selector;
@@ -45,6 +45,8 @@ pub(super) struct RoutingRule {
     pub(super) family: Family,
     pub(super) mark: Option<Mark>,
     pub(super) input_interface: Option<String>,
+    /// The interface that the socket is bound to.
+    pub(super) output_interface: Option<String>,
     pub(super) source: Option<IpNet>,
     pub(super) destination: Option<IpNet>,
     pub(super) protocol: Option<u8>,
@@ -127,6 +129,8 @@ pub(super) struct HostNetwork {
     pub(super) sources: BTreeMap<IpNet, IpAddr>,
     /// Rules that precede ours and route packets through a protected interface.
     pub(super) overriding_rules: Vec<HostRule>,
+    /// The interface from which protected packets are diverted to the TUN device.
+    pub(super) redirect: Option<String>,
 }
 
 /// The member's socket mark, routing table ID and device names.
@@ -198,6 +202,7 @@ impl RoutingRule {
             family,
             mark: None,
             input_interface: None,
+            output_interface: None,
             source: None,
             destination: None,
             protocol: None,
@@ -235,7 +240,11 @@ impl RoutingPlan {
         }
         transit_esp::add_routes(&mut desired, plan, params, host);
         for (protect, selector) in plan.outbound_rules() {
-            if protect && !source_prefixes_to_match(selector, host, false).is_empty() {
+            let is_diverted = host.redirect.is_some() && selector.is_multicast();
+            if protect
+                && !is_diverted
+                && !source_prefixes_to_match(selector, host, false).is_empty()
+            {
                 desired.add_tunnel_routes(&to_routing_selector(selector), params, host);
             }
         }
@@ -317,6 +326,18 @@ fn build_rules(
             ..RoutingRule::new(family, MAIN_TABLE_ID)
         },
     ]);
+    if let Some(interface) = &host.redirect {
+        // A socket that is bound to the interface can use no route of another device.
+        rules.extend((!plan.closed).then(|| RoutingRule {
+            output_interface: Some(interface.clone()),
+            ..RoutingRule::new(family, MAIN_TABLE_ID)
+        }));
+        // An application joins a group on the device that the group's route has.
+        rules.extend((family == Family::V4).then(|| RoutingRule {
+            destination: Some(IPV4_MULTICAST),
+            ..RoutingRule::new(family, MAIN_TABLE_ID)
+        }));
+    }
     // Add the rules that forward IKE traffic to key servers behind this host. They must precede the
     // ESP interception rules, which also match UDP port 4500.
     let registrations = forwarded_registrations::build_rules(plan, params, host);

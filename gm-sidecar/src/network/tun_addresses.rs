@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use super::routing_plan::HostNetwork;
 use super::{NetworkError, RoutingManager, sysctl};
 
 /// Dummy address for the TUN device, needed for loose reverse-path filtering. The kernel never
@@ -10,18 +11,21 @@ const DUMMY_TUN_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 71));
 
 impl RoutingManager {
     /// Assigns IP addresses to the TUN device if the pod uses NAT or reverse-path filtering.
-    /// `addresses` lists the addresses of the protected interfaces.
     pub(super) async fn assign_tun_addresses(
         &self,
         tun_index: u32,
-        addresses: &[IpAddr],
+        host: &HostNetwork,
     ) -> Result<(), NetworkError> {
+        // Neither sees the TUN device then, unless the pod masquerades what it forwards to it.
+        if self.redirects_inbound != Some(false) && host.forwarding_families.is_empty() {
+            return Ok(());
+        }
         if self.pod_has_nat {
             // Copy the pod's addresses to the TUN device, so that iptables `REDIRECT` works for
             // decrypted packets. `REDIRECT` sends a packet to the first address of its ingress
             // device.
             let has_ipv6 = !sysctl::is_ipv6_disabled(&self.params.tun);
-            for address in addresses.iter().filter(|it| it.is_ipv4() || has_ipv6) {
+            for address in host.addresses.iter().filter(|it| it.is_ipv4() || has_ipv6) {
                 self.kernel.add_host_address(tun_index, *address).await?;
             }
             self.kernel

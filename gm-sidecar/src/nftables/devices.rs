@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 
 use super::drops::Reason;
 use super::match_expressions::format_interface_set;
-use super::{Elements, Firewall};
+use super::{Elements, Firewall, Rules, redirect};
 use crate::netfilter::layout::Hook;
 use crate::netfilter::set_elements::ElementField::{Address, Spi};
 use crate::netfilter::set_elements::SetElementBatch;
@@ -23,21 +23,38 @@ pub(crate) struct EspFlow {
     pub(crate) spi: u32,
 }
 
-pub(super) fn render_interface_filter(firewall: &Firewall) -> String {
-    // The kernel's ARP frames and the member's raw ESP over IPv4 have no route either.
-    let exceptions = "@ll,96,16 0x0806 accept\n@ll,96,16 0x0800 @ll,184,8 50 accept\n";
-    render_filter(&format_interface_set(&firewall.interfaces), exceptions)
+pub(super) fn render_interface_filter(rules: &Rules) -> String {
+    let firewall = &rules.firewall;
+    let mut text = String::new();
+    if firewall.redirect.is_some() {
+        text += &redirect::render_diversion(&firewall.device);
+    }
+    if rules.filters_interface_frames() {
+        // The kernel's ARP frames and the member's raw ESP over IPv4 have no route either.
+        text += &render_filter("@ll,96,16 0x0806 accept\n@ll,96,16 0x0800 @ll,184,8 50 accept\n");
+    }
+    render_chain(&firewall.interfaces, &text)
 }
 
 pub(super) fn render_tun_filter(firewall: &Firewall) -> String {
-    render_filter(&format_interface_set([&firewall.device]), "")
+    let mut text = String::from_iter(firewall.redirect.as_deref().map(redirect::render_backstop));
+    if firewall.restrict_mark_to_ports.is_some() {
+        text += &render_chain(std::slice::from_ref(&firewall.device), &render_filter(""));
+    }
+    text
 }
 
-fn render_filter(devices: &str, exceptions: &str) -> String {
+fn render_chain(devices: &[String], rules: &str) -> String {
+    let hook = Hook::FRAMES.on_devices(&format_interface_set(devices));
+    format!("chain leaving {{ {hook}\n{rules}}}\n")
+}
+
+fn render_filter(exceptions: &str) -> String {
     // `rtclassid >= 0` matches any packet that has a route.
-    let hook = Hook::FRAMES.on_devices(devices);
-    let drop = Reason::PacketSocket.drop();
-    format!("chain leaving {{ {hook}\nmeta rtclassid >= 0 accept\n{exceptions}{drop}\n}}\n")
+    format!(
+        "meta rtclassid >= 0 accept\n{exceptions}{}\n",
+        Reason::PacketSocket.drop()
+    )
 }
 
 pub(super) fn render_fast_path(firewall: &Firewall) -> String {

@@ -53,6 +53,8 @@ pub struct Firewall {
     pub stacked_interfaces: Vec<String>,
     /// Name of our TUN device.
     pub device: String,
+    /// The interface that stands in for the TUN device. See [`super::redirect`].
+    pub redirect: Option<String>,
     /// `SO_MARK` value of the member's own sockets.
     pub mark: Mark,
     /// Local IKE ports, used for registration and unicast rekeys. Empty until an ephemeral port has
@@ -91,6 +93,7 @@ impl Firewall {
             interfaces: interfaces.to_vec(),
             stacked_interfaces: Vec::new(),
             device: device.to_owned(),
+            redirect: None,
             mark,
             ike_ports: vec![ike_port],
             rekey_groups: Vec::new(),

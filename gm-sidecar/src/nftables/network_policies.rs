@@ -12,19 +12,19 @@ use crds::pod::{HELLO_PORT, PROBE_PORT};
 use crds::services::ServiceProtocol;
 use ipnet::IpNet;
 
+use super::Firewall;
 use super::drops::Reason;
 use super::flow_sets::peer_address_keyword;
 use crate::netfilter::layout::{Hook, Mark};
 
-pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
+pub(super) fn render(firewall: &Firewall, policies: &NetworkPolicies) -> String {
     let mut text = String::new();
-    for (reason, hook, interface, direction, allowed) in [
+    for (reason, hook, direction, allowed) in [
         // A service mesh uses DNAT to redirect all ports to its proxy. Filter before DNAT, so that
         // the rules see the original destination port.
         (
             Reason::NetworkPolicyIngress,
             Hook::NETWORK_POLICIES_IN,
-            "iifname",
             Inbound,
             &policies.ingress,
         ),
@@ -33,7 +33,6 @@ pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
         (
             Reason::NetworkPolicyEgress,
             Hook::NETWORK_POLICIES_OUT,
-            "oifname",
             Outbound,
             &policies.egress,
         ),
@@ -42,11 +41,12 @@ pub(super) fn render(tun_device: &str, policies: &NetworkPolicies) -> String {
         let _ = writeln!(text, "\tcounter {chain} {{ }}");
         // Every packet would pass the chain twice, before and after encryption.
         let Some(allowed) = allowed else { continue };
+        let unencrypted = firewall.not_tunneled(direction);
         let address = peer_address_keyword(direction);
         let _ = write!(
             text,
             "\tchain {chain} {{\n\t\t{hook}\n\
-             \t\t{interface} != \"{tun_device}\" accept\n\t\tct state established,related accept\n"
+             \t\t{unencrypted} accept\n\t\tct state established,related accept\n"
         );
         // Always accept the control packets that members send each other on `HELLO_PORT`. They
         // never reach an application.
@@ -119,6 +119,7 @@ mod tests {
     use super::*;
     use crate::netfilter::layout::TableName;
     use crate::netfilter::nft::replace_table;
+    use crate::test_support::rules::firewall;
     use crate::test_support::test_netns::in_new_netns;
 
     fn policies() -> NetworkPolicies {
@@ -136,7 +137,7 @@ mod tests {
 
     #[test]
     fn drops_unlisted_traffic_only_in_restricted_directions() {
-        let text = render("getvpn0", &policies());
+        let text = render(&firewall(), &policies());
         for line in [
             "\t\tip saddr { 10.0.0.7/32, 10.0.1.0/24 } tcp dport 80-80 accept\n",
             "\t\tip6 saddr { fd00::7/128 } meta l4proto sctp accept\n",
@@ -153,7 +154,7 @@ mod tests {
     #[ignore = "needs root"]
     fn the_kernel_accepts_the_rules() {
         in_new_netns(|| {
-            let body = crate::nftables::drops::add_chains(&render("getvpn0", &policies()));
+            let body = crate::nftables::drops::add_chains(&render(&firewall(), &policies()));
             replace_table(&TableName::inet("t"), &body).expect("accepted");
         });
     }

@@ -14,17 +14,18 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use gm_core::feed::{HELLO_PORT, Peer};
+use gm_core::ip::IPV4_MULTICAST;
 use ipnet::IpNet;
 
 use super::drops::Reason;
 use super::match_expressions::{FAMILIES, ND_AND_MLD_TYPES, format_set};
 use super::{Elements, Rules};
-use crate::netfilter::layout::{ENCRYPTED_FLOW, Mark, NEW_OWNER_FLOW, TableId};
+use crate::netfilter::layout::{ENCRYPTED_FLOW, Mark, NEW_OWNER_FLOW, RELAYED_FLOW, TableId};
 use crate::netfilter::set_elements::{SetElementBatch, set_for_address};
 
 /// Multicast, broadcast and link-local addresses.
 const NEVER_MEMBERS: [IpNet; 4] = [
-    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
+    IPV4_MULTICAST,
     IpNet::new_assert(IpAddr::V4(Ipv4Addr::BROADCAST), 32),
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10),
@@ -163,7 +164,9 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
             // This rule does not match packets that conntrack considers invalid.
             only_if(
                 is_roster,
-                format!("ct mark set ct mark | {ENCRYPTED_FLOW:#x}\n"),
+                format!(
+                    "ct mark & {RELAYED_FLOW:#x} == 0 ct mark set ct mark | {ENCRYPTED_FLOW:#x}\n"
+                ),
             ),
         ];
         let from_member = [

@@ -9,6 +9,7 @@ mod counting;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
+use crds::feed::FlowDirection::Inbound;
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use gm_core::feed::{HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer};
 use gm_core::ip::Family;
@@ -16,7 +17,7 @@ use gm_core::ip::Family;
 use super::drops::Reason;
 use super::match_expressions::{FAMILIES, family_keywords, format_selector_match};
 use super::{Elements, Rules, masqueraded_connections, peers};
-use crate::netfilter::layout::{ENCRYPTED_FLOW, Hook, Mark, NEW_OWNER_FLOW, TableId};
+use crate::netfilter::layout::{ENCRYPTED_FLOW, Hook, Mark, NEW_OWNER_FLOW, RELAYED_FLOW, TableId};
 use crate::netfilter::set_elements::SetElementBatch;
 
 /// Maximum number of member addresses learned from decrypted packets, per IP version.
@@ -32,7 +33,7 @@ pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &E
 }
 
 pub(super) fn render(rules: &Rules) -> String {
-    let (device, own) = (&rules.firewall.device, rules.firewall.mark);
+    let own = rules.firewall.mark;
     let (mut text, seconds) = (counting::render_sets(), LEARNED_MEMBER_TIMEOUT.as_secs());
     for (_, version) in FAMILIES {
         let _ = writeln!(
@@ -47,16 +48,18 @@ pub(super) fn render(rules: &Rules) -> String {
         "chain from_new_owner {{\ntcp flags & (syn | ack) != syn return\n\
          ct mark set ct mark | {NEW_OWNER_FLOW:#x}\n}}\n{}{}\
          chain route {{ {}\n{own} accept\noif lo accept\ngoto mark_outbound\n}}\n\
-         chain inbound {{ {}\niifname \"{device}\" goto decrypted\n\
+         chain inbound {{ {}\n{}\n\
          {}udp dport 4500 accept\nmeta l4proto esp accept\n{}\ngoto mark_inbound\n}}",
         peers::render(rules, TableId::Roster),
         render_decrypted_chains(rules),
         Hook::ROSTER_OUT,
         Hook::ROSTER_IN,
+        rules.firewall.if_tunneled(Inbound, "goto decrypted"),
         rules.pod.hosts.mark_transit_esp(),
         rules.skip_unprotected("iif"),
     );
     text.extend(render_forwarding_chains(rules));
+    text.extend(render_relay_chain(rules));
     text.extend(masqueraded_connections::render(rules));
     text + &counting::render_chains(rules)
 }
@@ -112,9 +115,23 @@ fn render_decrypted_chains(rules: &Rules) -> String {
     // another host.
     format!(
         "chain hello {{\n{hellos}{consume}\n}}\n\
-         chain remember_flow {{\nct mark & {ENCRYPTED_FLOW:#x} != 0 accept\nct state related accept\n{remember}}}\n\
-         chain decrypted {{\nudp dport {HELLO_PORT} goto hello\n{members}{skip}{learn}goto remember_flow\n}}\n"
+         chain remember_flow {{\nct mark & {:#x} != 0 accept\nct state related accept\n{remember}}}\n\
+         chain decrypted {{\nudp dport {HELLO_PORT} goto hello\n{members}{skip}{learn}goto remember_flow\n}}\n",
+        ENCRYPTED_FLOW | RELAYED_FLOW
     )
+}
+
+/// Renders the chain for packets that leave on the interface that they came from, as in a proxy
+/// pod that translates addresses.
+fn render_relay_chain(rules: &Rules) -> Option<String> {
+    let (interface, device) = (rules.firewall.redirect.as_ref()?, &rules.firewall.device);
+    Some(format!(
+        "chain relayed {{ {}\noifname != \"{interface}\" accept\n\
+         iifname != {{ \"{interface}\", \"{device}\" }} accept\n\
+         ct mark set ct mark & {:#x} | {RELAYED_FLOW:#x}\ngoto mark_outbound\n}}\n",
+        Hook::ROSTER_RELAYED,
+        !ENCRYPTED_FLOW,
+    ))
 }
 
 /// Renders the chains that treat the packets of containers or VMs inside the pod like its own.

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use super::{PodEnvironment, PodError};
 use crate::config::Config;
-use crate::runner::{HandoverState, RunOptions};
+use crate::runner::{HandoverState, RunOptions, connect_to_predecessor};
 
 /// File name of the handover socket. It lives in the member's private state directory.
 const HANDOVER_SOCKET_FILE: &str = "successor.sock";
@@ -32,7 +32,7 @@ pub(super) fn set_up_handover(
     let failed = |error: std::io::Error| PodError::with_path(&path, error);
     let inherited = if pod_env.has_predecessor() {
         let (mark, queues) = (config.network.mark, config.queue_count().count());
-        let stream = own_data_path.map_or_else(|| UnixStream::connect(&path), Ok);
+        let stream = own_data_path.map_or_else(|| connect_to_predecessor(&path), Ok);
         stream
             .and_then(|it| HandoverState::request_from_previous_process(it, mark, queues.into()))
             .map_err(failed)?

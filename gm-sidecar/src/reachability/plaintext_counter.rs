@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use super::{ProbeKind, ReachabilityProbe};
-use crate::netfilter::layout::{Hook, PROBE_TABLE_PREFIX, TableName};
+use crate::netfilter::layout::{Hook, PROBE_TABLE_PREFIX, TableName, Tag};
 use crate::netfilter::nft::{FirewallError, remove_table, replace_table, run_nft_list};
 use crate::netfilter::{connect, messages};
 
@@ -92,11 +92,13 @@ fn render_ruleset(probe: &ReachabilityProbe, device: &str) -> String {
     format!(
         "\tcounter clear_outbound {{ }}\n\tcounter clear_inbound {{ }}\n\
          \tchain output {{\n\t\t{}\n\
-         \t\toifname != \"{device}\" {family} daddr {host} {to_host} counter name clear_outbound\n\t}}\n\
+         \t\toifname != \"{device}\" {family} daddr {host} {to_host} {} counter name clear_outbound\n\t}}\n\
          \tchain input {{\n\t\t{}\n\
-         \t\tiifname != \"{device}\" {family} saddr {host} {from_host} counter name clear_inbound\n\t}}\n",
+         \t\tiifname != \"{device}\" {family} saddr {host} {from_host} {} counter name clear_inbound\n\t}}\n",
         Hook::COUNT_PROBES_OUT,
-        Hook::BEFORE_CONNTRACK_IN
+        Tag::REDIRECTED.is_absent(),
+        Hook::BEFORE_CONNTRACK_IN,
+        Tag::DECRYPTED.is_absent(),
     )
 }
 
@@ -126,15 +128,15 @@ mod tests {
         for (rules, rule) in [
             (
                 &web,
-                "oifname != \"getvpn0\" ip daddr 10.1.0.3 tcp dport 443 tcp sport 61009 counter",
+                "oifname != \"getvpn0\" ip daddr 10.1.0.3 tcp dport 443 tcp sport 61009 ",
             ),
             (
                 &web,
-                "iifname != \"getvpn0\" ip saddr 10.1.0.3 tcp sport 443 tcp dport 61009 counter",
+                "iifname != \"getvpn0\" ip saddr 10.1.0.3 tcp sport 443 tcp dport 61009 ",
             ),
             (
                 &ping,
-                "ip6 daddr fd00::3 icmpv6 type { echo-request, echo-reply } counter",
+                "ip6 daddr fd00::3 icmpv6 type { echo-request, echo-reply } ",
             ),
         ] {
             assert!(rules.contains(rule), "{rules}");

@@ -14,10 +14,12 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 
 use runtime::clock;
 use runtime::entropy;
+use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::{Runner, sleep_until};
 use crate::datapath::{DatapathFds, Handle};
@@ -36,6 +38,22 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(40);
 /// neither send nor interpret these bytes.
 const STARTING: &[u8] = b"s";
 const ACTIVE: &[u8] = b"a";
+
+/// Connects to the previous process from a named socket. That tells it that this release supports
+/// the redirect, and an older one does not notice it.
+pub(crate) fn connect_to_predecessor(path: &Path) -> io::Result<UnixStream> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // The kernel replaces the empty name with a unique one.
+    socket.bind(&SockAddr::unix("")?)?;
+    socket.connect(&SockAddr::unix(path)?)?;
+    Ok(socket.into())
+}
+
+pub(super) fn supports_redirect(successor: &UnixStream) -> bool {
+    successor
+        .peer_addr()
+        .is_ok_and(|address| !address.is_unnamed())
+}
 
 /// Connection to the previous member process. Closing it tells that process to stop handling
 /// packets.
@@ -155,5 +173,22 @@ impl Runner {
                 return;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn an_older_successor_is_told_from_a_current_one() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("successor.sock");
+        let listener = UnixListener::bind(&path).expect("a socket");
+        let _clients = [connect_to_predecessor(&path), UnixStream::connect(&path)];
+        let accept = |()| supports_redirect(&listener.accept().expect("a client").0);
+        assert_eq!([(); 2].map(accept), [true, false]);
     }
 }

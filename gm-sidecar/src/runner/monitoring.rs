@@ -39,7 +39,8 @@ impl Runner {
         if !self.config.presets.is_empty() && self.build_traffic_plan() != rules.plan {
             self.enforce_at.get_or_insert(clock::now());
         }
-        self.multicast.sync_memberships();
+        self.multicast
+            .sync_memberships(self.kernel.redirects_inbound());
         let operator = self.operator.as_ref().map(|it| *it.borrow());
         if let Some(operator) = operator.filter(|it| *it != rules.firewall.operator) {
             self.kernel

@@ -14,12 +14,13 @@ use tokio::sync::mpsc;
 
 use super::drop_log::DropLogLimiter;
 use super::event_log::EventLog;
-use super::{Handover, RunOptions, Runner, RunnerInputs};
+use super::{Handover, RunOptions, Runner, RunnerInputs, handover};
 use crate::config::{Config, ConfigError, FailureMode, FallbackRules};
 use crate::datapath::{self, DatapathFds, Handle, StartError};
 use crate::ike::{IkeError, IkeSockets};
 use crate::kernel::{
-    Kernel, KernelError, ReconcilerHandle, ReconcilerOptions, install_table, is_firewall_active,
+    Kernel, KernelError, ReconcilerHandle, ReconcilerOptions, Redirect, install_table,
+    is_firewall_active,
 };
 use crate::netfilter::layout::TableId;
 use crate::netfilter::nft::FirewallError;
@@ -304,11 +305,16 @@ pub(crate) async fn run(
         )
         .await?;
     match options.successor.and_then(|mut it| it.try_recv().ok()) {
-        Some(successor) => Ok(Some(Handover {
-            successor,
-            routes: reconciler.stop(true).await?,
-            data_path: runner.data_path,
-        })),
+        Some(successor) => {
+            if !handover::supports_redirect(&successor) {
+                reconciler.stop_redirecting();
+            }
+            Ok(Some(Handover {
+                successor,
+                routes: reconciler.stop(true).await?,
+                data_path: runner.data_path,
+            }))
+        }
         None => runner
             .shutdown(reconciler, options.remove_firewall)
             .await
@@ -338,6 +344,11 @@ impl Runner {
             tun_index: self.data_path.tun_index(),
             inherited,
             health: self.health.clone(),
+            redirect: match self.kernel.desired_rules().firewall.is_pod {
+                false => Redirect::Off,
+                true if self.multicast.has_tun_listeners() => Redirect::Outbound,
+                true => Redirect::Both,
+            },
         })?;
         // The reconciler reports a failure, and retries.
         let _ = self.feed.flush().await;

@@ -1,12 +1,13 @@
 //! A pod's feed, reconciler and TUN device on the real kernel, without keys.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use crds::feed::{
     FeedState, Frontend, PortMapping, Response, SubscribedGroup, SubscriptionSettings, Update,
 };
 use crds::services::ServiceProtocol;
+use gm_core::ip::checksum;
 use gm_core::member::TrafficPlan;
 use runtime::health::Health;
 use tokio::runtime::Runtime;
@@ -16,7 +17,7 @@ use super::test_netns::{Namespace, ip, nft, runtime};
 use crate::config::Config;
 use crate::datapath;
 use crate::feed::Feed;
-use crate::kernel::{Kernel, ReconcilerHandle, ReconcilerOptions};
+use crate::kernel::{Kernel, ReconcilerHandle, ReconcilerOptions, Redirect};
 use crate::netfilter::{connect, messages};
 use crate::nftables::Rules;
 
@@ -35,6 +36,7 @@ groups:
 /// Counts UDP datagrams after all rules of the member, by the device that they leave on.
 pub(crate) const OBSERVER: &str = "table inet observer { counter tun { }; counter wire { }; chain c { \
     type filter hook postrouting priority 2147483647; meta l4proto != udp accept; \
+    meta priority 0x47560002 counter name tun accept; \
     oifname getvpn0 counter name tun; oifname != { lo, getvpn0 } counter name wire; }; }";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -51,6 +53,8 @@ pub(crate) struct TestPod {
     pub(crate) kernel: Kernel,
     pub(crate) health: Health,
     pub(crate) own: Namespace,
+    /// Applies from the next restart.
+    pub(crate) redirect: Redirect,
     far: Namespace,
     items: FeedState,
     reconciler: Option<ReconcilerHandle>,
@@ -64,6 +68,23 @@ pub(crate) fn address(text: &str) -> IpAddr {
 
 pub(crate) fn socket() -> UdpSocket {
     UdpSocket::bind("[::]:0").expect("a socket")
+}
+
+/// Builds an IPv4 datagram.
+pub(crate) fn udp_packet(from: (&str, u16), to: (&str, u16), payload: &[u8]) -> Vec<u8> {
+    let octets = |text: &str| text.parse::<Ipv4Addr>().expect("an address").octets();
+    let length = u16::try_from(8 + payload.len()).expect("a small payload");
+    let [high, low] = (20 + length).to_be_bytes();
+    let mut packet = vec![0x45, 0, high, low, 0, 0, 0, 0, 64, 17, 0, 0];
+    packet.extend([from.0, to.0].map(octets).as_flattened());
+    let sum = checksum::finish(checksum::sum(&packet));
+    packet[10..12].copy_from_slice(&sum);
+    packet.extend(
+        [from.1, to.1, length, 0]
+            .map(u16::to_be_bytes)
+            .as_flattened(),
+    );
+    [&packet, payload].concat()
 }
 
 impl TestPod {
@@ -100,6 +121,7 @@ impl TestPod {
             kernel: Kernel::new(Rules::new(firewall(), TrafficPlan::default()).into()),
             health: Health::new(),
             own,
+            redirect: Redirect::Both,
             far,
             items: FeedState::default(),
             reconciler: None,
@@ -151,6 +173,7 @@ impl TestPod {
             network: Default::default(),
             tun_index: self.data_path.tun_index(),
             inherited: None,
+            redirect: self.redirect,
             health: self.health.clone(),
         });
         self.reconciler = Some(started.expect("a thread"));
@@ -201,6 +224,11 @@ impl TestPod {
             it.ports
                 .extend([(format!("{protocol:?} {frontend:?}"), port)])
         });
+    }
+
+    /// Writes a packet to the TUN device, as if it had been decrypted.
+    pub(crate) fn deliver(&self, packet: &[u8]) {
+        self.data_path.tun_writer().write(packet).expect("written");
     }
 
     pub(crate) fn far_away<T>(&self, work: impl FnOnce() -> T) -> T {

@@ -4,6 +4,10 @@
 /// Length of the virtio-net header in bytes.
 pub const HEADER_LEN: usize = 10;
 
+/// Length of the Ethernet header of a packet that was redirected from an interface. Its first byte
+/// is zero, unlike that of an IP header.
+pub const ETHERNET_HEADER_LEN: usize = 14;
+
 /// The flag for a partial checksum (`VIRTIO_NET_HDR_F_NEEDS_CSUM`). The field at
 /// `checksum_start + checksum_offset` then covers only the pseudo-header.
 const NEEDS_CHECKSUM: u8 = 1;
@@ -96,6 +100,15 @@ impl VirtioHeader {
             o0,
             o1,
         ]
+    }
+}
+
+/// Returns the offset of the IP packet in a read from the TUN device.
+#[inline]
+pub fn packet_offset(read: &[u8]) -> usize {
+    match read.get(HEADER_LEN) {
+        Some(0) => HEADER_LEN + ETHERNET_HEADER_LEN,
+        _ => HEADER_LEN,
     }
 }
 

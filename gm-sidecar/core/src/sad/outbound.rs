@@ -77,6 +77,8 @@ struct SealContext<'a> {
     outer_mtu: u16,
     /// Path MTU for inner packets, in bytes.
     inner_mtu: usize,
+    /// Whether the sender used the interface's route, and so does not know the inner MTU.
+    is_redirected: bool,
 }
 
 impl SealContext<'_> {
@@ -182,16 +184,21 @@ impl Outbound {
         sink: &mut dyn PacketSink,
     ) -> Result<usize, DropReason> {
         let malformed = DropReason::OutboundMalformed;
-        let (head, packet) = read
-            .split_first_chunk_mut::<{ virtio::HEADER_LEN }>()
+        let offset = virtio::packet_offset(read);
+        let (head, packet) = read.split_at_mut_checked(offset).ok_or(malformed)?;
+        let mut virtio = head
+            .first_chunk()
+            .and_then(VirtioHeader::parse)
             .ok_or(malformed)?;
-        let virtio = VirtioHeader::parse(head).ok_or(malformed)?;
+        let link_header_len = (offset - virtio::HEADER_LEN) as u16;
+        virtio.checksum_start = virtio.checksum_start.saturating_sub(link_header_len);
         let header = Header::parse(packet).map_err(|_| malformed)?;
         if header.total_length != packet.len() {
             return Err(malformed);
         }
         let mut pair = None;
         let mut context = self.build_seal_context(installed, now, &header, &mut pair)?;
+        context.is_redirected = link_header_len > 0;
         if virtio.segmentation == GsoType::None {
             complete_checksum(packet, &virtio).map_err(|_| malformed)?;
             // Segments must also fit the TUN device, whose MTU is the smallest of all SAs.
@@ -381,6 +388,7 @@ impl Outbound {
             aead,
             flow: hash,
             outer_mtu,
+            is_redirected: false,
             counter,
             sa,
         })
@@ -409,16 +417,21 @@ impl Outbound {
         // Split oversized TCP segments instead of dropping them, so that the connection works even
         // if the ICMP error is lost.
         if let Some(segments) = Segments::from_oversized_tcp(packet, header, context.inner_mtu) {
-            if header.dont_fragment && !is_within_ipv6_min_mtu(packet, header) {
+            if header.dont_fragment
+                && !context.is_redirected
+                && !is_within_ipv6_min_mtu(packet, header)
+            {
                 let mtu = context.inner_mtu;
                 self.icmp_errors
                     .send_packet_too_big(packet, header, mtu, now, sink);
             }
             return self.seal_segments(context, now, sink, &segments);
         }
-        if is_within_ipv6_min_mtu(packet, header) {
+        if is_within_ipv6_min_mtu(packet, header) || (context.is_redirected && header.dont_fragment)
+        {
             let route = Route {
                 fragment_outer: true,
+                dont_fragment: header.family == Family::V6,
                 ..context.route
             };
             let context = SealContext { route, ..*context };
@@ -517,7 +530,7 @@ fn is_within_ipv6_min_mtu(packet: &[u8], header: &Header) -> bool {
 
 #[cold]
 fn describe_drop(reason: DropReason, read: &[u8], now: Instant) -> DroppedPackets {
-    let packet = read.get(virtio::HEADER_LEN..).unwrap_or_default();
+    let packet = read.get(virtio::packet_offset(read)..).unwrap_or_default();
     let header = Header::parse(packet).ok();
     let peer = header.map(|header| header.destination);
     let ports = header.and_then(|header| header.ports);
@@ -531,7 +544,8 @@ fn describe_drop(reason: DropReason, read: &[u8], now: Instant) -> DroppedPacket
 /// Returns whether a read from the TUN device contains an IGMP or MLD message.
 #[cold]
 fn is_igmp_or_mld(read: &[u8]) -> bool {
-    read.get(virtio::HEADER_LEN..).is_some_and(|packet| {
-        Header::parse(packet).is_ok_and(|header| is_membership_report(packet, &header))
-    })
+    read.get(virtio::packet_offset(read)..)
+        .is_some_and(|packet| {
+            Header::parse(packet).is_ok_and(|header| is_membership_report(packet, &header))
+        })
 }

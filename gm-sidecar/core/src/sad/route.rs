@@ -34,8 +34,8 @@ pub struct Route {
     pub dont_fragment: bool,
     /// Whether the outer packet exceeds the path MTU and must be fragmented.
     ///
-    /// Set only for inner IPv6 packets of at most 1280 bytes. That is the minimum IPv6 MTU, so an
-    /// ICMP error cannot make the sender use smaller packets.
+    /// Set only if an ICMP error cannot make the sender use smaller packets: for IPv6 packets of at
+    /// most 1280 bytes, and for packets that were redirected from an interface.
     pub fragment_outer: bool,
 }
 

@@ -212,3 +212,21 @@ fn clamps_mss_of_syn_to_fit_tun_device() {
     expected.options[2..].copy_from_slice(&1372_u16.to_be_bytes());
     assert_eq!(decrypt_sent(&member), [expected.build()]);
 }
+
+#[test]
+fn a_redirected_packet_loses_its_ethernet_header_and_is_never_too_big() {
+    for v6 in [false, true] {
+        let mut member = member();
+        let packet = PacketSpec {
+            v6,
+            dont_fragment: true,
+            payload: vec![3; usize::from(LINK_MTU) - 50],
+            ..PacketSpec::default()
+        }
+        .build();
+        let frame = [&[0; 14][..], &packet].concat();
+        assert_eq!(member.seal(&frame), OutboundOutcome::Sealed(1));
+        assert_eq!(decrypt_sent(&member), [packet]);
+        assert!(member.wire.replies.is_empty());
+    }
+}

@@ -17,6 +17,8 @@ const PEER: &str = "10.1.0.2";
 fn a_routing_rule_that_covers_a_member_makes_an_encrypting_pod_unready() {
     in_new_netns(|| {
         let mut pod = TestPod::start(&[PEER]);
+        pod.redirect = crate::kernel::Redirect::Off;
+        pod.restart(|_| {});
         let is_blocked = |pod: &TestPod| {
             let problems = pod.health.check_readiness().err().unwrap_or_default();
             problems.contains("routing rule 99 keeps packets to 10.1.0.0/30 away from getvpn0")

@@ -8,7 +8,7 @@ use rtnetlink::LinkUnspec;
 use rtnetlink::packet_core::{DefaultNla, Emitable, NLA_F_NESTED};
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressScope};
 use rtnetlink::packet_route::link::{
-    AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkMessage,
+    AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkLayerType, LinkMessage,
 };
 
 use super::{
@@ -73,6 +73,14 @@ impl RtnetlinkClient {
     ) -> Result<bool, NetworkError> {
         let flags = self.link_by_name(interface).await?.header.flags;
         Ok(flags.contains(LinkFlags::Multicast))
+    }
+
+    pub(in crate::network) async fn is_ethernet(
+        &self,
+        interface: &str,
+    ) -> Result<bool, NetworkError> {
+        let header = self.link_by_name(interface).await?.header;
+        Ok(header.link_layer_type == LinkLayerType::Ether)
     }
 
     /// Returns whether at least two interfaces are up, not counting loopback and the TUN device.

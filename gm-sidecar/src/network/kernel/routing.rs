@@ -215,6 +215,7 @@ fn build_rule_message(rule: &RoutingRule, preference: u32) -> RuleMessage {
         ]);
     }
     attributes.extend(rule.input_interface.clone().map(RuleAttribute::Iifname));
+    attributes.extend(rule.output_interface.clone().map(RuleAttribute::Oifname));
     let protocol = rule.protocol.map(IpProtocol::from);
     attributes.extend(protocol.map(RuleAttribute::IpProtocol));
     if let Some((start, end)) = rule.source_ports {

@@ -5,7 +5,7 @@
 //! the TUN device. The member has no keys yet and drops that traffic. If the member exits,
 //! `prohibit` routes reject the traffic instead.
 
-use gm_core::ip::Family;
+use gm_core::ip::{Family, IPV4_MULTICAST};
 use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
@@ -14,13 +14,6 @@ use super::{
     HostNetwork, MAIN_TABLE_ID, Route, RouteKind, RoutingParams, RoutingPlan, RoutingRule,
     build_acl_entry_rules, default_route_prefix, source_prefixes_to_match,
 };
-
-/// IPv4 multicast range (RFC 5771 §3). Fail-close routing does not divert it into the TUN device.
-///
-/// When an application joins a multicast group, the kernel picks the interface by a route lookup. A
-/// temporary fail-close route could leave the membership on the wrong interface. IPv6 is
-/// unaffected, because the kernel consults its own IPv6 multicast routes first.
-const IPV4_MULTICAST_PREFIX: &str = "224.0.0.0/4";
 
 impl RoutingPlan {
     /// Adds a fallback `prohibit` route for each route into the TUN device.
@@ -66,8 +59,11 @@ pub(super) fn build_rules(
         destination: (network.prefix_len() != 0).then_some(network),
         ..RoutingRule::new(family, table)
     };
-    if let (Family::V4, Ok(multicast)) = (family, IPV4_MULTICAST_PREFIX.parse()) {
-        rules.push(to(multicast, MAIN_TABLE_ID));
+    // When an application joins a multicast group, the kernel picks the interface by a route
+    // lookup. A temporary route could leave the membership on the wrong interface. For IPv6, the
+    // kernel consults its own multicast routes first.
+    if family == Family::V4 {
+        rules.push(to(IPV4_MULTICAST, MAIN_TABLE_ID));
     }
     rules.extend(closed.into_iter().map(|network| to(network, params.table)));
     rules

@@ -4,8 +4,10 @@
 //! therefore sets a firewall mark on the fragments that need encryption. An `ip rule` routes
 //! packets with that mark into the TUN device.
 
+use crds::feed::FlowDirection;
 use gm_core::member::traffic_plan::{FlowAction, TrafficPlan};
 
+use super::Firewall;
 use crate::netfilter::layout::{Hook, Mark};
 use crate::nftables::match_expressions::{
     format_selector_match, has_ports, non_initial_fragment_expression, without_ports,
@@ -26,10 +28,10 @@ pub(crate) fn needs_fragment_marking(plan: &TrafficPlan) -> bool {
 }
 
 /// Returns the rules of the prerouting base chain.
-pub(super) fn build_base_chain_rules(device: &str) -> [String; 4] {
+pub(super) fn build_base_chain_rules(firewall: &Firewall) -> [String; 4] {
     [
         Hook::MARK_FRAGMENTS.to_string(),
-        format!("iifname \"{device}\" accept"),
+        firewall.if_tunneled(FlowDirection::Inbound, "accept"),
         format!("ip frag-off & 0x3fff != 0 jump {FRAGMENT_POLICY_CHAIN}"),
         format!("exthdr frag exists jump {FRAGMENT_POLICY_CHAIN}"),
     ]

@@ -25,13 +25,13 @@ use super::{
     UNMATCHED_SOURCE_NAME_PREFIX, fragments, host_rules, icmp_errors, nat_forwarding,
     operator_connections, service_guard,
 };
-use crate::netfilter::layout::{Hook, TableId};
+use crate::netfilter::layout::{Hook, Mark, TableId, Tag};
 use crate::nftables::drops::Reason;
 use crate::nftables::match_expressions::{
     ND_AND_MLD_TYPES, family_keywords, format_address_match, format_interface_set, format_range,
     format_selector_match, has_ports, non_initial_fragment_expression, without_ports,
 };
-use crate::nftables::{Rules, peers};
+use crate::nftables::{Rules, peers, redirect};
 
 /// Maximum number of unmatched packets that nftables keeps as samples. A packet is unmatched if the
 /// access list covers its destination but not its source. Each sample is a `(source, destination)`
@@ -72,17 +72,30 @@ pub(in crate::nftables) fn render(rules: &Rules) -> String {
             Hook::RESET_CONNECTIONS
         );
     }
-    text + &rules.firewall.render_policy(&rules.plan, outbound, inbound)
+    text.extend(
+        rules
+            .firewall
+            .redirect
+            .as_deref()
+            .map(redirect::render_arrival),
+    );
+    let migrating = rules.accept_migrating_senders();
+    text + &rules
+        .firewall
+        .render_policy(&rules.enforced_plan(), outbound, inbound, &migrating)
 }
 
 impl Firewall {
-    /// Renders the chains for `plan`. The policy chains start with `outbound` and `inbound`.
+    /// Renders the chains for `plan`. The policy chains start with `outbound` and `inbound`. The
+    /// `exemptions` apply to inbound packets before and after NAT.
     fn render_policy(
         &self,
         plan: &TrafficPlan,
         outbound: Vec<String>,
-        inbound: Vec<String>,
+        mut inbound: Vec<String>,
+        exemptions: &[String],
     ) -> String {
+        inbound.extend(exemptions.iter().filter(|_| !plan.closed).cloned());
         let (protected, unprotected) = self.interface_match_expressions();
         let mut text = format!(
             "\tcounter closed_outbound {{ }}\n\tcounter closed_inbound {{ }}\n\
@@ -150,14 +163,12 @@ impl Firewall {
             {
                 add_chain(chain_name, &rules);
             }
-            for (chain_name, direction) in [
-                ("outbound_before_nat", Direction::Outbound),
-                ("inbound_before_nat", Direction::Inbound),
+            for (chain_name, direction, first) in [
+                ("outbound_before_nat", Direction::Outbound, &[][..]),
+                ("inbound_before_nat", Direction::Inbound, exemptions),
             ] {
-                add_chain(
-                    chain_name,
-                    &build_policy_rules(plan, direction, PolicyCheckStage::BeforeNat),
-                );
+                let rules = build_policy_rules(plan, direction, PolicyCheckStage::BeforeNat);
+                add_chain(chain_name, &[first, &rules].concat());
             }
             add_chain(
                 "before_source_nat",
@@ -189,7 +200,7 @@ impl Firewall {
             );
             add_chain(
                 fragments::FRAGMENT_BASE_CHAIN,
-                &fragments::build_base_chain_rules(&self.device),
+                &fragments::build_base_chain_rules(self),
             );
         }
         let hook = if plan.closed {
@@ -209,10 +220,18 @@ impl Firewall {
         // mark, which exempts them from the outbound rules.
         let in_transit = format!("iifname {protected} oifname {protected}");
         let mark_and_accept = format!("{} accept", self.mark.set());
+        let decrypted = self
+            .redirect
+            .as_ref()
+            .map(|_| format!("\n{} accept", Mark::DECRYPTED));
         add_chain(
             "forward",
             &[
-                Hook::FIREWALL_FORWARD.to_string(),
+                format!(
+                    "{}{}",
+                    Hook::FIREWALL_FORWARD,
+                    decrypted.unwrap_or_default()
+                ),
                 format!("{in_transit} meta l4proto esp {mark_and_accept}"),
                 format!("{in_transit} udp dport 4500 {mark_and_accept}"),
                 format!(
@@ -280,6 +299,13 @@ impl Firewall {
         rules.push(format!("oifname {exempt} accept"));
         let own = self.build_own_traffic_matches().into_iter();
         rules.extend(own.map(|conditions| format!("{} {conditions}accept", self.mark)));
+        if self.redirect.is_some() {
+            rules.push(format!(
+                "{} {} accept",
+                Tag::REDIRECTED,
+                Mark::REDIRECTED.set()
+            ));
+        }
         rules.push(format!("icmpv6 type {{ {ND_AND_MLD_TYPES} }} accept"));
         rules.push("meta l4proto igmp accept".to_owned());
         if !self.is_pod {
@@ -332,6 +358,9 @@ impl Firewall {
             "icmp type destination-unreachable icmp code frag-needed accept".to_owned(),
             "icmpv6 type packet-too-big accept".to_owned(),
         ];
+        if self.redirect.is_some() {
+            rules.insert(1, format!("{} accept", Tag::DECRYPTED));
+        }
         for port in &self.ike_ports {
             rules.push(format!("udp dport {port} accept"));
         }

@@ -96,6 +96,18 @@ fn bind(source: &str, device: &str) -> UdpSocket {
     socket
 }
 
+fn join_if_multicast(group: IpAddr) -> Option<UdpSocket> {
+    let index = nix::net::if_::if_nametoindex("eth0").expect("an interface");
+    let socket = bind(PAIRS[usize::from(group.is_ipv6())][0], "eth0");
+    let result = match group {
+        _ if !group.is_multicast() => return None,
+        IpAddr::V4(group) => socket.join_multicast_v4(&group, &[10, 1, 0, 9].into()),
+        IpAddr::V6(group) => socket.join_multicast_v6(&group, index),
+    };
+    result.expect("joined");
+    Some(socket)
+}
+
 fn accepts_plaintext(pod: &TestPod, source: &str, destination: SocketAddr) -> bool {
     let read = || {
         let counts = connect().and_then(|socket| messages::read_packet_counts(&socket, "arrivals"));
@@ -114,16 +126,8 @@ fn a_receiver_drops_exactly_the_plaintext_that_a_sender_encrypts() {
     in_new_netns(|| {
         let pod = TestPod::start(&[PAIRS[0][1], PAIRS[1][1], PAIRS[1][0]]);
         ip("address add 10.1.0.10/24 dev eth0");
-        for group in [
-            "224.0.0.251",
-            "239.1.1.1",
-            "239.2.2.2",
-            "ff02::fb",
-            "ff15::1",
-            "ff15::2",
-        ] {
-            ip(&format!("address add {group} dev eth0 autojoin"));
-        }
+        let _memberships =
+            DESTINATIONS.map(|[_, destination]| join_if_multicast(address(destination)));
         wait_until("the second address to be seen", || {
             let subnets = &pod.kernel.desired_rules().firewall.uplinks.subnets;
             subnets

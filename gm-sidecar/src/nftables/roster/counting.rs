@@ -83,7 +83,7 @@ fn render_counting_chains(rules: &Rules) -> String {
 pub(super) fn render_chains(rules: &Rules) -> String {
     let mut text = render_counting_chains(rules);
     let (firewall, hosts) = (&rules.firewall, &rules.pod.hosts);
-    let (device, own_mark) = (&firewall.device, firewall.mark);
+    let own_mark = firewall.mark;
     let control: String = (firewall.ike_ports.iter().copied())
         .chain(firewall.rekey_groups.iter().map(|it| it.port()))
         .flat_map(|port| [", ".to_owned(), port.to_string()])
@@ -124,11 +124,12 @@ pub(super) fn render_chains(rules: &Rules) -> String {
             chain_name(direction, Encrypted)
         );
         let observe = format!(
-            "{local}name \"{device}\" goto device_{name}\n{frequent}\n{}\n{}\
+            "{}\n{frequent}\n{}\n{}\
              ct direction reply meta l4proto != esp ct state established goto {reply}\nct direction reply accept\n\
              meta l4proto tcp ct state new,established goto classify_{name}\n\
              meta l4proto {{ esp, igmp }} accept\nicmpv6 type {{ {ND_AND_MLD_TYPES} }} accept\n\
              ct state related accept\ntcp flags & (syn | ack) != syn accept\ngoto classify_{name}\n",
+            firewall.if_tunneled(direction, &format!("goto device_{name}")),
             rules.skip_unprotected(local),
             hosts.skip_outsiders(if direction == Inbound {
                 "daddr"
