@@ -3,6 +3,7 @@
 //! [`Rules`] change rarely, and a change needs `nft`. [`Elements`] change with every pod, and only
 //! their differences are written. [`crate::netfilter::layout`] shows the order of the chains.
 
+pub(crate) mod chained_dnat;
 mod devices;
 pub(crate) mod drops;
 pub(crate) mod firewall;
@@ -49,6 +50,8 @@ pub(crate) struct Rules {
     pub(crate) network_policies: Option<NetworkPolicies>,
     /// Whether another program has source NAT rules.
     pub(crate) host_has_snat: bool,
+    /// Whether this is a pod in which another program has destination NAT rules.
+    pub(crate) has_dnat: bool,
     pub(crate) is_forwarding: bool,
     pub(crate) has_fast_path: bool,
 }
@@ -105,7 +108,7 @@ impl Ruleset {
                 firewall::service_guard::diff_elements(&mut batch, &self.rules, old, new);
             }
             TableId::Roster => roster::diff_elements(&mut batch, old, new),
-            TableId::Services => services::diff_elements(&mut batch, old, new),
+            TableId::Services => services::diff_elements(&mut batch, &self.rules, old, new),
             TableId::FastPath => devices::diff_elements(&mut batch, old, new),
             _ => {}
         }
@@ -121,6 +124,7 @@ impl Rules {
             pod: PodRules::default(),
             network_policies: None,
             host_has_snat: false,
+            has_dnat: false,
             is_forwarding: false,
             has_fast_path: false,
         }
@@ -167,8 +171,12 @@ impl Rules {
         drops::add_chains(&match table {
             TableId::Firewall => firewall::render(self),
             TableId::Connections => {
+                let chained = self
+                    .has_dnat
+                    .then(|| chained_dnat::render_translation(self));
                 format!(
-                    "chain keep {{ {} ct state new accept; }}\n",
+                    "{}chain keep {{ {} ct state new accept; }}\n",
+                    chained.unwrap_or_default(),
                     Hook::SERVICES_OUT
                 )
             }

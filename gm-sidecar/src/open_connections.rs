@@ -26,7 +26,7 @@ use crate::netfilter::layout::{Hook, PAUSED_CONNECTIONS_TABLE, TableId, TableNam
 use crate::netfilter::nft::{FirewallError, remove_table, replace_table};
 use crate::netfilter::set_elements::{SetElementBatch, SetElementClient, set_for_address};
 use crate::nftables::drops::{self, Reason};
-use crate::nftables::family_keywords;
+use crate::nftables::{chained_dnat, family_keywords};
 pub(crate) use keepalive::trigger_acks;
 pub(crate) use sockets::{TcpSockets, abort_attempts, list_exhausted_attempts};
 
@@ -96,12 +96,13 @@ pub(crate) fn list_on_wire() -> io::Result<BTreeMap<SocketPair, u32>> {
 /// A member pod applies Service DNAT in its own network namespace. Conntrack stays enabled there if
 /// an open TCP connection still relies on that DNAT.
 pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError> {
+    let name = TableId::Connections.name(member);
     let is_needed = || {
         udp_flows::hand_back(|_| true)?;
         let open = TcpSockets::list()?.open;
-        io::Result::Ok(!select_tracked(open.into_iter(), TrackedFlow::has_nat)?.is_empty())
+        let has_nat = !select_tracked(open.into_iter(), TrackedFlow::has_nat)?.is_empty();
+        io::Result::Ok(has_nat || chained_dnat::has_flows(&name)?)
     };
-    let name = TableId::Connections.name(member);
     if has_table(&name) && !is_needed().unwrap_or(true) {
         remove_table(&name)?;
     }

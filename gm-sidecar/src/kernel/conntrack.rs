@@ -13,13 +13,20 @@ use netlink_packet_netfilter::conntrack::Protocol;
 
 use crate::agent_api::{self, ADOPTION_TIMEOUT, Request};
 use crate::netfilter::conntrack::{self, ConntrackEntry, ConntrackTuple};
-use crate::netfilter::layout::{ENCRYPTED_FLOW, TableId};
+use crate::netfilter::layout::{CHAINED_FLOW, ENCRYPTED_FLOW, TableId};
 use crate::nftables::Ruleset;
 use crate::open_connections::udp_flows;
+
+/// kube-proxy's timeout for half-closed connections. With the kernel's 60 s, a later response would
+/// no longer be translated.
+const CLOSE_WAIT_SECONDS: u32 = 3600;
 
 /// `old` is `None` if the table is new or its earlier contents are unknown.
 pub(super) fn update(table: TableId, old: Option<&Ruleset>, new: &Ruleset) {
     let result = match table {
+        TableId::Connections if old.is_none() => {
+            conntrack::raise_close_wait_timeout(CLOSE_WAIT_SECONDS).map(|()| 0)
+        }
         TableId::Roster => release_flows(old, new),
         TableId::Services => update_translations(old, new),
         TableId::SnatExemption if old.is_none() => {
@@ -67,6 +74,8 @@ fn release_flows(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
         |address| released.contains(&address) || networks.iter().any(|it| it.contains(&address));
     conntrack::clear_mark(ENCRYPTED_FLOW, |it| {
         releases_all
+            // Conntrack does not know the endpoint. The next packet sets the mark again.
+            || it.mark & CHAINED_FLOW != 0
             || it.original.source.is_some_and(is_released)
             || it.reply.source.is_some_and(is_released)
     })
@@ -134,6 +143,13 @@ fn update_translations(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize
     let is_plaintext = |entry: &ConntrackEntry| entry.mark & ENCRYPTED_FLOW == 0;
     let is_stale = |entry: &ConntrackEntry| {
         let (original, reply) = (&entry.original, &entry.reply);
+        // The pod's own DNAT chose this Service, and conntrack does not know the endpoint.
+        if reply.source != original.destination
+            && find_change(&reply.reversed()).is_some_and(|after| after.is_some())
+        {
+            let is_left_to_node = !entry.has_seen_reply && entry.mark & CHAINED_FLOW == 0;
+            return Some(original.protocol == Some(Protocol::Udp) || is_left_to_node);
+        }
         if original.protocol != Some(Protocol::Udp) {
             find_change(original)?;
             return Some(!entry.has_seen_reply && reply.source == original.destination);

@@ -333,9 +333,13 @@ impl Reconciler {
         let hooks: Vec<_> = foreign.filter_map(|it| it.hook("nat")).collect();
         let has_snat = hooks.contains(&libc::NF_INET_POST_ROUTING) || has_legacy_table("nat");
         let has_nat = has_snat || hooks.contains(&libc::NF_INET_PRE_ROUTING);
-        Ok(self
-            .kernel
-            .update_rules(|it| (it.host_has_snat, it.firewall.host_has_nat) = (has_snat, has_nat)))
+        let has_dnat = has_legacy_table("nat")
+            || hooks.contains(&libc::NF_INET_PRE_ROUTING)
+            || hooks.contains(&libc::NF_INET_LOCAL_OUT);
+        Ok(self.kernel.update_rules(|rules| {
+            (rules.host_has_snat, rules.firewall.host_has_nat) = (has_snat, has_nat);
+            rules.has_dnat = has_dnat && rules.firewall.is_pod;
+        }))
     }
 
     fn report(&self, check: &'static str, problem: Option<impl ToString>) {

@@ -1,9 +1,9 @@
-//! Bulk changes to conntrack entries.
+//! Bulk changes to conntrack entries, and their timeouts.
 
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_DUMP, Nla};
+use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, Nla};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
 };
@@ -49,6 +49,16 @@ impl ConntrackEntry {
 }
 
 impl ConntrackTuple {
+    pub(crate) fn reversed(&self) -> Self {
+        Self {
+            protocol: self.protocol,
+            source: self.destination,
+            destination: self.source,
+            source_port: self.destination_port,
+            destination_port: self.source_port,
+        }
+    }
+
     pub(super) fn parse(tuples: &[Tuple]) -> Self {
         let mut parsed = Self::default();
         for tuple in tuples {
@@ -69,6 +79,49 @@ impl ConntrackTuple {
         }
         parsed
     }
+}
+
+/// Raises `nf_conntrack_tcp_timeout_close_wait` in this network namespace to at least `seconds`.
+pub(crate) fn raise_close_wait_timeout(seconds: u32) -> io::Result<()> {
+    const SYSCTL: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+    let current = std::fs::read_to_string(SYSCTL).unwrap_or_default();
+    if current
+        .trim()
+        .parse()
+        .is_ok_and(|current: u32| current >= seconds)
+    {
+        return Ok(());
+    }
+    // `/proc/sys` is read-only in most containers, and some kernels lack the netlink interface.
+    set_close_wait_timeout(seconds).or_else(|_| std::fs::write(SYSCTL, seconds.to_string()))
+}
+
+fn set_close_wait_timeout(seconds: u32) -> io::Result<()> {
+    // From `linux/netfilter/nfnetlink_cttimeout.h`.
+    const IPCTNL_MSG_TIMEOUT_DEFAULT_SET: u8 = 3;
+    const CTA_TIMEOUT_L3PROTO: u16 = 2;
+    const CTA_TIMEOUT_L4PROTO: u16 = 3;
+    const CTA_TIMEOUT_DATA: u16 = 4;
+    const CTA_TIMEOUT_TCP_CLOSE_WAIT: u16 = 5;
+
+    let timeout = DefaultNla::new(CTA_TIMEOUT_TCP_CLOSE_WAIT, seconds.to_be_bytes().into());
+    let mut timeouts = vec![0; timeout.buffer_len()];
+    timeout.emit(&mut timeouts);
+    let request = NetfilterMessageInner::Other {
+        subsys: (libc::NFNL_SUBSYS_CTNETLINK_TIMEOUT as u8).into(),
+        message_type: IPCTNL_MSG_TIMEOUT_DEFAULT_SET,
+        attributes: vec![
+            DefaultNla::new(
+                CTA_TIMEOUT_L3PROTO,
+                (libc::AF_INET as u16).to_be_bytes().into(),
+            ),
+            DefaultNla::new(CTA_TIMEOUT_L4PROTO, vec![libc::IPPROTO_TCP as u8]),
+            DefaultNla::new(CTA_TIMEOUT_DATA | NLA_F_NESTED, timeouts),
+        ],
+    };
+    let socket = connect()?;
+    send(&socket, NetfilterProtoFamily::Unspec, request, NLM_F_ACK)?;
+    receive::<NetfilterMessage>(&socket, drop)
 }
 
 /// Deletes the matching entries and returns their number.
@@ -166,5 +219,28 @@ pub(super) fn to_netfilter_family(address: IpAddr) -> NetfilterProtoFamily {
     match address {
         IpAddr::V4(_) => NetfilterProtoFamily::IPv4,
         IpAddr::V6(_) => NetfilterProtoFamily::IPv6,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_support::test_netns::in_new_netns;
+    use crate::test_support::test_pod::TestPod;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_member_raises_the_timeout_of_half_closed_connections_but_never_lowers_it() {
+        in_new_netns(|| {
+            let read = || {
+                let path = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+                std::fs::read_to_string(path).expect("a sysctl")
+            };
+            let mut pod = TestPod::start(&[]);
+            assert_eq!(read(), "3600\n");
+            set_close_wait_timeout(7200).expect("set without /proc/sys");
+            pod.restart(|_| {});
+            assert_eq!(read(), "7200\n");
+        });
     }
 }

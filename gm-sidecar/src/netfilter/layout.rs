@@ -133,13 +133,17 @@ impl Hook {
     pub(crate) const TAG_DECRYPTED: Self = Self("filter", "ingress", -500);
     pub(crate) const FAST_PATH: Self = Self("filter", "ingress", 0);
     pub(crate) const BEFORE_CONNTRACK_IN: Self = Self("filter", "prerouting", -300);
+    pub(crate) const CHAINED_RESPONSES: Self = Self("filter", "prerouting", -210);
     // -200: conntrack
+    pub(crate) const CHAINED_RESPONSES_TRACKED: Self = Self("filter", "prerouting", -190);
     pub(crate) const MARK_FRAGMENTS: Self = Self("filter", "prerouting", -150);
     pub(crate) const ROSTER_IN: Self = Self("filter", "prerouting", -120);
     pub(crate) const FIREWALL_BEFORE_DNAT: Self = Self("filter", "prerouting", -110);
     pub(crate) const NETWORK_POLICIES_IN: Self = Self("filter", "prerouting", -105);
     // -100: DNAT of other programs, such as published ports and a service mesh
     pub(crate) const SERVICES_FORWARDED: Self = Self("nat", "prerouting", -99);
+    pub(crate) const CHAINED_PICK_FORWARDED: Self = Self("filter", "prerouting", -98);
+    pub(crate) const CHAINED_REQUESTS_FORWARDED: Self = Self("filter", "prerouting", -97);
     pub(crate) const ROSTER_FORWARDED: Self = Self("filter", "prerouting", -91);
     pub(crate) const MARK_TRANSLATED: Self = Self("filter", "prerouting", -90);
     pub(crate) const BEFORE_RP_FILTER: Self = Self("filter", "prerouting", 9);
@@ -159,6 +163,8 @@ impl Hook {
     pub(crate) const BEFORE_CONNTRACK_OUT: Self = Self("filter", "output", -300);
     // -200: conntrack; -100: the redirects of a service mesh
     pub(crate) const SERVICES_OUT: Self = Self("nat", "output", -99);
+    pub(crate) const CHAINED_PICK_OUT: Self = Self("route", "output", -98);
+    pub(crate) const CHAINED_REQUESTS_OUT: Self = Self("route", "output", -97);
     pub(crate) const RESET_CONNECTIONS: Self = Self("filter", "output", -95);
     pub(crate) const ROSTER_OUT: Self = Self("route", "output", -90);
     pub(crate) const ICMP_ERROR_SOURCE: Self = Self("route", "output", -85);
@@ -170,6 +176,7 @@ impl Hook {
     pub(crate) const COUNT_PROBES_OUT: Self = Self("filter", "postrouting", 10);
     pub(crate) const FIND_REROUTED: Self = Self("filter", "postrouting", 20);
     pub(crate) const SNAT_EXEMPTION_ON_NODE: Self = Self("nat", "postrouting", 50);
+    pub(crate) const SNAT_CHAINED: Self = Self("nat", "postrouting", 95);
     pub(crate) const SNAT_TO_ONLY_ADDRESS: Self = Self("nat", "postrouting", 96);
     pub(crate) const SNAT_MASQUERADED: Self = Self("nat", "postrouting", 97);
     pub(crate) const SNAT_TRANSLATED: Self = Self("nat", "postrouting", 98);
@@ -177,6 +184,7 @@ impl Hook {
     // 100: SNAT of other programs
     pub(crate) const SNAT_FORWARDED: Self = Self("nat", "postrouting", 101);
     pub(crate) const LEARN_MASQUERADED: Self = Self("filter", "postrouting", 101);
+    pub(crate) const RECORD_CHAINED: Self = Self("filter", "postrouting", 110);
     pub(crate) const LAST_OUT: Self = Self("filter", "postrouting", i32::MAX - 2);
     pub(crate) const FIREWALL_OUT: Self = Self("filter", "postrouting", i32::MAX - 1);
     pub(crate) const RECORD_PLAINTEXT_OUT: Self = Self("filter", "postrouting", i32::MAX);
@@ -331,3 +339,6 @@ pub(crate) const TUN_FLOW: u32 = 0x4000;
 /// Bit of a pod's conntrack mark: the pod relays the flow between two peers. Only one of them may be
 /// a member, so the flow never gets [`ENCRYPTED_FLOW`].
 pub(crate) const RELAYED_FLOW: u32 = 0x8000;
+/// Bit of a pod's conntrack mark: the pod's own DNAT chose a Service, and the member its endpoint.
+/// Tailscale uses the eight bits below.
+pub(crate) const CHAINED_FLOW: u32 = 0x100_0000;

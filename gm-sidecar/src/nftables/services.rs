@@ -21,7 +21,7 @@ use ipnet::IpNet;
 
 use super::drops::Reason;
 use super::match_expressions::{FAMILIES, family_keywords};
-use super::{Elements, Rules};
+use super::{Elements, Rules, chained_dnat};
 use crate::netfilter::layout::Hook;
 use crate::netfilter::set_elements::{
     ElementField, ElementValue, SetElementBatch, set_for_address,
@@ -66,9 +66,20 @@ impl ServiceRules {
     pub(super) fn kinds(&self) -> impl Iterator<Item = ServiceFrontendKind> {
         self.capacity_log2.keys().copied()
     }
+
+    pub(super) fn capacities(&self) -> impl Iterator<Item = (ServiceFrontendKind, u32)> {
+        self.capacity_log2
+            .iter()
+            .map(|(kind, levels)| (*kind, *levels))
+    }
 }
 
-pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &Elements) {
+pub(super) fn diff_elements(
+    batch: &mut SetElementBatch,
+    rules: &Rules,
+    old: &Elements,
+    new: &Elements,
+) {
     batch.diff_addresses("nodes", &old.nodes, &new.nodes);
     for (target, before, after) in old.frontends.diff(&new.frontends) {
         let guarded = [before, after].map(|it| it.is_some_and(|it| is_guarded(target, it)));
@@ -83,7 +94,7 @@ pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &E
             batch.add_or_remove(set_for_address("udp_services", address), key, guarded[1]);
         }
         let [before, after] = [before, after].map(|it| it.map(|it| it.slots.as_slice()));
-        replace_endpoints(batch, *target, before, after);
+        replace_endpoints(batch, rules, *target, before, after);
     }
 }
 
@@ -112,7 +123,7 @@ pub(super) fn render(rules: &Rules) -> String {
         );
         let _ = writeln!(text, "set nodes_{version} {{ type {version}_addr; }}");
     }
-    for (&kind, &levels) in &rules.pod.services.capacity_log2 {
+    for (kind, levels) in rules.pod.services.capacities() {
         let ((ip, version), (condition, key)) = (family_keywords(kind.0), render_lookup(kind));
         let kind = name_prefix(kind);
         let _ = writeln!(
@@ -138,6 +149,9 @@ pub(super) fn render(rules: &Rules) -> String {
             );
         }
         let _ = writeln!(lookups, "{condition}{key} vmap @{kind}_targets");
+    }
+    if rules.has_dnat {
+        text += &chained_dnat::render_pick(rules);
     }
     if let Some(only_from_inside) = rules.only_from_inside() {
         let hook = Hook::SERVICES_FORWARDED;
@@ -191,6 +205,7 @@ fn endpoint_capacity_log2(endpoints: &[SocketAddr]) -> u32 {
 /// Replaces the endpoints of a Service port. The nftables map changes are queued in `batch`.
 fn replace_endpoints(
     batch: &mut SetElementBatch,
+    rules: &Rules,
     target: ServiceFrontend,
     before: Option<&[SocketAddr]>,
     after: Option<&[SocketAddr]>,
@@ -220,22 +235,28 @@ fn replace_endpoints(
             );
         }
     }
-    let endpoint_map = || [kind, "_endpoints"].concat();
+    // Each map, and which of an endpoint's address and port it has.
+    let maps = [("endpoints", 0..2), ("addresses", 0..1), ("ports", 1..2)];
+    let maps = &maps[..if rules.has_dnat { maps.len() } else { 1 }];
     let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
     for (index, number) in (0..before.len().max(after.len())).zip(0..) {
         let (old, new) = (before.get(index), after.get(index));
         if old == new {
             continue;
         }
-        if old.is_some() {
-            batch.delete(endpoint_map(), key(Some(number)));
-        }
-        if let Some(new) = new {
-            let value = ElementValue::Fields(vec![
-                ElementField::Address(new.ip()),
-                ElementField::Port(new.port()),
-            ]);
-            batch.add(endpoint_map(), key(Some(number)), value);
+        for (map, fields) in maps {
+            let map = || [kind, map].join("_");
+            if old.is_some() {
+                batch.delete(map(), key(Some(number)));
+            }
+            if let Some(new) = new {
+                let value = [
+                    ElementField::Address(new.ip()),
+                    ElementField::Port(new.port()),
+                ];
+                let value = ElementValue::Fields(value[fields.clone()].to_vec());
+                batch.add(map(), key(Some(number)), value);
+            }
         }
     }
 }

@@ -95,7 +95,7 @@ pub(super) fn render(rules: &Rules) -> String {
         );
     }
     // The member cannot take over a forwarded connection, because it has no socket in the pod.
-    if encrypts && rules.only_from_inside().is_some() {
+    if encrypts && (rules.has_dnat || rules.only_from_inside().is_some()) {
         let _ = writeln!(
             text,
             "chain forwarded_untranslated {{ {}\n{forwarded}}}",
