@@ -344,6 +344,14 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    NODE_CLIENTS_NOT_TAGGED {
+        code: "node_clients_not_tagged",
+        severity: Warning,
+        text: "the node agent cannot write the rules that tell kubelet probes from other clients",
+        advice: "Clients of node ports then pass `outsiders: Deny` on ports that have a probe. See `error`.",
+        cisco: "",
+        kubernetes: "",
+    }
     NODE_FILE_FAILED {
         code: "node_file_failed",
         severity: Warning,

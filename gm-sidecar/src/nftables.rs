@@ -25,6 +25,7 @@ use crds::feed::MigrationStep;
 use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::feed::{DnatEntry, Peer, ServiceFrontend, SharedMap};
 use gm_core::member::TrafficPlan;
+use gm_core::spd::Selector;
 
 use crate::netfilter::conntrack_table::SocketPair;
 use crate::netfilter::layout::{Hook, TableId};
@@ -63,6 +64,8 @@ pub(crate) struct PodRules {
     /// The addresses by which other members know this one.
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) denies_outsiders: bool,
+    /// The local bypass entries that are meant only for the kubelet.
+    pub(crate) kubelet_probes: Vec<Selector>,
     /// Whether the previous process left a roster. It is kept until the policy is known.
     pub(crate) inherited_roster: bool,
     pub(crate) has_resets: bool,

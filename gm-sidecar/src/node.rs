@@ -11,6 +11,7 @@
 
 pub(crate) mod agent;
 mod api_server;
+mod client_tags;
 mod cni;
 mod cpu_weight;
 mod error;

@@ -213,7 +213,9 @@ impl State {
         drops.extend(status.statistics.drops.as_slice());
         drop(status);
         let is_ready = running.health.check_readiness().is_ok();
-        let (flows, seconds_since_overflow) = select_exposed(&self.count_traffic(&drops, now)?);
+        let mut counters = self.count_traffic(&drops, now)?;
+        self.remove_probes_that_hide_outsiders(&mut counters);
+        let (flows, seconds_since_overflow) = select_exposed(&counters);
         let observed = now.duration_since(*self.monitor.observes_since.get_or_insert(now));
         let is_migrating = self.settings.as_ref().is_some_and(|it| it.is_migrating);
         let mut report = TrafficReport {

@@ -1,16 +1,20 @@
 //! Counts the member's traffic for the operator.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
 
 use crds::feed::{CountedFlow, FlowDirection, MigrationStep, TrafficCounts, Treatment};
 use crds::member_config::FlowEntry;
-use gm_core::feed::{CounterKind, FlowCounter, TrafficMeter, find_bypass};
+use crds::v1alpha1::Preset;
+use gm_core::feed::{CounterKind, FlowCounter, ReplicaChanges, TrafficMeter, find_bypass};
 use gm_core::recent_drops::DroppedPackets;
+use gm_core::spd::Selector;
+use operator_core::pods::presets::preset_of_flow;
 use runtime::clock;
 
 use super::{Feed, State};
-use crate::config::Config;
+use crate::config::{Config, build_selectors};
 use crate::nftables::drops::Reason;
 use crate::nftables::flow_sets::FlowSet;
 
@@ -28,11 +32,21 @@ pub(super) struct Traffic {
 
 impl Feed {
     pub(crate) fn set_bypass(&self, config: &Config) {
-        self.lock_state().traffic.bypass = config
-            .groups
-            .iter()
-            .flat_map(|it| it.bypass.clone())
-            .collect();
+        let bypass = Vec::from_iter(config.groups.iter().flat_map(|group| group.bypass.clone()));
+        let (probes, others): (Vec<_>, Vec<_>) = bypass.iter().cloned().partition(is_kubelet_entry);
+        let (mut probes, others) = (build_selectors(&probes), build_selectors(&others));
+        probes.retain(|selector| !others.contains(selector));
+        self.lock_state().traffic.bypass = bypass;
+        self.set_kubelet_probes(probes);
+    }
+
+    pub(crate) fn set_kubelet_probes(&self, probes: Vec<Selector>) {
+        if self.lock_state().rules.kubelet_probes != probes {
+            self.update(|state| {
+                state.rules.kubelet_probes = probes;
+                ReplicaChanges::default()
+            });
+        }
     }
 
     /// Waits for the next counts. Only one group's feed carries them.
@@ -81,6 +95,30 @@ impl State {
         Ok(counters)
     }
 
+    /// Removes the probes that share their address and port with an outsider. A report keeps only
+    /// the latest record of a flow, which would nearly always be the probe.
+    pub(super) fn remove_probes_that_hide_outsiders(&self, counters: &mut Vec<FlowCounter>) {
+        let key = |flow: &CountedFlow| (flow.direction, flow.peer, flow.protocol, flow.port);
+        let flows = counters.iter().map(|counter| &counter.flow);
+        let outsiders = BTreeSet::from_iter(
+            flows
+                .filter(|flow| flow.treatment == Treatment::Outsider)
+                .map(key),
+        );
+        let (probes, others): (Vec<_>, Vec<_>) = self
+            .traffic
+            .bypass
+            .iter()
+            .cloned()
+            .partition(is_kubelet_entry);
+        counters.retain(|FlowCounter { flow, .. }| {
+            flow.treatment != Treatment::Exception
+                || !outsiders.contains(&key(flow))
+                || find_bypass(&probes, flow).is_none()
+                || find_bypass(&others, flow).is_some()
+        });
+    }
+
     fn explain(&self, flow: &mut CountedFlow) {
         if matches!(
             flow.treatment,
@@ -105,6 +143,10 @@ impl State {
             (treatment, _) => treatment,
         };
     }
+}
+
+fn is_kubelet_entry(entry: &FlowEntry) -> bool {
+    entry.name.as_deref().and_then(preset_of_flow) == Some(Preset::KubeletProbes)
 }
 
 fn count_drop(dropped: &DroppedPackets, now: Instant) -> Option<FlowCounter> {

@@ -53,6 +53,10 @@ pub(crate) const DRAINING_ZONE: u16 = 10848;
 pub(crate) const FIREWALL_CHECK_TABLE: &str = "getvpn_check";
 /// Prefix of the node's tables that keep its source NAT away from members' packets to hosts.
 pub(crate) const HOST_EXEMPTION_TABLE_PREFIX: &str = "getvpn_hosts.";
+/// The node's table that tags connections which only seem to come from the kubelet.
+pub(crate) const NODE_CLIENTS_TABLE: &str = "getvpn_clients";
+/// That tag: a value of the urgent pointer of a SYN, which TCP ignores without the flag URG.
+pub(crate) const NOT_KUBELET: u16 = 0x4756;
 /// Prefix of the temporary table that counts the plaintext of a reachability probe.
 pub(crate) const PROBE_TABLE_PREFIX: &str = "getvpn-reach-";
 
@@ -185,6 +189,7 @@ impl Hook {
     pub(crate) const SNAT_FORWARDED: Self = Self("nat", "postrouting", 101);
     pub(crate) const LEARN_MASQUERADED: Self = Self("filter", "postrouting", 101);
     pub(crate) const RECORD_CHAINED: Self = Self("filter", "postrouting", 110);
+    pub(crate) const TAG_CLIENTS_ON_NODE: Self = Self("filter", "postrouting", 200);
     pub(crate) const LAST_OUT: Self = Self("filter", "postrouting", i32::MAX - 2);
     pub(crate) const FIREWALL_OUT: Self = Self("filter", "postrouting", i32::MAX - 1);
     pub(crate) const RECORD_PLAINTEXT_OUT: Self = Self("filter", "postrouting", i32::MAX);
@@ -342,3 +347,5 @@ pub(crate) const RELAYED_FLOW: u32 = 0x8000;
 /// Bit of a pod's conntrack mark: the pod's own DNAT chose a Service, and the member its endpoint.
 /// Tailscale uses the eight bits below.
 pub(crate) const CHAINED_FLOW: u32 = 0x100_0000;
+/// Bit of a pod's conntrack mark: the flow's SYN had the tag [`NOT_KUBELET`].
+pub(crate) const NOT_KUBELET_FLOW: u32 = 0x200_0000;

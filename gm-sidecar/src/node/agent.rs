@@ -21,7 +21,7 @@ use super::installer::CniInstaller;
 use super::members::{self, Members};
 use super::readiness::{self, Readiness};
 use super::takeover::Takeover;
-use super::{feed_relay, member, released_namespaces, running_pods, state, uninstall};
+use super::{client_tags, feed_relay, member, released_namespaces, running_pods, state, uninstall};
 use crate::agent_api::{self, Request, Response, Sandbox};
 use crate::cli::NodeAgentArguments;
 use crate::messages;
@@ -95,6 +95,7 @@ pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
         let _readiness = lock(&agent.readiness);
         agent.installer.remove()?;
         state::remove_all_files();
+        client_tags::update();
     }
     Ok(result?)
 }
@@ -290,6 +291,7 @@ impl Agent {
             }
             Request::Add(sandbox) => {
                 let member = self.members.add(sandbox)?;
+                client_tags::update();
                 member.wait_for_keys(Instant::now() + KEY_WAIT_TIMEOUT)?;
             }
             Request::Check { id } => member::check_has_keys(&id)?,

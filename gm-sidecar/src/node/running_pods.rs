@@ -9,6 +9,7 @@ use crds::node_member::{
 use crds::pod::ENROLMENT_DIRECTORY;
 use runtime::log_event;
 
+use super::client_tags;
 use super::error::NodeError;
 use super::members::Members;
 use super::netns::{self, Netns};
@@ -33,6 +34,7 @@ pub(super) fn sync_with_operator(members: &Members) -> Result<(), NodeError> {
     while !members.is_spawning_disabled() {
         let started = Instant::now();
         members.remove_orphaned_members();
+        client_tags::update();
         // systemd restores the kubelet's value when it reloads.
         members.write_cpu_weight();
         let request = RunningPods {

@@ -70,6 +70,17 @@ pub(crate) fn socket() -> UdpSocket {
     UdpSocket::bind("[::]:0").expect("a socket")
 }
 
+fn settings() -> SubscriptionSettings {
+    SubscriptionSettings {
+        groups: vec![SubscribedGroup {
+            group_id: GROUP,
+            name: "shop/wan".to_owned(),
+        }],
+        addresses: vec![address(OWN), address("fd01::9")],
+        ..SubscriptionSettings::default()
+    }
+}
+
 /// Builds an IPv4 datagram.
 pub(crate) fn udp_packet(from: (&str, u16), to: (&str, u16), payload: &[u8]) -> Vec<u8> {
     let octets = |text: &str| text.parse::<Ipv4Addr>().expect("an address").octets();
@@ -152,14 +163,7 @@ impl TestPod {
         rules.firewall.operator = Some(([10, 96, 0, 9], 9443).into());
         rules.firewall.is_pod = true;
         (self.feed, self.kernel) = (Feed::default(), Kernel::new(rules.into()));
-        self.feed.set_settings(Some(SubscriptionSettings {
-            groups: vec![SubscribedGroup {
-                group_id: GROUP,
-                name: "shop/wan".to_owned(),
-            }],
-            addresses: vec![address(OWN), address("fd01::9")],
-            ..SubscriptionSettings::default()
-        }));
+        self.feed.set_settings(Some(settings()));
         self.feed
             .handle_response(GROUP, Response::Snapshot(self.items.clone()));
         let config = Config::parse(CONFIG, Path::new("gm.yaml")).expect("a configuration");
@@ -186,6 +190,14 @@ impl TestPod {
         self.kernel.update_rules(|it| it.plan = plan.clone());
         self.flush();
         self.feed.finish_policy(plan, 1400);
+        self.flush();
+    }
+
+    pub(crate) fn deny_outsiders(&self) {
+        self.feed.set_settings(Some(SubscriptionSettings {
+            denies_outsiders: true,
+            ..settings()
+        }));
         self.flush();
     }
 

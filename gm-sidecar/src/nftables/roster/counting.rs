@@ -14,7 +14,7 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{FlowAction, RuleOrigin};
 use gm_core::spd::Selector;
 
-use crate::netfilter::layout::Hook;
+use crate::netfilter::layout::{Hook, NOT_KUBELET, NOT_KUBELET_FLOW};
 use crate::nftables::drops::Reason;
 use crate::nftables::firewall::OPERATOR_SOURCE_PORTS;
 use crate::nftables::flow_sets::{FlowSet, peer_address_keyword};
@@ -159,6 +159,12 @@ fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> Strin
     let (mut exceptions, mut outsiders, mut members) =
         (String::new(), String::new(), String::new());
     let mut others = String::new();
+    if direction == Inbound {
+        let _ = writeln!(
+            exceptions,
+            "tcp flags & syn != 0 tcp urgptr {NOT_KUBELET:#x} ct mark set ct mark | {NOT_KUBELET_FLOW:#x}"
+        );
+    }
     for entry in &rules.plan.entries {
         let selector = match (entry.origin, direction) {
             (RuleOrigin::Local, Inbound) => entry.selector.reversed(),
@@ -180,6 +186,9 @@ fn render_classification_rules(rules: &Rules, direction: FlowDirection) -> Strin
                 format_transport_match(&selector)
             );
         } else if reason == Exception {
+            if direction == Inbound && rules.pod.kubelet_probes.contains(&entry.selector) {
+                let _ = write!(exceptions, "ct mark & {NOT_KUBELET_FLOW:#x} == 0 ");
+            }
             let _ = writeln!(
                 exceptions,
                 "{} goto {chain}",

@@ -179,7 +179,15 @@ pub fn registration_service_port(ike_port: u16, nat_traversal: NatTraversal) -> 
     }
 }
 
-pub(crate) fn preset_name(preset: Preset) -> &'static str {
+/// Returns the preset from which [`expand_preset`] made the flow called `name`.
+pub fn preset_of_flow(name: &str) -> Option<Preset> {
+    let rest = name.strip_prefix("preset.")?;
+    Preset::ALL
+        .into_iter()
+        .find(|preset| rest.starts_with(preset_name(*preset)))
+}
+
+fn preset_name(preset: Preset) -> &'static str {
     match preset {
         Preset::KubeletProbes => "kubelet-probes",
         Preset::ClusterDns => "cluster-dns",

@@ -1,8 +1,11 @@
 //! Warnings about GroupMember settings that are valid but probably unintended.
 
-use crds::v1alpha1::{FailureMode, Flow, GroupMember, LocalBypass, PortRange, Protocol};
+use crds::v1alpha1::{
+    FailureMode, Flow, GroupMember, LocalBypass, MemberPlacement, Outsiders, PortRange, Protocol,
+};
 
 use crate::objects::labels;
+use crate::pods::presets::allows_kubelet_probes;
 use crate::resources::ignored_fields;
 use crate::resources::pod_selection::is_gateway;
 
@@ -24,7 +27,17 @@ pub fn collect_member_warnings(member: &GroupMember) -> Vec<String> {
         _ => None,
     });
     warnings.extend(ignored_fields::with_node_agents(&member.spec));
+    warnings.extend(build_open_probe_ports_warning(member));
     warnings
+}
+
+/// Only a node agent can tell the kubelet from the clients that the node masquerades.
+fn build_open_probe_ports_warning(member: &GroupMember) -> Option<String> {
+    let spec = &member.spec;
+    let has_sidecars = spec.pod_selector.is_some() && spec.placement == MemberPlacement::Sidecar;
+    (has_sidecars && spec.outsiders == Outsiders::Deny && allows_kubelet_probes(member)).then(|| {
+        "with sidecars, the preset `KubeletProbes` lets clients of node ports and load balancers pass `outsiders: Deny` on every port that has a probe; set `placement: Node`, or probe a port that no Service exposes".to_owned()
+    })
 }
 
 /// Warns if the administrator could be locked out of a gateway or VM. This can happen when

@@ -9,7 +9,7 @@ use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, Preset};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::pods::presets::preset_name;
+use crate::pods::presets::preset_of_flow;
 use crate::resources::group_member::pods::{pod_ip_addresses, workload_name};
 use crate::resources::rule_expansion::covers_ports;
 use crate::traffic::drops::DropKind;
@@ -151,12 +151,7 @@ impl PeerDirectory {
 
 /// The result comes from the resources, so a member cannot invent an exception.
 fn name_bypass(members: &[&GroupMember], entry: &str) -> Option<String> {
-    let is_preset = |it: &Preset| {
-        entry
-            .strip_prefix("preset.")
-            .is_some_and(|rest| rest.starts_with(preset_name(*it)))
-    };
-    if let Some(preset) = Preset::ALL.into_iter().find(is_preset) {
+    if let Some(preset) = preset_of_flow(entry) {
         return Some(preset_label(preset));
     }
     members.iter().find_map(|member| {
