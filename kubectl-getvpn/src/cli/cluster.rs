@@ -6,10 +6,11 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use crds::v1alpha1::Keying;
+use ipnet::IpNet;
 use operator_core::pods::namespace_protection::GroupName;
 
 use super::member::MemberCommand;
-use crate::cluster::arguments::parse_duration;
+use crate::cluster::arguments::{parse_duration, parse_multicast_prefix};
 use crate::cluster::object_reference;
 use crate::cluster::protect_preflight::{Placement, PolicyMode};
 
@@ -84,6 +85,10 @@ pub struct ProtectArgs {
     /// Applies to the whole group, which keeps its keying by default
     #[arg(long, value_parser = keying_parser(), ignore_case = true)]
     pub keying: Option<Keying>,
+    /// Also encrypt multicast to this prefix, such as 239.1.0.0/16, with the group key. Outsiders
+    /// can then no longer read it. Applies to the whole group; may be repeated
+    #[arg(long, value_name = "PREFIX", value_parser = parse_multicast_prefix, value_delimiter = ',')]
+    pub multicast: Vec<IpNet>,
     /// Whether members apply NetworkPolicies to encrypted traffic. Defaults to `enforce`; use
     /// `ignore` if the cluster's network does not enforce them either
     #[arg(long, value_enum, ignore_case = true, value_name = "MODE")]

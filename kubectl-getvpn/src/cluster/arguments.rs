@@ -1,7 +1,10 @@
 //! Global flags of the cluster commands.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use ipnet::IpNet;
 
 use super::table::{OutputFormat, OutputFormatParser};
 
@@ -59,5 +62,51 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         None => Err(
             "must be a number of seconds, or a duration such as 500ms, 10s, 1m30s or 2h".to_owned(),
         ),
+    }
+}
+
+/// Parses a multicast prefix, or one multicast address.
+pub fn parse_multicast_prefix(text: &str) -> Result<IpNet, String> {
+    let address = || text.parse::<IpAddr>().map(IpNet::from);
+    let Ok(prefix) = text.parse::<IpNet>().or_else(|_| address()) else {
+        return Err("expected a prefix such as 239.1.0.0/16 or ff02::fb/128".to_owned());
+    };
+    if !prefix.network().is_multicast() || !prefix.broadcast().is_multicast() {
+        return Err("not a multicast prefix; it must be within 224.0.0.0/4 or ff00::/8".to_owned());
+    }
+    if prefix != prefix.trunc() {
+        return Err(format!(
+            "the address has bits beyond the prefix length; use {}",
+            prefix.trunc()
+        ));
+    }
+    Ok(prefix)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accepts_only_multicast_prefixes() {
+        for text in [
+            "224.0.0.0/4",
+            "239.1.0.0/16",
+            "224.0.0.251",
+            "FF02::FB",
+            "ff00::/8",
+        ] {
+            assert!(parse_multicast_prefix(text).is_ok(), "{text}");
+        }
+        for text in [
+            "10.0.0.0/8",
+            "224.0.0.0/3",
+            "0.0.0.0/0",
+            "::/0",
+            "239.1.1.1/16",
+            "mdns",
+        ] {
+            assert!(parse_multicast_prefix(text).is_err(), "{text}");
+        }
     }
 }

@@ -2,6 +2,7 @@
 //! Both are safe to rerun after a failure or a timeout.
 
 mod dry_run;
+mod multicast;
 mod nodes;
 pub(super) mod progress;
 mod release;
@@ -76,8 +77,22 @@ impl ClusterSession {
         };
         if arguments.dry_run {
             let members = namespaces.iter().map(|it| build_member(&plan, it));
+            let mut for_multicast = None;
+            if !arguments.multicast.is_empty() {
+                let existing = multicast::list_associations(connection, &plan.group).await?;
+                for_multicast = Some(multicast::build_association(
+                    &plan.group,
+                    &existing,
+                    &arguments.multicast,
+                ));
+            }
             return self
-                .print_manifests(&plan, [group, association], members.collect())
+                .print_manifests(
+                    &plan,
+                    [group, association],
+                    for_multicast,
+                    members.collect(),
+                )
                 .await;
         }
         let deadline = clock::now() + targets.timeout;
@@ -170,6 +185,26 @@ impl ClusterSession {
         }
         done =
             done && wait_for_migrations(connection, &namespaces, Goal::Encrypted, deadline).await?;
+        // Until now, some receivers had no member and could not have decrypted it.
+        if done && !arguments.multicast.is_empty() {
+            done = multicast::encrypt(
+                connection,
+                &plan.group,
+                &arguments.multicast,
+                &namespaces,
+                deadline,
+            )
+            .await?;
+        }
+        // A tenant may not be allowed to list them.
+        if done
+            && let Ok(associations) = multicast::list_associations(connection, &plan.group).await
+        {
+            try_println!(
+                "{}",
+                multicast::describe(&associations, &arguments.multicast)
+            );
+        }
         done = done && summary::print_summary(connection, &plan.group, &namespaces).await?;
         Ok(exit_code_for_checks(done))
     }

@@ -19,6 +19,7 @@ use crate::objects::conditions::{
 use crate::objects::list_utils::sorted_unique;
 use crate::resources::group_member::status::CONDITION_REGISTERED;
 use crate::resources::pod_selection::group_member_name;
+use crate::resources::rule_expansion::is_multicast;
 
 /// Returns the target migration step for the group's `direction`.
 pub fn target_step(group: &GetVpnGroup) -> MigrationStep {
@@ -54,7 +55,11 @@ pub fn initial_status(
     permits.peek()?;
     let before = group.status.as_ref().and_then(|it| it.policy.as_ref());
     let is_new = before.is_none_or(|it| it.permit_rules == 0);
-    Some(controller.initial_status(is_new && permits.any(|it| !it.is_between_members())))
+    // Multicast in a group of pods follows the steps of those pods.
+    let has_pods = policy.rules().any(|rule| rule.is_between_members());
+    let has_networks =
+        permits.any(|rule| !(rule.is_between_members() || has_pods && is_multicast(rule)));
+    Some(controller.initial_status(is_new && has_networks))
 }
 
 /// Adjusts the direction and rules of `policy` to implement the given migration step.

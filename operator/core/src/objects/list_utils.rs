@@ -11,7 +11,7 @@ pub fn sorted_unique<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
 }
 
 /// Formats `items` and joins them with `separator`.
-pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
+pub fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
     let strings: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     strings.join(separator)
 }

@@ -328,7 +328,8 @@ pub fn build_vpn_traffic_policy_with_owner_ref(
     Some(transport)
 }
 
-fn build_manifest(kind: &str, namespace: &str, name: &str, spec: &Value) -> Value {
+/// Builds an object with the [`CREATED_BY_LABEL`].
+pub fn build_manifest(kind: &str, namespace: &str, name: &str, spec: &Value) -> Value {
     let (label, value) = CREATED_BY_LABEL;
     let metadata = json!({ "name": name, "namespace": namespace, "labels": { label: value } });
     json!({ "apiVersion": "getvpn.dev/v1alpha1", "kind": kind, "metadata": metadata, "spec": spec })

@@ -65,7 +65,7 @@ fn build_forward_and_reverse_rules(
         forward.source != forward.destination || forward.source_ports != forward.destination_ports;
     // Do not add a reverse rule for a multicast destination, because a multicast address is never a
     // source.
-    let multicast = forward.destination.network().is_multicast();
+    let multicast = is_multicast(&forward);
     if rule.mirror == Mirror::Disabled || !is_asymmetric || multicast {
         return Ok(vec![forward]);
     }
@@ -78,6 +78,18 @@ fn build_forward_and_reverse_rules(
         ..forward.clone()
     };
     Ok(vec![forward, reverse])
+}
+
+/// Returns the rule's destination if it is a multicast network.
+pub fn multicast_destination(rule: &TrafficRule) -> Option<IpNet> {
+    let destination = flow::parse_prefix(&rule.destination).ok();
+    destination.filter(|network| network.network().is_multicast())
+}
+
+/// Returns whether the rule's destination is a multicast network. Such a rule says nothing about
+/// the unicast traffic of its source.
+pub fn is_multicast(rule: &Rule) -> bool {
+    rule.destination.network().is_multicast()
 }
 
 /// Returns whether every packet that matches `inner` also matches `outer`.

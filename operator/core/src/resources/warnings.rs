@@ -7,7 +7,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::objects::list_utils::join;
 use crate::resources::flow::format_port_ranges;
-use crate::resources::rule_expansion::rule_covers;
+use crate::resources::rule_expansion::{is_multicast, rule_covers};
 
 /// Non-public IPv4 networks: special-purpose ranges (RFC 6890) and multicast.
 const NON_PUBLIC_IPV4_PREFIXES: [([u8; 4], u8); 12] = [
@@ -79,7 +79,9 @@ fn build_public_address_warning(rule: &Rule) -> Option<String> {
         .find(|network| !is_private(network))?;
     // Skip generated reverse-direction rules, whose names contain a dot. They would repeat the
     // warning for the original rule.
-    (!rule.name.contains('.') && !rule.is_between_members()).then(|| {
+    // Multicast from any source is from the members.
+    let is_from_members = is_multicast(rule) && rule.source.prefix_len() == 0;
+    (!rule.name.contains('.') && !rule.is_between_members() && !is_from_members).then(|| {
         format!(
             "rule `{}` covers public addresses (`{public}`): encrypted packets show the addresses of hosts, so send them \
              over a private network only",
@@ -113,7 +115,7 @@ fn build_missing_reverse_rule_warning(rule: &Rule, permits: &[Rule]) -> Option<S
         destination_ports: rule.source_ports.clone(),
         ..rule.clone()
     };
-    let multicast = rule.destination.network().is_multicast();
+    let multicast = is_multicast(rule);
     let is_covered = permits.iter().any(|other| rule_covers(other, &reverse));
     (!multicast && !is_covered).then(|| {
         format!(

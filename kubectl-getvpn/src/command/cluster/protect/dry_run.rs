@@ -23,6 +23,7 @@ impl ClusterSession {
         &self,
         plan: &NamespaceProtection,
         [group, association]: [Value; 2],
+        for_multicast: Option<Value>,
         members: Vec<Value>,
     ) -> Result<ExitCode, CommandError> {
         let mut items = Vec::new();
@@ -41,7 +42,7 @@ impl ClusterSession {
                 "note: the namespaces also need the label `getvpn.dev/injection=enabled`; the YAML output includes it"
             );
         }
-        let shared = match plan.existing {
+        let mut shared = match plan.existing {
             None => vec![group, association],
             Some(_) => {
                 self.list_changed_objects(
@@ -52,6 +53,12 @@ impl ClusterSession {
                 .await?
             }
         };
+        if let Some(new) = for_multicast {
+            shared.retain(|old| {
+                old["kind"] != new["kind"] || old["metadata"]["name"] != new["metadata"]["name"]
+            });
+            shared.push(new);
+        }
         items.extend(shared.iter().map(export_for_git).chain(members));
         if plan.placement == MemberPlacement::Sidecar {
             runtime::print_error!("note: running pods get their sidecars when you restart them");

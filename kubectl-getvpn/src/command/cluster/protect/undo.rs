@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use crds::pod::RELEASED_LABEL;
-use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams};
@@ -353,8 +353,18 @@ impl RemainingWork {
             .await?;
             let allowed = group.as_ref().and_then(managed_namespace_names);
             if allowed.is_some_and(|names| names.is_empty()) {
+                let for_multicast = super::multicast::association_name(name);
+                let api = namespaced
+                    .with_namespace(namespace)
+                    .namespaced_api::<SecurityAssociation>();
+                let objects = match api.get_opt(&for_multicast).await {
+                    Ok(Some(_)) => format!(
+                        "getvpngroup/{name} securityassociation/{name} securityassociation/{for_multicast}"
+                    ),
+                    _ => format!("getvpngroup,securityassociation {name}"),
+                };
                 try_println!(
-                    "No namespace uses group {namespace}/{name} now. If no gateway or VM does, remove it: kubectl delete getvpngroup,securityassociation {name} -n {namespace}"
+                    "No namespace uses group {namespace}/{name} now. If no gateway or VM does, remove it: kubectl delete {objects} -n {namespace}"
                 );
             }
         }

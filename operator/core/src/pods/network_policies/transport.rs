@@ -18,7 +18,6 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::{Labels, policy_types};
 use crate::objects::labels;
 use crate::pods::member_configuration::external_key_servers;
-use crate::pods::services::rule_networks;
 use crate::resources::group_sharing::GroupKey;
 
 /// Name prefix of the generated NetworkPolicies.
@@ -83,7 +82,8 @@ impl VpnTrafficPolicyOptions {
             let group = find(key);
             let own = associations.iter().copied();
             let own = Vec::from_iter(own.filter(|it| GroupKey::from_association(it) == key));
-            let has_only_pods = !own.is_empty() && rule_networks(&own).is_empty();
+            let mut rules = own.iter().flat_map(|association| &association.spec.rules);
+            let has_only_pods = !own.is_empty() && rules.all(|rule| rule.between.is_some());
             match (group, &mut options.members) {
                 (Some(group), Some(peers)) if has_only_pods => {
                     extend_unique(peers, select_members(group))

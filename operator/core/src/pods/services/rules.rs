@@ -11,6 +11,7 @@ use crate::objects::list_utils::sorted_unique;
 use crate::pods::presets::MemberEnvironment;
 use crate::resources::flow::parse_prefix;
 use crate::resources::group_sharing::GroupKey;
+use crate::resources::rule_expansion::multicast_destination;
 
 /// The prefixes `0.0.0.0/0` and `::/0`.
 pub const ALL_NETWORKS: [IpNet; 2] = [
@@ -18,7 +19,7 @@ pub const ALL_NETWORKS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0),
 ];
 
-/// Returns the source and destination CIDRs of all traffic rules.
+/// Returns the source and destination CIDRs of all unicast rules.
 ///
 /// Members perform DNAT for the Services in these CIDRs. A member must translate a packet before it
 /// can determine which rule matches. The result therefore includes the CIDRs of Deny rules.
@@ -26,6 +27,7 @@ pub fn rule_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<I
     let networks = associations
         .iter()
         .flat_map(|association| &association.borrow().spec.rules)
+        .filter(|rule| multicast_destination(rule).is_none())
         .flat_map(|rule| [&rule.source, &rule.destination]);
     sorted_unique(networks.filter_map(|network| parse_prefix(network).ok()))
 }

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::pods::pod_ip_addresses;
 use crate::objects::conditions::ConditionUpdate;
 use crate::objects::list_utils::{join, join_truncated, sorted_unique};
-use crate::resources::rule_expansion::{expand_rule, rule_covers};
+use crate::resources::rule_expansion::{expand_rule, is_multicast, rule_covers};
 
 /// Condition type: pods send unencrypted traffic, and no setting explicitly allows that. The
 /// condition is omitted when false.
@@ -83,7 +83,7 @@ pub fn find_uncovered_pods<'a>(
     let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = policy
         .rules()
         .partition(|rule| rule.action == Action::Permit);
-    if permits.iter().all(|rule| has_multicast_destination(rule)) {
+    if permits.iter().all(|rule| is_multicast(rule)) {
         return Vec::new();
     }
     let exceptions: Vec<Rule> = spec
@@ -106,7 +106,7 @@ pub fn find_uncovered_pods<'a>(
         })
     };
     let is_covered = |address: IpAddr| {
-        let mut rules = permits.iter();
+        let mut rules = permits.iter().filter(|rule| !is_multicast(rule));
         rules.any(|rule| {
             rule.is_between_members()
                 || rule.source.contains(&address)
@@ -150,8 +150,7 @@ pub fn build_unencrypted_traffic_condition(
         .iter()
         .find_map(|association| {
             let mut rules = association.rules.iter();
-            let rule = rules
-                .find(|rule| rule.action == Action::Permit && !has_multicast_destination(rule))?;
+            let rule = rules.find(|rule| rule.action == Action::Permit && !is_multicast(rule))?;
             Some((&association.name, rule))
         })?;
     let with_addresses =
@@ -174,7 +173,7 @@ pub fn build_unencrypted_traffic_condition(
 pub fn build_uncovered_host_condition(policy: &GroupPolicy) -> Option<ConditionUpdate> {
     let mut permits = policy
         .rules()
-        .filter(|it| it.action == Action::Permit)
+        .filter(|rule| rule.action == Action::Permit && !is_multicast(rule))
         .peekable();
     (permits.peek().is_some() && permits.all(Rule::is_between_members)).then(|| {
         let message = "this gateway or VM encrypts nothing, because `between: Members` covers only hosts that have joined; add it again with `kubectl getvpn member add`, or add a Permit rule for its address";
@@ -204,11 +203,6 @@ pub fn bypass_flow_to_deny_rules(flow: &Flow) -> Vec<Rule> {
         rules.extend(expand_rule(&rule).unwrap_or_default());
     }
     rules
-}
-
-/// Returns whether the rule's destination is a multicast network.
-fn has_multicast_destination(rule: &Rule) -> bool {
-    rule.destination.network().is_multicast()
 }
 
 /// Returns a rule that matches every packet from `source` to `destination`.
