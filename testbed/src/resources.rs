@@ -41,13 +41,13 @@ fn add_secret_ref(document: &mut Value) {
     }
 }
 
-/// Returns whether `file` has this SecurityAssociation, or names it and is invalid.
+/// Returns whether `file` has this SecurityAssociation, names it and is invalid, or cannot be read.
 pub fn has_association(file: &Path, name: &str) -> bool {
     match manifests::read_files(&[file.to_owned()])
         .and_then(|it| manifests::parse(it, add_secret_ref))
     {
         Ok(loaded) => loaded.sources.contains_key(name),
-        Err(_) => runtime::text::read(file).map_or(file.exists(), |it| it.contains(name)),
+        Err(_) => runtime::text::read(file).map_or(true, |it| it.contains(name)),
     }
 }
 

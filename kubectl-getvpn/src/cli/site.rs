@@ -60,7 +60,8 @@ pub enum SiteCommand {
         /// Print the difference without changing anything
         #[arg(long)]
         dry_run: bool,
-        /// Remove a SecurityAssociation even if the file that it was applied from still has it
+        /// Remove a SecurityAssociation even if the file that it was applied from still has it,
+        /// cannot be found or is unknown
         #[arg(long)]
         prune: bool,
     },

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crds::identity::IdentityKind;
 use crds::member_config::{AuthenticationConfig, FailureMode, FlowEntry, MemberConfig, Protocol};
 use crds::pod::{self, STANDARD_IKE_PORT};
-use crds::v1alpha1::{AuthenticationMode, GroupMember, MulticastDelivery};
+use crds::v1alpha1::{AuthenticationMode, ExpiredMembers, GroupMember, MulticastDelivery};
 use kube::ResourceExt;
 use operator_core::objects::names;
 use operator_core::pods::member_configuration::order_key_servers;
@@ -94,9 +94,12 @@ pub(crate) fn describe_ignored_fields(resources: &ValidatedManifests) -> Vec<Str
             .key_servers
             .as_ref()
             .is_some_and(|it| it.registration.interface_name.is_some());
+        let keeps_expired = (spec.authentication.certificate.as_ref())
+            .is_some_and(|certificate| certificate.expired_members == ExpiredMembers::Keep);
         let advice = [
             spec.migration.is_some().then_some("; to migrate, set `direction: ReceiveOnly` until all gateways run"),
             has_interface.then_some("; instead of `interfaceName`, restrict registrations with `authorization.addresses`"),
+            keeps_expired.then_some("; set `authentication.expiredMembers` in each keyserver.yaml instead"),
         ];
         let advice = String::from_iter(advice.into_iter().flatten());
         notes.extend(

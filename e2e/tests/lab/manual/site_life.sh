@@ -88,7 +88,13 @@ says '+ rule labs/all' site apply -f wan.yaml -f labs.yaml
 says 'labs.yaml still has it' site apply -f wan.yaml
 says 'will encrypt less.*labs/all' site apply -f wan.yaml --prune --dry-run
 says 'wan: unchanged' site apply -f wan.yaml -f labs.yaml
-rm labs.yaml
+mv labs.yaml moved.yaml
+says 'labs.yaml cannot be found' site apply -f wan.yaml
+cp getvpn-site/records.yaml records.saved
+sed -i '/labs.yaml/d' getvpn-site/records.yaml
+says 'unknown which file' site apply -f wan.yaml
+mv records.saved getvpn-site/records.yaml
+echo '# The rule is gone.' >labs.yaml
 page_change
 
 # A thief keeps the files from before a renewal.

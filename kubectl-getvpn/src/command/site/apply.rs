@@ -1,5 +1,7 @@
 //! `site apply`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
 use crds::admin::request::EvictRequest;
@@ -34,21 +36,34 @@ pub(super) async fn apply(
                 result => result.map(Some),
             }
         });
-        print_difference(old.await?.as_ref(), policy)?;
-        // The records count, not the key servers, which may have lost their data.
-        for (name, file) in site.records.sources.get(&policy.name).into_iter().flatten() {
-            if resources
+        let old = old.await?;
+        print_difference(old.as_ref(), policy)?;
+        // The records count too, because the key servers may have lost their data.
+        let sources = site.records.sources.get(&policy.name);
+        let running = old.iter().flat_map(|old| &old.security_associations);
+        let recorded = sources.into_iter().flat_map(BTreeMap::keys);
+        let mut removed = BTreeSet::from_iter(running.map(|it| &it.name).chain(recorded));
+        removed.retain(|name| {
+            resources
                 .security_associations
                 .iter()
-                .all(|it| it.name_any() != *name)
-                && has_association(file, name)
-            {
-                forgotten.push(format!(
-                    "SecurityAssociation `{name}` would be removed, but {} still has it",
-                    file.display()
-                ));
-            }
-        }
+                .all(|it| it.name_any() != **name)
+        });
+        forgotten.extend(removed.into_iter().filter_map(|name| {
+            let doubt = match sources.and_then(|sources| sources.get(name)) {
+                None => "it is unknown which file it came from".to_owned(),
+                Some(file) if !file.is_file() => {
+                    format!("its file {} cannot be found", file.display())
+                }
+                Some(file) if has_association(file, name) => {
+                    format!("{} still has it", file.display())
+                }
+                Some(_) => return None,
+            };
+            Some(format!(
+                "SecurityAssociation `{name}` would be removed, but {doubt}"
+            ))
+        }));
     }
     for note in site.describe_outdated_gateways(resources) {
         runtime::print_error!("note: {note}");

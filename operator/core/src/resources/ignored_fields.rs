@@ -16,9 +16,14 @@ const FOR_PODS: [&str; 5] = [
 /// The fields of a GroupMember that need a connection to the operator.
 const FOR_FEED: [&str; 3] = ["host", "outsiders", "rehearsal"];
 /// The fields of a GetVpnGroup that the operator carries out.
-const FOR_OPERATOR: [&str; 12] = [
+const FOR_OPERATOR: [&str; 19] = [
     "allowedNamespaces",
-    "authentication.certificate",
+    "authentication.certificate.durationSeconds",
+    "authentication.certificate.expiredMembers",
+    "authentication.certificate.issuer",
+    "authentication.certificate.issuerRef",
+    "authentication.certificate.renewBeforeSeconds",
+    "authentication.certificate.secretRef",
     "authentication.preSharedKeySecretRef",
     "ignorePluginPoliciesIn",
     "keyServers",
@@ -27,7 +32,9 @@ const FOR_OPERATOR: [&str; 12] = [
     "optOut",
     "registration.keyServerLifetimeSeconds",
     "registration.memberLifetimeSeconds",
-    "rekey.signingKey",
+    "rekey.signingKey.rotationPeriodDays",
+    "rekey.signingKey.secretRef",
+    "rekey.signingKey.source",
     "externalKeyServers",
 ];
 /// The fields of a GetVpnGroup that only getvpn's own key servers read.
