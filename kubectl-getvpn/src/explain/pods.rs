@@ -17,6 +17,8 @@ pub(crate) struct PacketEndpoint {
     /// The endpoint's GroupMembers and their group policies; empty unless the endpoint is a member
     /// pod.
     pub(crate) groups: Vec<(GroupMember, GroupPolicy)>,
+    /// Whether the cluster knows no owner of the address. A member with a `gm.yaml` may have it.
+    pub(crate) is_unknown: bool,
 }
 
 impl PacketEndpoint {
@@ -95,6 +97,23 @@ impl PacketEndpoint {
     }
 }
 
+fn describe_unknown_sender(
+    sender: &PacketEndpoint,
+    receiver: &PacketEndpoint,
+    query: &PacketQuery,
+) -> String {
+    let groups = receiver.resolve_policies_for_peer(sender);
+    let policies = Vec::from_iter(groups.iter().map(|(_, policy)| policy));
+    let verdict = match policies.is_empty() {
+        true => "that member's rules decide".to_owned(),
+        false => describe_packet_verdict(&policies, &[], query),
+    };
+    format!(
+        "{} is not a pod or a joined host. If it is a member with a gm.yaml, or behind one: {verdict}. Otherwise it goes unencrypted",
+        sender.name
+    )
+}
+
 /// Describes what happens to a packet from `sender` to `receiver`.
 pub(crate) fn explain_packet_between(
     sender: &PacketEndpoint,
@@ -106,7 +125,9 @@ pub(crate) fn explain_packet_between(
         .iter()
         .map(|(member, policy)| (member, policy))
         .unzip();
-    let mut sentences = vec![if groups.is_empty() {
+    let mut sentences = vec![if sender.is_unknown {
+        describe_unknown_sender(sender, receiver, query)
+    } else if groups.is_empty() {
         format!(
             "{} is not a member pod, so it goes unencrypted",
             sender.name

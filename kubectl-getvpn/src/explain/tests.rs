@@ -165,6 +165,7 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
         PacketEndpoint {
             name: name.to_owned(),
             groups,
+            is_unknown: false,
         }
     };
     let query = PacketQuery {
@@ -176,6 +177,7 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
     let outsider = PacketEndpoint {
         name: "ingress".to_owned(),
         groups: Vec::new(),
+        is_unknown: false,
     };
     let [web, db, other] = [("web", "a"), ("db", "a"), ("other", "b")]
         .map(|(name, namespace)| end(name, namespace, "Permit, between: Members"));
@@ -195,6 +197,15 @@ fn pod_to_pod_explanation_uses_groups_of_both_endpoints() {
     );
 
     let (web, other) = (end("web", "a", ""), end("other", "b", ""));
+    let vm = PacketEndpoint {
+        is_unknown: true,
+        ..outsider.clone()
+    };
+    let text = explain_packet_between(&vm, &web, &query);
+    assert!(
+        text.contains("gm.yaml, or behind one: rule `all` of `wan` encrypts it"),
+        "{text}"
+    );
     for (sender, receiver) in [(&web, &other), (&web, &outsider), (&outsider, &web)] {
         let text = explain_packet_between(sender, receiver, &query);
         assert!(

@@ -249,6 +249,10 @@ impl ClusterState {
                     );
                     continue;
                 }
+                if !participates && let Some((key, port)) = service.block_for(&items.members) {
+                    ports.insert(key, Cow::Borrowed(port));
+                    continue;
+                }
                 if !self.service_networks.is_empty() {
                     items.passed.extend(&service.cluster_addresses);
                 }

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod};
 use operator_core::pods::admissions::NamespaceAdmissions;
-use operator_core::pods::services::{StreamedService, build_streamed_services, describe_budget};
+use operator_core::pods::services::{
+    StreamedService, build_streamed_services, describe_budget, list_refused_sources,
+};
 use operator_core::resources::group_member::pods::is_unready_only_for_member;
 use operator_core::resources::group_sharing::GroupKey;
 
@@ -89,7 +91,25 @@ impl NamespaceStateBuilder {
             is_unready_only_for_member(pod) && cluster.serving_nodes.contains(&published.node)
         });
         let fallbacks = BTreeSet::from_iter(fallbacks.flat_map(|(it, _)| &it.addresses));
+        let by_address: HashMap<_, _> = (pods.iter().zip(&sources))
+            .flat_map(|(published, pod)| published.addresses.iter().map(move |it| (*it, pod)))
+            .collect();
+        let list_refused = |address| {
+            let members = by_address
+                .get(&address)
+                .map(|pod| admissions.for_pod(pod).accepted);
+            match members.as_deref() {
+                // With several groups, an exception of one can come before a rule of another.
+                Some([member]) => list_refused_sources(catalog, member, address),
+                _ => BTreeSet::new(),
+            }
+        };
+        let mut rules = catalog.associations().iter().flat_map(|it| &it.spec.rules);
+        let has_address_rules = rules.any(|rule| rule.between.is_none());
         for service in &mut services {
+            if has_address_rules && !is_released {
+                service.record_refused_sources(list_refused);
+            }
             service.add_fallback_endpoints(|it| fallbacks.contains(&it));
         }
         self.report_services_over_budget(context, &name, &services);

@@ -233,6 +233,7 @@ async fn load_packet_endpoint(
             None => (address.to_string(), Vec::new()),
         },
     };
+    let is_unknown = pod.is_none() && members.is_empty();
     let mut groups = Vec::new();
     for member in members {
         let group = GroupKey::from_member(&member);
@@ -241,5 +242,9 @@ async fn load_packet_endpoint(
                 .await?;
         groups.push((member, policy));
     }
-    Ok(PacketEndpoint { name, groups })
+    Ok(PacketEndpoint {
+        name,
+        groups,
+        is_unknown,
+    })
 }

@@ -323,7 +323,11 @@ pub fn decide_injection(
         };
         return reject_pod(reason, conflict, &members);
     }
-    if let Some((container, protocol, port)) = sidecar::find_port_conflict(pod) {
+    let mut groups = members
+        .iter()
+        .filter_map(|member| catalog.find_referenced_group(member));
+    let has_member_rule = groups.any(|group| catalog.has_member_rule(group));
+    if let Some((container, protocol, port)) = sidecar::find_port_conflict(pod, has_member_rule) {
         let message = format!(
             "container `{}` declares {protocol} port {port}, on which getvpn listens in every member pod; use another port, or label the pod `getvpn.dev/inject: disabled`",
             pod_selection::sanitize_name(container)

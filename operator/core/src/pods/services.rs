@@ -8,6 +8,7 @@
 mod budget;
 mod catalog;
 mod node_ports;
+mod other_groups;
 mod ports;
 mod rules;
 mod stale_endpoints;
@@ -31,6 +32,7 @@ use crate::objects::list_utils::sorted_unique;
 pub use budget::describe_budget;
 pub use catalog::ServiceCatalog;
 pub use node_ports::build_node_port_bypass_flows;
+pub use other_groups::list_refused_sources;
 pub(crate) use ports::with_optional_frontends;
 pub use ports::{StreamedService, build_streamed_services};
 pub use rules::{ALL_NETWORKS, dnat_exempt_addresses, rule_networks};

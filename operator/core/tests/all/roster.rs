@@ -270,6 +270,20 @@ fn withdrawn_pods_stay_but_cannot_stall_a_migration_or_bring_others() {
 }
 
 #[test]
+fn a_pod_that_is_withdrawn_while_it_sends_plaintext_becomes_an_outsider() {
+    let mut fixture = Fixture::new();
+    let migration = json!({ "step": "InboundOnly", "sinceTime": fixture.time() });
+    fixture.members[0]["status"] = json!({ "migration": migration });
+    fixture.add_member(1, "web");
+    fixture.assert_roster(&[1]);
+    fixture.is_allowed = false;
+    fixture.assert_roster(&[]);
+    assert!(fixture.state.steps.is_empty() && fixture.state.former_members.is_empty());
+    fixture.is_allowed = true;
+    fixture.assert_roster(&[1]);
+}
+
+#[test]
 fn released_pods_get_plaintext_and_take_no_part_in_migrations() {
     for has_group_member in [true, false] {
         let mut fixture = Fixture::new();

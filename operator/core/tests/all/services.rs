@@ -1,6 +1,7 @@
 //! Tests which Services a member translates, and to which endpoints.
 
 mod budget;
+mod other_groups;
 mod stale_feed;
 
 use std::collections::BTreeMap;

@@ -152,7 +152,12 @@ impl MembershipTopic {
             .agent_addresses
             .iter()
             .filter(|it| !pod.addresses.contains(it));
-        let addresses: Vec<IpAddr> = pod.addresses.iter().chain(claimed).copied().collect();
+        let mut addresses: Vec<IpAddr> = pod.addresses.iter().chain(claimed).copied().collect();
+        // Without a GroupMember and without encryption, nothing tells the pod from an outsider.
+        let is_outsider = step.is_none()
+            && entry.step == MigrationStep::InboundOnly
+            && !(pod.is_leaving || pod.is_released || entry.leaving_since.is_some());
+        addresses.retain(|_| !is_outsider);
         let has_new_address = addresses.iter().any(|it| !entry.addresses.contains(it));
         for address in entry.addresses.iter().filter(|it| !addresses.contains(it)) {
             self.former_members
@@ -177,7 +182,9 @@ impl MembershipTopic {
         }
         roster.uids.insert(pod.uid.clone());
         roster.addresses.extend(&addresses);
-        roster.host_ports.extend_from_slice(&pod.host_ports);
+        roster
+            .host_ports
+            .extend(pod.host_ports.iter().filter(|_| !is_outsider).cloned());
         roster
             .host_networks
             .extend(pod.networks.iter().filter_map(|network| {

@@ -177,8 +177,8 @@ pub(super) fn has_injected_sidecar(pod: &Value) -> bool {
 /// name, protocol, port)`.
 ///
 /// Ignores a port named `METRICS_PORT_NAME`, so that a pod can expose getvpn's metrics to a
-/// PodMonitor.
-pub(super) fn find_port_conflict(pod: &Value) -> Option<(&str, &str, u16)> {
+/// PodMonitor. Members use `HELLO_PORT` only if a group `has_member_rule`.
+pub(super) fn find_port_conflict(pod: &Value, has_member_rule: bool) -> Option<(&str, &str, u16)> {
     const RESERVED_PORTS: [(&str, u16); 4] = [
         ("TCP", pod::METRICS_PORT),
         ("UDP", 4500),
@@ -186,7 +186,10 @@ pub(super) fn find_port_conflict(pod: &Value) -> Option<(&str, &str, u16)> {
         ("UDP", pod::HELLO_PORT),
     ];
     app_containers(pod).find_map(|container| {
-        let (protocol, number) = RESERVED_PORTS.into_iter().find(|(protocol, number)| {
+        let reserved = RESERVED_PORTS.into_iter();
+        let mut reserved =
+            reserved.filter(|(_, number)| has_member_rule || *number != pod::HELLO_PORT);
+        let (protocol, number) = reserved.find(|(protocol, number)| {
             array_at(container, "/ports").iter().any(|port| {
                 port["containerPort"] == *number
                     && port["protocol"].as_str().unwrap_or("TCP") == *protocol

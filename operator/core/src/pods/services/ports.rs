@@ -31,6 +31,7 @@ pub struct StreamedService {
     unready: Vec<(String, Endpoint)>,
     /// The Service's name if it exceeds the namespace's budget. `ports` then blocks its addresses.
     pub over_budget: Option<String>,
+    pub(super) refusal: Option<super::other_groups::PlaintextRefusal>,
 }
 
 impl StreamedService {
@@ -107,6 +108,7 @@ pub fn build_streamed_services(
         }
         Some(StreamedService {
             over_budget: is_over_budget.then(|| name.to_owned()),
+            refusal: None,
             is_candidate: listed.is_some(),
             targets_members: listed.is_some_and(|it| it.targets_members),
             endpoints: endpoint_addresses(slices),

@@ -54,6 +54,8 @@ fn rejects_only_the_ports_that_the_member_uses() {
         (json!({ "containerPort": 9446 }), true),
         (json!({ "containerPort": 4500, "protocol": "UDP" }), true),
         (json!({ "containerPort": 4500 }), false),
+        // The group has only address rules.
+        (json!({ "containerPort": 10849, "protocol": "UDP" }), false),
         (
             json!({ "containerPort": 9446, "name": "getvpn-metrics" }),
             false,
