@@ -37,6 +37,14 @@ pub(super) struct PrimaryKeys {
     pub(super) await_activation: bool,
 }
 
+impl PrimaryKeys {
+    /// Returns whether some SA has no key for a packet that is sent now.
+    fn is_exhausted(&self, now: Instant) -> bool {
+        self.exhausted_at
+            .is_none_or(|at| at <= now + 3 * PACKET_DELIVERY_TIMEOUT)
+    }
+}
+
 impl World {
     /// Records the keys that a key server has in its state.
     pub(super) fn read_keys(&self, server: usize) -> PrimaryKeys {
@@ -98,10 +106,7 @@ impl World {
         if let Some(leader) = leader {
             self.primary_keys = self.read_keys(leader);
         }
-        let keys = &self.primary_keys;
-        let exhausted = keys
-            .exhausted_at
-            .is_none_or(|at| at <= self.now + 3 * PACKET_DELIVERY_TIMEOUT);
+        let exhausted = self.primary_keys.is_exhausted(self.now);
         for number in 0..self.sites.len() {
             let site = &self.sites[number];
             let is_active =
@@ -286,6 +291,10 @@ impl World {
             return Some("the desired policy is not active".to_owned());
         }
         let keys = self.read_keys(leader);
+        // Members that have lost an SA's last key agree with a primary that has not replaced it yet.
+        if keys.is_exhausted(self.now) {
+            return Some("an SA has no key left".to_owned());
+        }
         for site in (0..self.sites.len()).filter(|site| !self.checker.is_evicted(*site)) {
             if let Some(problem) = self.sync_problem(site, leader, &keys) {
                 return Some(format!("site {site} {problem}"));
