@@ -3415,6 +3415,12 @@ spec:
                           - Inbound
                           - Outbound
                           type: string
+                        dropReason:
+                          description: |-
+                            Why the member dropped the packets, if `PlaintextRefused` stands for another reason than
+                            that they arrived unencrypted. It is a label of the member's drop metrics.
+                          maxLength: 63
+                          type: string
                         exception:
                           description: The preset, bypass or Deny rule that exempts the traffic.
                           maxLength: 400
