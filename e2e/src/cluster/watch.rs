@@ -38,6 +38,8 @@ struct PacketClassifier {
     /// A port whose traffic must always be encrypted.
     protected_port: Option<u16>,
     ignored_sources: BTreeSet<IpAddr>,
+    /// The ports in each first fragment, by source, destination and IPv4 identification.
+    fragmented: BTreeMap<(IpAddr, IpAddr, u16), (u16, u16)>,
     counts: PacketCounts,
 }
 
@@ -59,8 +61,7 @@ impl ClusterCapture {
                 // Search for the canary before taking the lock, to avoid blocking the other capture
                 // threads.
                 let canary = testbed::capture::contains_subslice(frame.bytes, CANARY);
-                let packet = Packet::parse(frame.bytes).filter(|it| it.source.is_ipv4());
-                lock(&classifier).count(canary, packet);
+                lock(&classifier).count(canary, frame.bytes);
                 Ok(())
             })?);
         }
@@ -106,12 +107,28 @@ impl ClusterCapture {
 }
 
 impl PacketClassifier {
-    fn count(&mut self, canary: bool, packet: Option<Packet<'_>>) {
+    /// Returns the ports of the IPv4 `packet` in `frame`, or those of its first fragment.
+    fn ports(&mut self, frame: &[u8], packet: &Packet<'_>) -> Option<(u16, u16)> {
+        let identification = u16::from_be_bytes([frame[18], frame[19]]);
+        let key = (packet.source, packet.destination, identification);
+        if packet.later_fragment {
+            return self.fragmented.get(&key).copied();
+        }
+        let has_more_fragments = frame[20] & 0x20 != 0;
+        if has_more_fragments {
+            self.fragmented.insert(key, packet.ports()?);
+        }
+        packet.ports()
+    }
+
+    fn count(&mut self, canary: bool, frame: &[u8]) {
         self.counts.canary += u64::from(canary);
+        let packet = Packet::parse(frame).filter(|it| it.source.is_ipv4());
         let Some(packet) = packet.filter(|it| !self.ignored_sources.contains(&it.source)) else {
             return;
         };
-        let (source, destination, ports) = (packet.source, packet.destination, packet.ports());
+        let (source, destination) = (packet.source, packet.destination);
+        let ports = self.ports(frame, &packet);
         if canary {
             *self
                 .counts

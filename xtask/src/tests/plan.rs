@@ -110,7 +110,7 @@ const STOCK_KERNEL: &str = "test(/^stock_kernel::/)";
 /// Unit tests of the CEL rules, which run again to show that a real API server agrees.
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
-const LONG_SCENARIOS: &str = "test(/^(emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
+const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
 const OWN_CLUSTER: &str = "test(/^(production|upgrade)::/)";
 const ON_PRODUCTION: &str = "test(/^(injection|pod_life|production|quickstart|services)::/)";
 
@@ -183,7 +183,7 @@ impl Step {
             (Suite::Cluster, Tier::Check) => "lua5.4 promtool",
             // `cluster::check_prerequisites` checks for the tools that the cluster itself needs.
             (Suite::Cluster | Suite::Upgrade, _) => {
-                "busybox conntrack curl etcdctl iperf3 ping python3"
+                "avahi-daemon busybox conntrack curl dnsmasq etcdctl iperf3 ping python3 vsftpd"
             }
         }
         .split(' ')
