@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
@@ -90,6 +91,11 @@ pub(super) async fn remove(site: &mut Site, name: &str) -> Result<ExitCode, Comm
     Ok(ExitCode::SUCCESS)
 }
 
+/// Time for the key servers to load files that were just copied.
+const RELOAD_TIME: Duration = Duration::from_secs(4);
+#[cfg(target_os = "linux")]
+const _: () = assert!(RELOAD_TIME.as_secs() >= 2 * runtime::file_watcher::POLL_INTERVAL.as_secs());
+
 pub(super) async fn admit(
     site: &mut Site,
     group: String,
@@ -97,8 +103,7 @@ pub(super) async fn admit(
 ) -> Result<(), CommandError> {
     let (servers, identity) = (site.connect()?, site.resolve_member_identity(member));
     if site.was_revoked(&identity) {
-        // Let the key servers load the files that were just copied.
-        tokio::time::sleep(2 * runtime::file_watcher::POLL_INTERVAL).await;
+        tokio::time::sleep(RELOAD_TIME).await;
         let mut outdated = site.fetch_installed_certificates()?;
         outdated.retain(|_, it| it.as_ref().is_none_or(|it| !it.is_current));
         if !outdated.is_empty() {
