@@ -187,6 +187,9 @@ impl Rules {
             TableId::Redirect => (self.firewall.redirect.iter())
                 .map(|interface| redirect::render_tagging(self, interface))
                 .collect(),
+            TableId::Services if self.has_dnat => {
+                services::render(self) + &chained_dnat::render_pick(self)
+            }
             TableId::Services => services::render(self),
             TableId::NetworkPolicies => (self.network_policies.iter())
                 .map(|it| network_policies::render(&self.firewall, it))

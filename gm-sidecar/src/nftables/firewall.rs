@@ -14,6 +14,7 @@ mod operator_connections;
 mod rule_order;
 mod ruleset;
 pub(super) mod service_guard;
+mod tunneled;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -10,49 +10,16 @@ mod tests;
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-use crds::feed::FlowDirection::{self, Inbound, Outbound};
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use gm_core::member::TrafficPlan;
 use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
 
+use super::Rules;
 use super::drops::Reason;
 use super::match_expressions::{
     ND_AND_MLD_TYPES, family_keywords, format_interface_set, format_selector_match,
 };
-use super::{Firewall, Rules};
 use crate::netfilter::layout::{Hook, Mark, Tag};
-
-impl Firewall {
-    fn tunnel_matches(&self, direction: FlowDirection) -> (&'static str, Option<Tag>) {
-        let (side, tag) = match direction {
-            Inbound => ("iifname", Tag::DECRYPTED),
-            Outbound => ("oifname", Tag::REDIRECTED),
-        };
-        (side, self.redirect.as_ref().map(|_| tag))
-    }
-
-    /// Returns the rules that apply `action` to packets from or to the data path.
-    pub(super) fn if_tunneled(&self, direction: FlowDirection, action: &str) -> String {
-        let (side, tag) = self.tunnel_matches(direction);
-        let tagged = tag.map(|tag| format!("\n{tag} {action}"));
-        format!(
-            "{side} \"{}\" {action}{}",
-            self.device,
-            tagged.unwrap_or_default()
-        )
-    }
-
-    /// Returns the match for all other packets.
-    pub(super) fn not_tunneled(&self, direction: FlowDirection) -> String {
-        let (side, tag) = self.tunnel_matches(direction);
-        let untagged = tag.map(|tag| format!(" {}", tag.is_absent()));
-        format!(
-            "{side} != \"{}\"{}",
-            self.device,
-            untagged.unwrap_or_default()
-        )
-    }
-}
 
 impl Rules {
     /// Returns whether `entry` is a multicast rule that migrates together with the pod.

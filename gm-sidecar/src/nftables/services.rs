@@ -21,7 +21,7 @@ use ipnet::IpNet;
 
 use super::drops::Reason;
 use super::match_expressions::{FAMILIES, family_keywords};
-use super::{Elements, Rules, chained_dnat};
+use super::{Elements, Rules};
 use crate::netfilter::layout::Hook;
 use crate::netfilter::set_elements::{
     ElementField, ElementValue, SetElementBatch, set_for_address,
@@ -149,9 +149,6 @@ pub(super) fn render(rules: &Rules) -> String {
             );
         }
         let _ = writeln!(lookups, "{condition}{key} vmap @{kind}_targets");
-    }
-    if rules.has_dnat {
-        text += &chained_dnat::render_pick(rules);
     }
     if let Some(only_from_inside) = rules.only_from_inside() {
         let hook = Hook::SERVICES_FORWARDED;

@@ -10,6 +10,7 @@
 pub mod networks;
 pub mod plugin_policies;
 pub mod pods;
+pub mod refused_sources;
 
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{GroupMember, Migration, MigrationMode, MigrationStatus, OnFailure};

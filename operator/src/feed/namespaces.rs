@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::feed::{ClusterState, NamespaceState, PublishedMemberPod};
+use operator_core::migration::refused_sources::list_refused_sources;
 use operator_core::pods::admissions::NamespaceAdmissions;
-use operator_core::pods::services::{
-    StreamedService, build_streamed_services, describe_budget, list_refused_sources,
-};
+use operator_core::pods::services::{StreamedService, build_streamed_services, describe_budget};
 use operator_core::resources::group_member::pods::is_unready_only_for_member;
 use operator_core::resources::group_sharing::GroupKey;
 

@@ -32,7 +32,6 @@ use crate::objects::list_utils::sorted_unique;
 pub use budget::describe_budget;
 pub use catalog::ServiceCatalog;
 pub use node_ports::build_node_port_bypass_flows;
-pub use other_groups::list_refused_sources;
 pub(crate) use ports::with_optional_frontends;
 pub use ports::{StreamedService, build_streamed_services};
 pub use rules::{ALL_NETWORKS, dnat_exempt_addresses, rule_networks};

@@ -1,4 +1,4 @@
-//! Finds the Services whose pods drop the plaintext of other groups' members.
+//! Blocks the Services whose pods drop the plaintext of other groups' members.
 //!
 //! Such a call cannot succeed. The caller's member blocks it, so that nothing leaves unencrypted
 //! and the drop has a name where the user looks for it.
@@ -7,54 +7,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crds::feed::{Frontend, PortMapping};
-use crds::policy::Action;
-use crds::v1alpha1::{Direction, GroupMember, MemberDirection, MigrationStep};
 use ipnet::IpNet;
 
-use super::StreamedService;
-use crate::migration::networks;
+use super::ports::{PlaintextRefusal, StreamedService};
 use crate::objects::fingerprint;
-use crate::pods::injection::ResourceIndex;
-use crate::resources::group_sharing::GroupKey;
-use crate::resources::rule_expansion::expand_rule;
-
-#[derive(Clone, Debug)]
-pub(crate) struct PlaintextRefusal {
-    sources: BTreeSet<IpNet>,
-    key: String,
-    port: PortMapping,
-}
-
-/// Returns the networks from which a pod of `member` at `address` surely drops all plaintext.
-pub fn list_refused_sources(
-    catalog: &ResourceIndex<'_>,
-    member: &GroupMember,
-    address: IpAddr,
-) -> BTreeSet<IpNet> {
-    let spec = &member.spec;
-    let is_enforcing = catalog.find_referenced_group(member).is_some_and(|group| {
-        group.spec.direction == Direction::Bidirectional
-            && networks::migration_status(group)
-                .is_none_or(|status| status.step >= MigrationStep::Bidirectional)
-    }) && matches!(
-        spec.direction,
-        MemberDirection::Inherit | MemberDirection::Bidirectional
-    );
-    let associations = catalog.associations().iter();
-    let own =
-        associations.filter(|it| GroupKey::from_association(it) == GroupKey::from_member(member));
-    let rules = own.flat_map(|association| &association.spec.rules);
-    let rules = Vec::from_iter(rules.flat_map(|rule| expand_rule(rule).unwrap_or_default()));
-    let has_exceptions = !(spec.bypass.is_empty() && spec.bypass_pods.is_empty())
-        || rules.iter().any(|rule| rule.action == Action::Deny);
-    if !is_enforcing || has_exceptions {
-        return BTreeSet::new();
-    }
-    let covering = rules
-        .iter()
-        .filter(|rule| rule.protocol.is_none() && rule.destination.contains(&address));
-    covering.map(|rule| rule.source).collect()
-}
 
 impl StreamedService {
     /// Records the networks whose plaintext every endpoint drops, given those of each endpoint.

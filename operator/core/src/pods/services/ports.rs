@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::feed::{Endpoint, Frontend, PortMapping};
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -31,7 +32,15 @@ pub struct StreamedService {
     unready: Vec<(String, Endpoint)>,
     /// The Service's name if it exceeds the namespace's budget. `ports` then blocks its addresses.
     pub over_budget: Option<String>,
-    pub(super) refusal: Option<super::other_groups::PlaintextRefusal>,
+    pub(super) refusal: Option<PlaintextRefusal>,
+}
+
+/// The networks whose plaintext all endpoints drop, and the port that blocks callers in them.
+#[derive(Clone, Debug)]
+pub(super) struct PlaintextRefusal {
+    pub(super) sources: BTreeSet<IpNet>,
+    pub(super) key: String,
+    pub(super) port: PortMapping,
 }
 
 impl StreamedService {

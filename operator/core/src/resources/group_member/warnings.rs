@@ -1,11 +1,11 @@
 //! Warnings about GroupMember settings that are valid but probably unintended.
 
 use crds::v1alpha1::{
-    FailureMode, Flow, GroupMember, LocalBypass, MemberPlacement, Outsiders, PortRange, Protocol,
+    FailureMode, Flow, GroupMember, LocalBypass, MemberPlacement, Outsiders, PortRange, Preset,
+    Protocol,
 };
 
 use crate::objects::labels;
-use crate::pods::presets::allows_kubelet_probes;
 use crate::resources::ignored_fields;
 use crate::resources::pod_selection::is_gateway;
 
@@ -35,7 +35,9 @@ pub fn collect_member_warnings(member: &GroupMember) -> Vec<String> {
 fn build_open_probe_ports_warning(member: &GroupMember) -> Option<String> {
     let spec = &member.spec;
     let has_sidecars = spec.pod_selector.is_some() && spec.placement == MemberPlacement::Sidecar;
-    (has_sidecars && spec.outsiders == Outsiders::Deny && allows_kubelet_probes(member)).then(|| {
+    let presets = spec.fail_closed.clone().unwrap_or_default().presets;
+    let allows_probes = presets.contains(&Preset::KubeletProbes);
+    (has_sidecars && spec.outsiders == Outsiders::Deny && allows_probes).then(|| {
         "with sidecars, the preset `KubeletProbes` lets clients of node ports and load balancers pass `outsiders: Deny` on every port that has a probe; set `placement: Node`, or probe a port that no Service exposes".to_owned()
     })
 }

@@ -6,8 +6,9 @@ use crds::feed::{Frontend, Response};
 use operator_core::feed::{
     ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
 };
+use operator_core::migration::refused_sources::list_refused_sources;
 use operator_core::pods::injection::ResourceIndex;
-use operator_core::pods::services::{build_streamed_services, list_refused_sources};
+use operator_core::pods::services::build_streamed_services;
 use serde_json::json;
 
 use super::{address, service, slice};
