@@ -34,7 +34,7 @@ fn invalid_config_keeps_existing_firewall_rules() {
         let text = start_expecting_failure(&namespace, &member);
         assert!(text.contains(expected_error), "{text}");
         assert!(!member.run(&namespace, "check").status.success());
-        assert!(rules(&namespace, &member).contains("closed_outbound\" drop"));
+        assert!(rules(&namespace, &member).contains("goto drop_closed_outbound"));
         assert!(!namespace.reaches_neighbour(), "{wrong}");
         member.edit(wrong, right);
     }
@@ -125,7 +125,7 @@ fn restores_flushed_rules_before_next_periodic_check() {
     // requires event-driven restores.
     let mut flushed = 0;
     wait_until("the rules to be restored after each of 40 flushes", || {
-        if rules(&namespace, &member).contains("closed_outbound\" drop") {
+        if rules(&namespace, &member).contains("goto drop_closed_outbound") {
             assert!(namespace.succeeds(&["nft", "flush", "ruleset"]));
             flushed += 1;
         }

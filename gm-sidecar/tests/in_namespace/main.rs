@@ -236,7 +236,7 @@ fn check_lists_other_tunnel_and_fail_close_drops_its_traffic() {
         verdict.is_some()
     });
     let verdict = verdict.expect("just seen");
-    assert!(verdict.ends_with("(verdict drop)"), "{verdict}");
+    assert!(verdict.ends_with("goto drop_closed_outbound)"), "{verdict}");
 }
 
 // GET VPN row 168
