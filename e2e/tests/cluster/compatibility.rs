@@ -28,6 +28,7 @@ const READ_ONLY_COMMANDS: &[&str] = &[
     "rekey wan --dry-run",
     "evict wan missing",
     "logs wan",
+    "version -o json",
 ];
 
 #[test]

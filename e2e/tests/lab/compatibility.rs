@@ -103,6 +103,7 @@ fn run(line: &str, server: u8) -> (i32, String) {
             "PATH",
             format!("{bin_dir}:{}", std::env::var("PATH").expect("PATH")),
         )
+        .env("KUBECONFIG", "/dev/null")
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
         .output()
         .expect("the program runs");
