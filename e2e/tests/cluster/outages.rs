@@ -3,7 +3,7 @@
 
 pub(crate) mod fixture;
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use e2e::cluster::{Cluster, OPERATOR_NAMESPACE, find_pod_pid};
@@ -21,38 +21,45 @@ impl Fixture<'_> {
         self.on_node.wait_until_reachable("a hung member");
     }
 
-    /// Gives a server a routing rule, as a VPN container does.
-    fn cut_off_by_own_route(&self) {
+    /// Gives a server a routing rule and then a firewall, as a VPN container does.
+    fn cut_off_by_own_firewall(&self) {
+        const CAUSE: &str = "the pod's own firewall drops";
         for copy in self.copies() {
             let server = &copy.servers[0];
             let gateway = server.ip("route show default");
             server.ip(&format!("route add {} table 199", gateway.trim()));
             server.ip("rule add lookup 199 pref 99");
+            copy.client.request(server.address).expect("a response");
+            let firewall = "table inet vpn { chain input { type filter hook input priority 0; udp dport 4500 drop; }; }";
+            server.nft(firewall).expect("a firewall");
         }
-        for copy in self.copies() {
-            let server = &copy.servers[0];
-            self.wait_for_condition(&format!("pod/{}", server.name), "Ready=False");
-            Cluster::wait_for("the cause", TIMEOUT, || {
+        Cluster::wait_for("the cause", TIMEOUT, || {
+            for copy in self.copies() {
+                let timeout = Duration::from_millis(200);
+                let _ = copy.client.request_within(copy.servers[0].address, timeout);
+            }
+            for copy in self.copies() {
                 let status =
                     self.namespace.json(&["groupmember", copy.group])?["status"].to_string();
                 ensure!(
-                    status.contains("PodCutOff") && status.contains("routing rule 99"),
+                    status.contains("PodCutOff") && status.contains(CAUSE),
                     "{status}"
                 );
-                Ok(Some(()))
-            })
-            .expect("in a condition");
-        }
+            }
+            Ok(Some(()))
+        })
+        .expect("in a condition");
         let (code, findings, _) = Plugin::new(&self.namespace).run(&["diagnose"], None);
-        assert!(
-            code == 3 && findings.contains("routing rule 99"),
-            "{findings}"
-        );
+        assert!(code == 3 && findings.contains(CAUSE), "{findings}");
         for copy in self.copies() {
             let server = &copy.servers[0];
-            server.ip("rule del pref 99");
-            self.wait_for_condition(&format!("pod/{}", server.name), "Ready");
-            copy.wait_until_reachable("the rule is gone");
+            self.wait_for_condition(&format!("pod/{}", server.name), "Ready=False");
+            server.nft("delete table inet vpn").expect("deleted");
+        }
+        // The routing rule stays, and does no harm.
+        for copy in self.copies() {
+            self.wait_for_condition(&format!("pod/{}", copy.servers[0].name), "Ready");
+            copy.wait_until_reachable("the firewall is gone");
         }
     }
 
@@ -238,7 +245,7 @@ mod alone {
         let fixture = Fixture::new(&cluster, "e2e-broken-members");
         let capture = fixture.capture();
         fixture.hang_member();
-        fixture.cut_off_by_own_route();
+        fixture.cut_off_by_own_firewall();
         fixture.roll_out_broken_agents();
         fixture.roll_agents_without_key_server();
         fixture.kill_agent();

@@ -30,13 +30,9 @@ pub(crate) struct CutOff {
     pub(crate) peer: Option<IpAddr>,
 }
 
-/// Returns the routing rule that keeps packets to a member away from the TUN device. The redirect
-/// at the interface makes such a rule harmless.
+/// Returns the routing rule that keeps packets to a member away from the TUN device.
 pub(super) fn check_routes(network: &RoutingManager, desired: &Ruleset) -> Option<CutOff> {
     let firewall = &desired.rules.firewall;
-    if firewall.redirect.is_some() {
-        return None;
-    }
     let own = || firewall.uplinks.subnets.iter().map(|it| it.addr());
     let rules = network.overriding_rules().iter();
     let mut rules = rules.filter(|rule| own().any(|it| rule.source.contains(&it)));

@@ -136,7 +136,7 @@ impl RoutingManager {
         if let Some(destination) = host.looping_route {
             return Err(NetworkError::LoopingRoute(destination));
         }
-        let mut rules = host.overriding_rules.iter();
+        let mut rules = self.overriding_rules().iter();
         match rules.find(|rule| {
             plan.outbound_rules()
                 .any(|(protect, selector)| protect && rule.overlaps(selector))
@@ -151,9 +151,10 @@ impl RoutingManager {
     }
 
     /// Returns the host's rules that take packets to a protected interface before getvpn's rules
-    /// see them, as of the last routing update.
+    /// see them, as of the last routing update. The redirect at the interface makes them harmless.
     pub(crate) fn overriding_rules(&self) -> &[HostRule] {
         let inputs = self.applied_inputs.as_ref();
+        let inputs = inputs.filter(|it| it.host.redirect.is_none());
         inputs.map_or(&[], |it| &it.host.overriding_rules)
     }
 

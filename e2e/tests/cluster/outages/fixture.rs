@@ -128,7 +128,7 @@ impl Pod {
         self.request_within(to, REQUEST_TIMEOUT)
     }
 
-    fn request_within(&self, to: SocketAddr, timeout: Duration) -> Result<()> {
+    pub(crate) fn request_within(&self, to: SocketAddr, timeout: Duration) -> Result<()> {
         let stream = run_in(&self.network.name, || {
             Ok(TcpStream::connect_timeout(&to, timeout))
         })??;
@@ -164,11 +164,13 @@ impl Pod {
         processes::run(command.args(arguments.split_whitespace())).expect(arguments)
     }
 
-    pub(crate) fn list_table(&self, name: &str) -> Result<String> {
+    pub(crate) fn nft(&self, script: &str) -> Result<String> {
         let mut command = build_netns_command(&self.network.name, "nft");
-        Ok(processes::run(
-            command.args(["list", "table", "inet", name]),
-        )?)
+        Ok(processes::run(command.arg(script))?)
+    }
+
+    pub(crate) fn list_table(&self, name: &str) -> Result<String> {
+        self.nft(&format!("list table inet {name}"))
     }
 
     /// Finds the member by its network namespace, which needs no API server.
