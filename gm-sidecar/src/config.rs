@@ -4,6 +4,7 @@
 mod fallback_rules;
 mod flow_selectors;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -159,12 +160,18 @@ impl Config {
     }
 
     /// Returns the unicast destinations for each group that replicates multicast as unicast.
-    pub fn multicast_replication(&self) -> MulticastReplication {
+    ///
+    /// A pod always accepts copies, because its peers may learn first that the group now sends them.
+    pub fn multicast_replication(&self, is_pod: bool) -> MulticastReplication {
         let copies = self.groups.iter().filter_map(|group| {
             let receivers = group.multicast_receivers.clone()?;
             Some((group.group_id, receivers))
         });
-        MulticastReplication(copies.collect())
+        let destinations = BTreeMap::from_iter(copies);
+        MulticastReplication {
+            accepts_copies: is_pod || !destinations.is_empty(),
+            destinations,
+        }
     }
 
     /// Returns the flows that may pass as plaintext before registration, in this order:

@@ -37,6 +37,13 @@ fn accepts_valid_file_and_applies_defaults() {
 }
 
 #[test]
+fn a_pod_accepts_multicast_copies_before_it_sends_any() {
+    let config = Config::parse(GOOD, Path::new("m.yaml")).expect("valid");
+    let accepts = |is_pod| config.multicast_replication(is_pod).accepts_copies;
+    assert_eq!((accepts(true), accepts(false)), (true, false));
+}
+
+#[test]
 fn only_an_explicit_mark_uses_all_bits() {
     for (network, mask) in [("{routingTable: 900}", 0xfff), ("{mark: 71}", u32::MAX)] {
         let config = Config::parse(

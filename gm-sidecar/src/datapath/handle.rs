@@ -307,8 +307,7 @@ impl Handle {
         Some(source.socket.as_raw_fd())
     }
 
-    /// Configures groups to send each multicast packet as unicast copies to a list of peers. If any
-    /// group does so, this member also accepts such copies.
+    /// Configures groups to send each multicast packet as unicast copies to a list of peers.
     pub fn set_multicast_replication(&self, copies: MulticastReplication) {
         self.shared.copies.store(Arc::new(copies));
     }

@@ -22,13 +22,17 @@ const MAX_PENDING_PMTU_REPORTS: usize = 64;
 /// Unicast destinations for multicast traffic, by group ID. On a network without multicast, the
 /// member sends one copy of each packet to each destination. Unlisted groups use native multicast.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MulticastReplication(pub BTreeMap<u32, Vec<IpAddr>>);
+pub struct MulticastReplication {
+    pub destinations: BTreeMap<u32, Vec<IpAddr>>,
+    /// Whether this member accepts such copies.
+    pub accepts_copies: bool,
+}
 
 impl MulticastReplication {
     /// Returns the unicast destinations for the group's multicast traffic, or `None` if the group
     /// uses native multicast.
     pub(super) fn unicast_destinations(&self, group_id: u32) -> Option<&[IpAddr]> {
-        self.0.get(&group_id).map(Vec::as_slice)
+        self.destinations.get(&group_id).map(Vec::as_slice)
     }
 }
 

@@ -43,8 +43,9 @@ impl Runner {
         // Keep the current member name and TUN device, because they cannot change at run time.
         config.name.clone_from(&self.config.name);
         config.tun_device.clone_from(&self.config.tun_device);
+        let is_pod = self.kernel.desired_rules().firewall.is_pod;
         self.data_path
-            .set_multicast_replication(config.multicast_replication());
+            .set_multicast_replication(config.multicast_replication(is_pod));
         let changed = self.member.reconfigure(
             settings,
             config.failure_mode,

@@ -221,6 +221,7 @@ pub(crate) async fn run(
         tracing::warn!(%error, "continuing with more privileges than needed");
     }
     let data_path = start_data_path(&config, &network, fds).await?;
+    data_path.set_multicast_replication(config.multicast_replication(rules.firewall.is_pod));
     if let Some(datagrams) = data_path.take_ike_receiver() {
         ike.enable_nat_t_port(datagrams, data_path.ike_sender());
     }
@@ -413,7 +414,6 @@ async fn start_data_path(
     network
         .limit_gso_size(data_path.tun_index(), gso_limit)
         .await;
-    data_path.set_multicast_replication(config.multicast_replication());
     Ok(data_path)
 }
 
