@@ -113,6 +113,30 @@ pub struct Authorization {
     pub addresses: Vec<IpNet>,
 }
 
+impl GroupPolicy {
+    /// Returns this policy for a group that admits no member yet. Members keep retrying.
+    ///
+    /// Create a group with it if its evictions must be restored first, and then apply `self`.
+    #[must_use]
+    pub fn closed(&self) -> Self {
+        let mut closed = self.clone();
+        closed.authorization.addresses = vec![NO_ADDRESS];
+        closed
+    }
+
+    /// Returns whether this policy comes from [`Self::closed`].
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.authorization.addresses == [NO_ADDRESS]
+    }
+}
+
+/// A network from which no member can register, so that earlier releases admit none either.
+const NO_ADDRESS: IpNet = IpNet::V4(ipnet::Ipv4Net::new_assert(
+    std::net::Ipv4Addr::UNSPECIFIED,
+    32,
+));
+
 /// Settings for rekey timing, signing and delivery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]

@@ -37,7 +37,7 @@ pub enum Invariant {
     NoPlaintext,
     /// No packet is sealed with an expired key.
     KeyInItsTime,
-    /// An evicted member holds no key created after its eviction.
+    /// An evicted member holds no key created after its eviction, even if key servers lose their data.
     EvictedHoldsNothingNew,
     /// Once all faults have ended, every member soon sends with the same key, and every key server
     /// has the same state.
@@ -124,6 +124,8 @@ pub(super) struct InvariantChecker {
     evicted: BTreeMap<usize, (usize, usize)>,
     /// Evicted sites whose eviction a restore removed from the log.
     pub(super) lost_evictions: BTreeSet<usize>,
+    /// For each site that was evicted when key servers lost their data, the commits until then.
+    evicted_before_loss: BTreeMap<usize, usize>,
     outcomes: Vec<Outcome>,
 }
 
@@ -191,6 +193,17 @@ impl InvariantChecker {
             .evicted
             .extract_if(.., |_, (index, _)| *index >= length);
         self.lost_evictions.extend(lost.map(|(site, _)| site));
+    }
+
+    /// Records a recovery from lost data, which must not readmit any evicted site for a moment.
+    pub(super) fn record_recovery(&mut self) {
+        let sites = self.evicted.keys().chain(&self.lost_evictions);
+        self.evicted_before_loss = sites.map(|site| (*site, self.commits)).collect();
+    }
+
+    /// Records a restore from snapshots, which is unannounced and may readmit an evicted site.
+    pub(super) fn record_restore(&mut self) {
+        self.evicted_before_loss.clear();
     }
 
     fn record_rekey(
@@ -278,8 +291,9 @@ impl InvariantChecker {
         association: &SecurityAssociation,
     ) -> bool {
         let key = self.keys.get(&key_id(association));
-        key.zip(self.evicted.get(&site))
-            .is_some_and(|(key, (_, commit))| key.group_id == GROUP_ID && key.introduced > *commit)
+        let evicted_at = self.evicted.get(&site).map(|(_, commit)| commit);
+        key.zip(evicted_at.or(self.evicted_before_loss.get(&site)))
+            .is_some_and(|(key, commit)| key.group_id == GROUP_ID && key.introduced > *commit)
     }
 
     /// Checks an outgoing IKE message: a rekey must be committed, and its nonce must not be reused.

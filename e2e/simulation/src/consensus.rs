@@ -341,11 +341,14 @@ impl Consensus {
             {
                 let length = self.log.len();
                 let linked = self.leader.is_some_and(|leader| self.links[leader][server]);
+                let adds_voters = self
+                    .leader
+                    .is_some_and(|leader| self.voter_states[leader].accepts_commands);
                 let replica = &mut self.replicas[server];
                 replica.catch_up_at = None;
                 if linked && replica.diverged {
                     events.push(ConsensusEvent::Diverged(server));
-                } else if linked {
+                } else if linked && (replica.is_voter || adds_voters) {
                     (replica.stored, replica.committed, replica.is_voter) = (length, length, true);
                     replica.removed = false;
                 }

@@ -178,7 +178,22 @@ fn schedule_fault(
         3 => add_with_recovery(Fault::Crash(server), Fault::Restart(server)),
         4 => {
             let count = [1, 1, 1, 2, servers][rng.below(5)];
-            pending.extend((server..server + count).map(|it| (at, Fault::LoseDisk(it % servers))));
+            let mut lost_at = at;
+            if count > 1 && rng.chance_per_mille(400) {
+                // The survivor, if any, misses an eviction, and the evicted member tries again.
+                lost_at = ends_at;
+                pending.extend([
+                    (
+                        at,
+                        Fault::FreezeServer((server + count) % servers, ends_at - at),
+                    ),
+                    (at + (ends_at - at) / 2, Fault::Evict(site)),
+                    (ends_at, Fault::RestartMember(site)),
+                ]);
+            }
+            pending.extend(
+                (server..server + count).map(|it| (lost_at, Fault::LoseDisk(it % servers))),
+            );
         }
         5 => pending.push((at, Fault::FreezeServer(server, ends_at - at))),
         6 => {

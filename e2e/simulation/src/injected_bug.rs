@@ -25,6 +25,8 @@ pub enum InjectedBug {
     DeafMember,
     /// An evicted member receives keys created after its eviction.
     EvictedKeepsKeys,
+    /// Key servers that have lost their data admit members before the evictions are restored.
+    AdmitsBeforeEvictions,
     /// A member drops packets although it holds their key.
     LosingMember,
     /// Two different rekeys have the same Message ID.
@@ -55,7 +57,9 @@ impl InjectedBug {
             Self::NoReplayCheck => &[Invariant::AcceptedOnce],
             Self::EarlyResponse => &[Invariant::TruthfulResponse],
             Self::DeafMember | Self::LaggingServer | Self::SlowRecovery => &[Invariant::Converges],
-            Self::EvictedKeepsKeys => &[Invariant::EvictedHoldsNothingNew],
+            Self::EvictedKeepsKeys | Self::AdmitsBeforeEvictions => {
+                &[Invariant::EvictedHoldsNothingNew]
+            }
             Self::LosingMember => &[Invariant::NothingLost, Invariant::Converges],
             Self::RepeatedMessageId => &[Invariant::MessageIdOnce],
         }

@@ -202,6 +202,11 @@ impl Server {
         self.up = true;
     }
 
+    /// Saves the evictions of a request to recover, together with those that the key server knows.
+    pub(super) fn save_evictions(&mut self, requested: Vec<Eviction>) {
+        self.disk.evictions = [self.core.evictions(), requested].concat();
+    }
+
     /// Erases the key server's disk, keeping only its known evictions.
     pub(super) fn discard_log(&mut self) {
         self.disk = Disk {

@@ -96,6 +96,7 @@ pub(super) struct World {
     last_reset: Option<Instant>,
     /// The members whose eviction was requested. Only committed evictions exempt from checks.
     evicted: BTreeSet<usize>,
+    committed_evictions: BTreeSet<keyserver_core::server::Eviction>,
     rekey_senders: BTreeMap<([u8; 16], [u8; 4]), usize>,
     known_commands: BTreeSet<[u8; 16]>,
     bug_activated: bool,
@@ -164,6 +165,7 @@ impl World {
             expect_no_loss: false,
             last_reset: None,
             evicted: BTreeSet::new(),
+            committed_evictions: BTreeSet::new(),
             rekey_senders: BTreeMap::new(),
             known_commands: BTreeSet::new(),
             bug_activated: false,

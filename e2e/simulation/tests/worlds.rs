@@ -79,7 +79,7 @@ fn no_seed_violates_invariants_and_all_rare_events_are_covered() {
             .values()
             .filter(|count| **count > 0)
             .count(),
-        52
+        54
     );
 }
 

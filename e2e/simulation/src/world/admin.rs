@@ -1,7 +1,7 @@
 //! Acts as the operator or administrator, and checks the responses to admin requests.
 
 use crds::policy::ValidatedPolicy;
-use keyserver_core::server::AdminRequest;
+use keyserver_core::server::{AdminRequest, Eviction};
 
 use super::World;
 use crate::audit::{CheckFailure, Invariant};
@@ -24,7 +24,17 @@ impl World {
             .policies
             .iter()
             .filter(|it| core.policy(&it.name) != Some(it));
-        for policy in Vec::from_iter(missing.cloned()) {
+        let has_lost_evictions =
+            !self.checker.lost_evictions.is_empty() && !self.recorded_evictions().is_empty();
+        let missing = missing.filter_map(|policy| {
+            let must_wait = has_lost_evictions && policy.name == GROUP_NAME;
+            match core.policy(&policy.name) {
+                None if must_wait => Some(policy.closed()),
+                Some(active) if must_wait && active.is_closed() => None,
+                _ => Some(policy.clone()),
+            }
+        });
+        for policy in Vec::from_iter(missing) {
             let policy = ValidatedPolicy::try_from(policy).expect("a valid policy");
             self.send_admin_request(AdminRequest::PutGroup(Box::new(policy)));
         }
@@ -42,6 +52,13 @@ impl World {
                 });
             }
         }
+    }
+
+    /// Returns the evictions that the operator has in the group's status.
+    pub(super) fn recorded_evictions(&self) -> Vec<Eviction> {
+        let has_record = self.bug != Some(InjectedBug::AdmitsBeforeEvictions);
+        let recorded = self.committed_evictions.iter();
+        recorded.filter(|_| has_record).cloned().collect()
     }
 
     /// Sends an admin request to the primary and returns whether it was accepted.

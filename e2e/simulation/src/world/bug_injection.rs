@@ -52,6 +52,13 @@ impl World {
                     }
                 }
             }
+            InjectedBug::AdmitsBeforeEvictions if self.checker.is_evicted(0) => {
+                self.bug_activated = true;
+                (0..self.servers.len())
+                    .for_each(|number| self.inject_fault(Fault::LoseDisk(number)));
+                self.inject_fault(Fault::RestartMember(0));
+            }
+            InjectedBug::AdmitsBeforeEvictions => self.inject_fault(Fault::Evict(0)),
             InjectedBug::DeafMember => {
                 self.bug_activated = true;
                 self.sites[0].control_plane_blocked = true;

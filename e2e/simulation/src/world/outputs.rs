@@ -235,6 +235,10 @@ impl World {
                 {
                     self.update_health_after_rekey(number, rekey);
                 }
+                if matches!(command.action, Action::Rekey(_)) {
+                    self.committed_evictions
+                        .extend(self.servers[number].core.evictions());
+                }
                 let groups = self.servers[number].core.state().groups().values();
                 for identity in groups.flat_map(|group| group.members.evicted_identities()) {
                     let mut sites = 0..self.sites.len();

@@ -28,6 +28,7 @@ impl World {
             1 => "one key server restored",
             _ => "two key servers restored",
         });
+        self.checker.record_restore();
         let restored = (first..first + count).map(|number| number % servers);
         // The restored key servers stop simultaneously, so depose the leader first if it is among
         // them.
@@ -89,8 +90,17 @@ impl World {
             .record(survivor.map_or("all disks lost", |_| "recoveries from one key server"));
         self.backup.clear();
         let voter = survivor.unwrap_or(0);
-        if survivor.is_none() {
-            self.rejoin(voter);
+        self.checker.record_recovery();
+        let evictions = self.recorded_evictions();
+        if !evictions.is_empty() {
+            self.coverage.record(survivor.map_or(
+                "all disks lost after an eviction",
+                |_| "recoveries with evictions",
+            ));
+        }
+        match survivor {
+            Some(_) => self.servers[voter].save_evictions(evictions),
+            None => self.rejoin(voter),
         }
         for (number, replica) in self.consensus.replicas.iter_mut().enumerate() {
             (replica.is_voter, replica.removed) = (number == voter, number != voter);

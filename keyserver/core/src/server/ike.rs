@@ -211,7 +211,8 @@ impl KeyServer {
         Ok(Some((key, group_id)))
     }
 
-    /// Looks up the group that a member requested and returns it with its ID.
+    /// Looks up the group that a member requested and returns it with its ID. A group gives out no
+    /// keys while its evictions may be incomplete.
     pub(super) fn find_requested_group(
         &self,
         group: &Identification,
@@ -221,6 +222,9 @@ impl KeyServer {
             .state
             .group(group_id)
             .ok_or(RejectionCause::GroupNotFound)?;
+        if group.policy.is_closed() || self.lost_evictions.has_group(&group.policy.name) {
+            return Err(RejectionCause::NoKeys);
+        }
         Ok((group_id, group))
     }
 

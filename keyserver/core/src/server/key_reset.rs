@@ -93,8 +93,10 @@ impl KeyServer {
         matches!(self.freshness, Freshness::Witness)
     }
 
+    /// Returns whether the state is safe for other key servers to use. Until then, a primary must
+    /// not add voters either, because they could take over with that state.
     pub fn accepts_forwarded_commands(&self) -> bool {
-        self.role == Role::Primary && self.is_witness()
+        self.role == Role::Primary && self.is_witness() && !self.is_restoring_evictions()
     }
 
     /// Proposes a heartbeat (`Tick`) to confirm that this Raft follower's state is up to date.

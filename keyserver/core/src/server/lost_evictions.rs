@@ -5,7 +5,8 @@
 //!
 //! If its peers were restored, this key server discards its Raft log and adopts their state. It
 //! first saves its own list of evictions. It then proposes the missing evictions to Raft again,
-//! even if it is not the leader.
+//! even if it is not the leader. The survivor of a lost majority gets such a list with the request
+//! to recover. Neither admits members until it is done.
 
 use std::time::Instant;
 
@@ -32,6 +33,12 @@ pub struct Eviction {
 pub(super) struct LostEvictions {
     pending: Vec<Eviction>,
     in_flight: Option<CommandKey>,
+}
+
+impl LostEvictions {
+    pub(super) fn has_group(&self, name: &str) -> bool {
+        self.pending.iter().any(|eviction| eviction.group == name)
+    }
 }
 
 impl KeyServer {

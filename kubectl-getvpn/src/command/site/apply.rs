@@ -26,7 +26,7 @@ pub(super) async fn apply(
         .map(|group| resources.build_policy(&group.name_any()));
     let (policies, servers) = (policies.collect::<Result<Vec<_>, _>>()?, site.connect()?);
     let primary = admin::wait_for_primary(&servers, "a primary", |_| true).await?;
-    let mut forgotten = Vec::new();
+    let (mut forgotten, mut new_groups) = (Vec::new(), BTreeSet::new());
     for policy in &policies {
         let old = servers.send_request_to_server(&primary, async |client| {
             match client.policy(&policy.name).await {
@@ -37,6 +37,7 @@ pub(super) async fn apply(
             }
         });
         let old = old.await?;
+        new_groups.extend(old.is_none().then_some(&policy.name));
         print_difference(old.as_ref(), policy)?;
         // The records count too, because the key servers may have lost their data.
         let sources = site.records.sources.get(&policy.name);
@@ -92,7 +93,7 @@ pub(super) async fn apply(
         site.records
             .sources
             .insert(policy.name.clone(), sources.collect());
-        put_group(site, &servers, policy).await?;
+        put_group(site, &servers, policy, new_groups.contains(&policy.name)).await?;
     }
     Ok(())
 }
@@ -122,24 +123,31 @@ async fn put_group(
     site: &mut Site,
     servers: &KeyServerClients,
     policy: &GroupPolicy,
+    is_new: bool,
 ) -> Result<(), CommandError> {
     let group = &policy.name;
-    let status = servers
-        .request(async |client| client.put_group(policy).await)
-        .await?;
-    let known = fetch_evictions(servers, group).await?;
-    for member in site
-        .evicted
-        .get(group)
-        .map(|recorded| recorded - &known)
-        .unwrap_or_default()
-    {
+
+    let put = async |policy: &GroupPolicy| {
+        servers
+            .request(async |client| client.put_group(policy).await)
+            .await
+    };
+    let recorded = site.evicted.get(group).cloned().unwrap_or_default();
+    let mut known = BTreeSet::new();
+    if is_new && !recorded.is_empty() {
+        // The key servers have lost their data. Admit no member before the evictions are back.
+        put(&policy.closed()).await?;
+    } else if !is_new {
+        known = fetch_evictions(servers, group).await?;
+    }
+    for member in &recorded - &known {
         let request = EvictRequest { member };
         servers
             .request(async |client| client.evict(group, &request).await)
             .await?;
         try_println!("{} is evicted from {group} again", request.member);
     }
+    let status = put(policy).await?;
     record_evictions(site, servers, group).await?;
     admin::wait_for_primary(servers, "the group's first keys", |primary| {
         primary
