@@ -1,9 +1,9 @@
 # Global values, which a parent chart shares with its subcharts.
 global:
-  # Registry prefix for all images, without a trailing slash.
+  # Registry prefix for all images, without a trailing slash. A published chart defaults to its own registry.
   imageRegistry: ""
-  # Never pull images, because they are preloaded on every node. If false, a new installation requires `imageRegistry`,
-  # or a custom `repository` or `digest` for each image.
+  # Never pull images, because they are preloaded on every node. If false, a new installation from the sources
+  # requires `imageRegistry`, or a custom `repository` or `digest` for each image.
   imagesOnNodes: false
   # Image pull Secrets for the operator and key servers, such as `[{name: registry}]`. The Secrets must exist in the
   # operator's namespace and in each group's namespace.
@@ -122,7 +122,7 @@ keyServer:
   # Other image repositories that groups may use, such as `registry.example/keyserver`. `*` allows any repository.
   admittedImages: []
 
-# Sidecar image settings. All other member settings are in the GroupMember.
+# Sidecar settings for the whole cluster. All other member settings are in the GroupMember.
 groupMember:
   # Image of the sidecar and the node agent.
   image:
@@ -132,6 +132,8 @@ groupMember:
     tag: ""
     # Image digest, such as `sha256:…`. Overrides the tag.
     digest: ""
+  # SELinux type of the sidecar container. Nodes that enforce SELinux need `spc_t` to let it open `/dev/net/tun`.
+  seLinuxType: ""
 
 # Sidecar injection.
 injection:

@@ -212,6 +212,24 @@ pub struct MemberReport {
     /// The cause, if the pod's own routes or firewall cut it off from other members.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut_off: Option<String>,
+    /// What the agent has found out about the node, if a node agent runs the member.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub node_limitations: Vec<NodeLimitation>,
+}
+
+/// A property of a node that weakens its members without stopping them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum NodeLimitation {
+    /// A reboot clears the CNI configuration directory, so pods can start before the agent.
+    VolatileCniDirectory,
+    /// The kernel has no egress hook in nftables, so `NET_RAW` can bypass a member.
+    NoEgressHook,
+    /// The kernel cannot list sockets or conntrack entries, which a migration needs.
+    NoConnectionListing,
+    /// A limitation that only a later release knows.
+    #[serde(other)]
+    Unknown,
 }
 
 impl MemberReport {
@@ -246,6 +264,7 @@ impl MemberReport {
         shorten(&mut self.version);
         self.without_multicast.truncate(Self::MAX_LIST_LEN);
         self.without_multicast.iter_mut().for_each(shorten);
+        self.node_limitations.truncate(Self::MAX_LIST_LEN);
         self.groups.truncate(Self::MAX_LIST_LEN);
         let reasons = self.groups.iter_mut().map(|group| &mut group.reason);
         reasons.for_each(shorten);

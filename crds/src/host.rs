@@ -33,6 +33,9 @@ pub struct JoinToken {
     pub host: HostName,
     /// The host's own addresses.
     pub addresses: Vec<IpAddr>,
+    /// Whether the GroupMember also has networks behind the host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_gateway: bool,
     /// The GroupMember's `spec.interfaces`.
     pub interfaces: Vec<String>,
     /// The operator's addresses. A host tries them in order.
@@ -99,7 +102,7 @@ constructors! {
     JoinToken(
         host: HostName, addresses: Vec<IpAddr>, interfaces: Vec<String>, operator: Vec<SocketAddr>,
         server_name: impl Into<String>, ca_bundle: impl Into<String>, secret: impl Into<String>,
-    ) {}
+    ) { is_gateway }
     HostName(namespace: impl Into<String>, name: impl Into<String>, token_id: impl Into<String>) {}
     JoinRequest(secret: impl Into<String>) {}
 }

@@ -36,8 +36,8 @@ pub enum Command {
     /// Run the member: install firewall rules, register with the key servers and encrypt traffic
     /// until stopped
     Run(RunArguments),
-    /// Validate the configuration, the files it references and this host's interfaces, without
-    /// changing anything
+    /// Validate the configuration, the files it references, and this host's interfaces, kernel and
+    /// `nft`, without changing anything
     Check(CheckArguments),
     /// Remove the firewall rules, routes and TUN device that a member left behind
     Cleanup(ConfigArgument),
@@ -75,7 +75,7 @@ pub struct JoinArguments {
     /// Read the token from this file instead of standard input
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Do not install and start the systemd unit gm-host.service
+    /// Do not install and start the systemd units gm-host.service and gm-host-wait-online.service
     #[arg(long)]
     pub no_service: bool,
     /// Time to wait until the host's traffic is encrypted

@@ -28,10 +28,12 @@ use crate::credential_reload::CredentialWatcher;
 use crate::host_warnings::check_route_dependency;
 use crate::kernel::KernelError;
 use crate::metrics::LatestReport;
+use crate::netfilter::nft::FirewallError;
 use crate::network::{NetworkError, list_other_tunnels};
 use crate::nftables::Rules;
 use crate::node::{agent, plugin, readiness, run_in_pod, wait_for_member};
 use crate::pod::{self, PodEnvironment, PodError, heartbeat, probe, release};
+use crate::requirements::{self, Missing, Role};
 use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
 use crate::{host, privileges, reachability};
 
@@ -120,6 +122,7 @@ fn run(arguments: RunArguments) -> Result<(), ExitError> {
         check::validate_credentials(&config).map_err(to_preflight_error)?;
         let interfaces = build_tokio_runtime()?.block_on(check::validate_interfaces(&config));
         interfaces.map_err(to_preflight_error)?;
+        requirements::try_features(Role::Standalone).map_err(to_preflight_error)?;
     }
     // Install the firewall first, so that no protected traffic can leak during startup.
     let (config, installed) = build_tokio_runtime()?.block_on(async {
@@ -289,6 +292,17 @@ fn run_check(path: &Path, files_only: bool) -> Result<(), ExitError> {
             .block_on(check::validate_interfaces(&config))
             .map_err(ExitError::usage_error)?;
     }
+    let mut obstacles = Vec::new();
+    if !files_only {
+        match requirements::try_features(Role::Standalone) {
+            // `run_preflight_checks` reports the missing capability.
+            Ok(_) | Err(Missing::Nft(FirewallError::Forbidden)) => {}
+            Err(missing @ (Missing::TunDevice(_) | Missing::Nft(_))) => {
+                obstacles.push(missing.to_string())
+            }
+            Err(missing) => return Err(ExitError::usage_error(missing)),
+        }
+    }
     print_output(format_args!("{}: valid\n", path.display()))?;
     for warning in certificate_warnings
         .into_iter()
@@ -299,7 +313,10 @@ fn run_check(path: &Path, files_only: bool) -> Result<(), ExitError> {
     if files_only {
         return Ok(());
     }
-    for obstacle in check::run_preflight_checks(&config) {
+    for obstacle in check::run_preflight_checks(&config)
+        .into_iter()
+        .chain(obstacles)
+    {
         print_output(format_args!(
             "warning: `run` would fail on this host: {obstacle}\n"
         ))?;

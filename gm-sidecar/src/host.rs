@@ -27,6 +27,7 @@ use crate::pod::operator::OperatorError;
 use crate::pod::{self, OperatorTrust, PodEnvironment, PodError};
 use crate::runner::{self, RunError};
 pub(crate) use join::{join, parse_token};
+pub(crate) use service::update_units;
 
 const DIRECTORY: &str = "/var/lib/getvpn-host";
 const RECORD_FILE: &str = "host.json";

@@ -22,6 +22,7 @@ use runtime::health::Health;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::config::NetworkConfig;
+use crate::netfilter::has_table;
 use crate::netfilter::layout::TableId;
 use crate::netfilter::nft::{FirewallError, replace_table, run_nft_list};
 use crate::network::{NetworkError, RoutingIdsInUse};
@@ -232,10 +233,10 @@ pub(crate) enum FirewallState {
 
 pub(crate) fn read_firewall_state(firewall: &Firewall) -> Result<FirewallState, FirewallError> {
     let table = TableId::Firewall.name(&firewall.member);
-    let listing = match run_nft_list(&format!("table {table}")) {
-        Err(FirewallError::Rejected(message)) if message.contains("No such file") => String::new(),
-        result => result?,
-    };
+    if !has_table(&table) {
+        return Ok(FirewallState::Inactive);
+    }
+    let listing = run_nft_list(&format!("table {table}"))?;
     let has_word = |word| listing.split_whitespace().any(|it| it == word);
     Ok(if has_word(INBOUND_ONLY_CHAIN) {
         FirewallState::InboundOnly

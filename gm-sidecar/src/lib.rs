@@ -35,6 +35,7 @@ mod open_connections;
 pub mod pod;
 pub mod privileges;
 pub mod reachability;
+mod requirements;
 pub mod runner;
 #[cfg(test)]
 mod test_support;

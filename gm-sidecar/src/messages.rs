@@ -307,7 +307,7 @@ runtime::messages! {
     NODE_TAKEOVER_BLOCKED {
         code: "node_takeover_blocked",
         severity: Warning,
-        text: "the node agent leaves the members to the previous agent; retrying",
+        text: "the node agent does not take over its node, so a previous agent keeps the members; retrying",
         advice: "Fix the cause in `error`, or roll the DaemonSet back. The rollout waits meanwhile.",
         cisco: "",
         kubernetes: "",

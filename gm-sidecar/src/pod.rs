@@ -25,6 +25,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crds::enrolment::NodeLimitation;
 use crds::feed::MigrationStep;
 use crds::member_config::{check_interface, default_tun_device};
 use crds::node_member::PodName;
@@ -52,6 +53,8 @@ pub use trust::OperatorTrust;
 pub(crate) const POD_WAS_RUNNING_ENV_VAR: &str = "GETVPN_POD_WAS_RUNNING";
 /// Environment variable through which the node agent sets [`PodEnvironment::joins_inbound_only`].
 pub(crate) const POD_JOINS_INBOUND_ONLY_ENV_VAR: &str = "GETVPN_POD_JOINS_INBOUND_ONLY";
+/// Environment variable through which the node agent sets [`NodeModePod::limitations`], as JSON.
+pub(crate) const NODE_LIMITATIONS_ENV_VAR: &str = "GETVPN_NODE_LIMITATIONS";
 
 /// How long a running pod may keep using plaintext after joining a group. This gives the member
 /// time to obtain keys without dropping requests.
@@ -89,6 +92,7 @@ pub struct NodeModePod {
     pub pod: PodName,
     /// The pod's IP addresses, separated by commas.
     pub addresses: String,
+    pub limitations: Vec<NodeLimitation>,
 }
 
 impl NodeModePod {
@@ -167,6 +171,9 @@ impl PodEnvironment {
                 uid,
             },
             addresses: optional(pod_layout::POD_ADDRESSES).unwrap_or_default(),
+            limitations: optional(NODE_LIMITATIONS_ENV_VAR)
+                .and_then(|json| serde_json::from_str(&json).ok())
+                .unwrap_or_default(),
         });
         Ok(Self {
             name,

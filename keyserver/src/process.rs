@@ -256,9 +256,10 @@ pub async fn run(path: &Path) -> Result<StopReason, ProcessError> {
         log_event!(&messages::LOG_DIVERGED, evictions = evictions.len());
         store.discard_log(&evictions).await?;
     }
-    let membership = recovery.borrow().clone();
-    if let (Ok(StopReason::Recovery), Some(membership)) = (&outcome, membership) {
+    let requested = recovery.borrow().clone();
+    if let (Ok(StopReason::Recovery), Some((membership, evictions))) = (&outcome, requested) {
         log_event!(&messages::RECOVERY_STARTED);
+        store.save_evictions(&evictions).await?;
         store
             .force_membership(membership, runtime::clock::since_epoch().as_secs())
             .await?;

@@ -306,7 +306,7 @@ impl Runner {
             // The saved member bans (evictions) have been restored, so delete their on-disk backup.
             // The result can be ignored. The store reports write errors separately, and such an
             // error stops the process.
-            tokio::spawn(async move { store.clear_saved_evictions().await });
+            tokio::spawn(async move { store.save_evictions(&[]).await });
         }
         while let Some(proposal) = self.core.poll_proposal() {
             self.audit_log

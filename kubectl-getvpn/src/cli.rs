@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 pub use self::cluster::{
-    ClusterCommand, ListArgs, LogsArgs, NamespaceArgs, ProtectArgs, RsaCommand,
+    ClusterCommand, InstallArgs, ListArgs, LogsArgs, NamespaceArgs, ProtectArgs, RsaCommand,
 };
 use self::completion::CompletionTarget;
 pub(crate) use self::help::command_with_grouped_help;

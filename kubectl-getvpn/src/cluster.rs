@@ -15,6 +15,7 @@ pub mod diagnosis_context;
 pub mod error;
 pub mod exposure;
 pub mod gateway_config;
+pub mod helm;
 pub mod hosts;
 pub mod installation;
 mod json_path;

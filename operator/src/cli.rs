@@ -69,7 +69,8 @@ pub struct Arguments {
     #[arg(long, env = "GETVPN_SIDECAR_IMAGE", default_value_t = default_image("gm-sidecar"), value_name = "IMAGE")]
     pub sidecar_image: String,
     /// Pull policy for the default key server image and the sidecar image; use `Never` if they are
-    /// preloaded on every node. Images set by a group use `IfNotPresent`
+    /// preloaded on every node. Images set by a group use `IfNotPresent`. Tags of `getvpn/*` without
+    /// a registry are never pulled
     #[arg(long, env = "GETVPN_IMAGE_PULL_POLICY", default_value = "IfNotPresent", value_parser = ["Always", "IfNotPresent", "Never"], value_name = "POLICY")]
     pub image_pull_policy: String,
     /// Source of the sidecar's TUN device: `HostPath` mounts the node's device, `Runtime` relies on
@@ -82,6 +83,9 @@ pub struct Arguments {
         value_name = "SOURCE"
     )]
     pub tun_device: TunDeviceSource,
+    /// SELinux type of the sidecar container, such as `spc_t`; by default that of its pod
+    #[arg(long, env = "GETVPN_SIDECAR_SELINUX_TYPE", value_name = "TYPE")]
+    pub sidecar_selinux_type: Option<String>,
     /// ConfigMap with the trace collector's CA bundle in `ca.crt`. It is read from each group's
     /// namespace. If unset, key servers and sidecars trust public CAs
     #[arg(long, env = "GETVPN_TRACES_AUTHORITIES", value_name = "CONFIGMAP")]
@@ -153,6 +157,14 @@ pub struct Arguments {
 }
 
 impl Arguments {
+    /// Returns `Never` for a name that leads to Docker Hub's account `getvpn`, which is not ours.
+    pub fn pull_policy(&self, image: &str) -> String {
+        match image.starts_with("getvpn/") && !image.contains('@') {
+            true => "Never".to_owned(),
+            false => self.image_pull_policy.clone(),
+        }
+    }
+
     /// Returns the trace collector for key servers and sidecars, if one is configured.
     pub fn trace_collector(&self) -> Option<TraceCollector> {
         let ca_config_map = self.traces_authorities.clone();

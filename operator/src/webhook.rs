@@ -80,9 +80,10 @@ pub(crate) fn build_injection_template(
 ) -> InjectionTemplate {
     InjectionTemplate {
         image: arguments.sidecar_image.clone(),
-        image_pull_policy: arguments.image_pull_policy.clone(),
+        image_pull_policy: arguments.pull_policy(&arguments.sidecar_image),
         version: runtime::version::number().to_owned(),
         tun: arguments.tun_device.clone(),
+        selinux_type: arguments.sidecar_selinux_type.clone(),
         resources: default_sidecar_resources(),
         traces: arguments.trace_collector(),
         node_agents: arguments.node_agents == FeatureToggle::Enabled,

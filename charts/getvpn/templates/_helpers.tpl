@@ -94,7 +94,7 @@ imagePullSecrets:
 containers:
   - name: check
     image: {{ include "getvpn.image" (list . .Values.operator.image) }}
-    imagePullPolicy: {{ include "getvpn.pullPolicy" (list . .Values.operator.image.pullPolicy) }}
+    imagePullPolicy: {{ include "getvpn.pullPolicy" (list . .Values.operator.image) }}
     args:
       - --namespace={{ .Release.Namespace }}
       {{- toYaml $arguments | nindent 6 }}
@@ -135,30 +135,44 @@ tolerations:
 {{- end }}
 {{- end }}
 
-{{/* Returns "true" if the image would come from `docker.io/getvpn`, which this project does not own. Takes (list root image). */}}
-{{- define "getvpn.pullsFromDockerHub" -}}
-{{- $global := (index . 0).Values.global }}
+{{/*
+Returns the registry of an image: the user's, or that of a published chart if the user has said nothing about the image's
+origin. Takes (list root image).
+*/}}
+{{- define "getvpn.registry" -}}
+{{- $root := index . 0 }}
 {{- $image := index . 1 }}
-{{- if and (hasPrefix "getvpn/" $image.repository) (not (or $global.imageRegistry $global.imagesOnNodes $image.digest)) -}}
+{{- $isDefault := has $image.repository (list "getvpn/gm-sidecar" "getvpn/keyserver" "getvpn/operator") }}
+{{- if $root.Values.global.imageRegistry }}
+{{- trimSuffix "/" $root.Values.global.imageRegistry }}
+{{- else if and $isDefault (not (or $root.Values.global.imagesOnNodes $image.digest)) }}
+{{- index $root.Chart.Annotations "getvpn.dev/image-registry" }}
+{{- end }}
+{{- end }}
+
+{{/* Returns "true" if the name leads to `docker.io/getvpn`, which this project does not own. Takes (list root image). */}}
+{{- define "getvpn.lacksRegistry" -}}
+{{- $image := index . 1 }}
+{{- if and (hasPrefix "getvpn/" $image.repository) (not (or (include "getvpn.registry" .) (index . 0).Values.global.imagesOnNodes $image.digest)) -}}
 true
 {{- end }}
 {{- end }}
 
-{{/* Returns `Never` if `global.imagesOnNodes` is set, and otherwise the given pull policy. Takes (list root policy). */}}
+{{/* Returns the image's pull policy, or `Never` if it has no registry to pull from. Takes (list root image). */}}
 {{- define "getvpn.pullPolicy" -}}
-{{- if (index . 0).Values.global.imagesOnNodes }}Never{{ else }}{{ index . 1 }}{{ end }}
+{{- if or (index . 0).Values.global.imagesOnNodes (include "getvpn.lacksRegistry" .) }}Never{{ else }}{{ (index . 1).pullPolicy | default "IfNotPresent" }}{{ end }}
 {{- end }}
 
 {{/* Returns the full image reference. Takes (list root image). */}}
 {{- define "getvpn.image" -}}
 {{- $root := index . 0 }}
 {{- $image := index . 1 }}
-{{- if and $root.Release.IsInstall (include "getvpn.pullsFromDockerHub" .) }}
+{{- if and $root.Release.IsInstall (include "getvpn.lacksRegistry" .) }}
 {{- fail "global.imageRegistry: name the registry that has getvpn's images, such as registry.example.com. If you have imported them into every node, set global.imagesOnNodes=true instead" }}
 {{- end }}
 {{- $name := $image.repository }}
-{{- with $root.Values.global.imageRegistry }}
-{{- $name = printf "%s/%s" (trimSuffix "/" .) $image.repository }}
+{{- with include "getvpn.registry" . }}
+{{- $name = printf "%s/%s" . $image.repository }}
 {{- end }}
 {{- if $image.digest }}
 {{- printf "%s@%s" $name $image.digest }}

@@ -839,7 +839,7 @@ spec:
                     default:
                       retention: Retain
                       size: 1Gi
-                    description: The persistent volume of each key server.
+                    description: The volume of each key server.
                     properties:
                       className:
                         description: >-
@@ -865,6 +865,12 @@ spec:
                         x-kubernetes-validations:
                         - message: must be a quantity greater than 0, for example '1Gi' or '500m'
                           rule: isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))
+                      type:
+                        description: Kind of a key server's volume.
+                        enum:
+                        - PersistentVolumeClaim
+                        - EmptyDir
+                        type: string
                     type: object
                     x-kubernetes-validations:
                     - fieldPath: .className
@@ -872,6 +878,14 @@ spec:
                       rule: >-
                         has(self.className) == has(oldSelf.className) && (!has(self.className) ||
                         self.className == oldSelf.className)
+                    - fieldPath: .type
+                      message: "`type` is immutable"
+                      rule: >-
+                        (has(self.type) && self.type == 'EmptyDir') == (has(oldSelf.type) &&
+                        oldSelf.type == 'EmptyDir')
+                    - fieldPath: .className
+                      message: may not be set if `type` is 'EmptyDir'
+                      rule: "!has(self.type) || self.type != 'EmptyDir' || !has(self.className)"
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .priorities
@@ -3065,7 +3079,8 @@ spec:
                 description: |-
                   Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
                   VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
-                  TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped.
+                  TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
+                  PlaintextAfterReboot, KernelFeatureMissing.
                   Present only if the group sets `spec.migration`: Migrated, Paused.
                 items:
                   properties:

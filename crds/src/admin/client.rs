@@ -21,7 +21,7 @@ use crate::admin::error::{ErrorBody, ErrorCode};
 use crate::admin::path;
 use crate::admin::request::{
     AdmitRequest, DepartedRequest, EvictRequest, EvictTogetherRequest, RecoverRequest,
-    RekeyAccepted, RekeyRequest, SigningKeyExport, SigningKeyExportRequest,
+    RecoverWithEvictions, RekeyAccepted, RekeyRequest, SigningKeyExport, SigningKeyExportRequest,
     SigningKeyImportRequest, SigningKeyRotationRequest,
 };
 use crate::admin::status::{
@@ -280,6 +280,19 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] with [`ErrorCode::BadRequest`] if a quorum may still exist.
     pub async fn recover(&self, request: &RecoverRequest) -> Result<(), ClientError> {
+        self.send_request(Method::POST, path::RECOVER, request)
+            .await
+    }
+
+    /// Works like [`Self::recover`], and also restores evictions.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with [`ErrorCode::BadRequest`] if a quorum may still exist, or if
+    /// there are evictions and the key server is older than 0.4.0.
+    pub async fn recover_with_evictions(
+        &self,
+        request: &RecoverWithEvictions,
+    ) -> Result<(), ClientError> {
         self.send_request(Method::POST, path::RECOVER, request)
             .await
     }

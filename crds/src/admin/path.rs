@@ -6,7 +6,7 @@ pub const STATUS: &str = "/v1/status";
 /// Path of the `POST` endpoint that transfers Raft leadership to another key server.
 pub const STEP_DOWN: &str = "/v1/step-down";
 
-/// `POST` [`RecoverRequest`](crate::admin::request::RecoverRequest).
+/// `POST` [`RecoverWithEvictions`](crate::admin::request::RecoverWithEvictions).
 pub const RECOVER: &str = "/v1/recover";
 
 /// Returns the URL path of a Raft peer. `DELETE` removes that key server from the cluster.

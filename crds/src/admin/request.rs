@@ -1,5 +1,7 @@
 //! Request bodies of the admin API and the corresponding response bodies.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// A request to recover from a permanent loss of the Raft quorum. The key server that receives the
@@ -11,6 +13,22 @@ pub struct RecoverRequest {
     /// Whether to force the recovery even though the unreachable key servers might still have a
     /// Raft quorum.
     pub force: bool,
+}
+
+/// A request to recover from a permanent loss of the Raft quorum, with evictions that the key
+/// server may have missed. The key server that receives the request restarts as the only voter.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct RecoverWithEvictions {
+    /// Whether to force the recovery even though the unreachable key servers might still have a
+    /// Raft quorum.
+    pub force: bool,
+    /// The `exact` names of evicted identities, by group. The key server evicts them before it
+    /// admits any member.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub evictions: BTreeMap<String, Vec<String>>,
 }
 
 /// Body of `POST …/rekey`.
@@ -138,6 +156,7 @@ pub struct SigningKeyImportRequest {
 }
 
 constructors! {
+    RecoverWithEvictions(force: bool, evictions: BTreeMap<String, Vec<String>>) {}
     RekeyAccepted(generation: u64, members: u32) {}
     EvictRequest(member: impl Into<String>) {}
     EvictTogetherRequest(member: impl Into<String>, others: Vec<String>) {}

@@ -34,6 +34,9 @@ pub struct ServerStatus {
     /// key servers lose their state and bootstrap a new cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub formation: Option<String>,
+    /// Whether a Raft cluster has begun to add this key server, but has not finished.
+    #[serde(default)]
+    pub is_being_added: bool,
     /// Role of this key server.
     pub role: ServerRole,
     /// Name of the primary, when one is known.
@@ -351,7 +354,7 @@ pub struct MemberRow {
 
 constructors! {
     ServerStatus(name: impl Into<String>, role: ServerRole) {
-        version, supports_pair_keys, formation, primary, primary_admin_address, term,
+        version, supports_pair_keys, formation, is_being_added, primary, primary_admin_address, term,
         applied_index, peers, refused_peers, groups, knows_readers, uptime_seconds, volume,
     }
     VolumeStatus(free_octets: u64) { size_octets, nearly_full }

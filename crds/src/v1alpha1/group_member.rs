@@ -427,7 +427,8 @@ pub struct GroupMemberStatus {
     pub observed_generation: i64,
     /// Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
     /// VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
-    /// TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped.
+    /// TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
+    /// PlaintextAfterReboot, KernelFeatureMissing.
     /// Present only if the group sets `spec.migration`: Migrated, Paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]

@@ -65,6 +65,20 @@ fn group_id_and_storage_class_are_immutable_and_volumes_cannot_shrink() {
         &with_class,
         &["spec.keyServers.storage.className: `className` is immutable"],
     );
+    let with_type = |name| with_field(&old, "/spec/keyServers/storage", json!({ "type": name }));
+    let empty_dir = with_type("EmptyDir");
+    for (before, valid, invalid) in [
+        (&old, &with_type("PersistentVolumeClaim"), &empty_dir),
+        (&empty_dir, &empty_dir, &old),
+    ] {
+        run_update(
+            "storage type cannot be changed",
+            before,
+            valid,
+            invalid,
+            &["spec.keyServers.storage.type: `type` is immutable"],
+        );
+    }
 }
 
 // GET VPN row 87

@@ -55,7 +55,7 @@ fn api_page() -> String {
     routes! {
         GET path::STATUS, () => status::ServerStatus, "Show this key server, its peers and its groups";
         POST path::STEP_DOWN, () => (), "Make another key server the primary";
-        POST path::RECOVER, request::RecoverRequest => (), "Recover the cluster from this key server";
+        POST path::RECOVER, request::RecoverWithEvictions => (), "Recover the cluster from this key server";
         DELETE path::peer("NAME"), () => (), "Remove a key server; also remove it from `initialMembers`";
         GET path::GROUPS, () => Vec<String>, "List the group names";
         PUT path::group(group), GroupPolicy => status::GroupStatus, "Create or update a group";

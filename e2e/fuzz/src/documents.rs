@@ -112,6 +112,7 @@ pub(crate) fn admission(input: &[u8]) {
         image_pull_policy: "Never".to_owned(),
         version: "1".to_owned(),
         tun: TunDeviceSource::HostPath,
+        selinux_type: None,
         resources: Default::default(),
         traces: None,
         node_agents: true,

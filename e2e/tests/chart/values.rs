@@ -108,6 +108,59 @@ fn image_source_is_required_on_install_but_not_on_upgrade() {
     // Releases that were installed before this value existed can still be upgraded.
     let upgrade = helm.run(&["template", "getvpn", "charts/getvpn", "--is-upgrade"]);
     assert!(upgrade.status.success(), "{upgrade:?}");
+    let text = String::from_utf8_lossy(&upgrade.stdout);
+    assert!(text.contains("imagePullPolicy: Never") && !text.contains("imagePullPolicy: IfNot"));
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn a_published_chart_names_its_registry_unless_the_user_names_a_source() {
+    let (helm, copy) = (Helm::find(), tempfile::tempdir().expect("a directory"));
+    let chart = copy.path().join("getvpn");
+    let mut cp = std::process::Command::new("cp");
+    processes::run(
+        cp.arg("-R")
+            .arg(crate::render::repo_root().join("charts/getvpn"))
+            .arg(&chart),
+    )
+    .expect("copied");
+    let file = chart.join("Chart.yaml");
+    let text = std::fs::read_to_string(&file).expect("a chart");
+    std::fs::write(
+        &file,
+        text + "  getvpn.dev/image-registry: published.example/a\n",
+    )
+    .expect("written");
+    let digest = format!("sha256:{}", "0".repeat(64));
+    for (value, expected) in [
+        (
+            "operator.image.tag=v1",
+            "published.example/a/getvpn/operator:v1",
+        ),
+        (
+            "global.imageRegistry=own.example",
+            "own.example/getvpn/operator:",
+        ),
+        ("global.imagesOnNodes=true", "getvpn/operator:"),
+        ("operator.image.repository=own/operator", "own/operator:"),
+        (
+            &format!("operator.image.digest={digest}"),
+            "getvpn/operator@",
+        ),
+    ] {
+        let output = helm.run(&[
+            "template",
+            "getvpn",
+            &chart.to_string_lossy(),
+            "--set",
+            value,
+        ]);
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            text.contains(&format!(" image: {expected}")),
+            "{value}: {output:?}"
+        );
+    }
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Additional checks of `gm-sidecar check`: risky settings, and conditions that would stop `run`
 //! from starting on this host. All checks are strictly read-only.
 
-use std::fs::OpenOptions;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -13,8 +12,6 @@ use crate::control::client;
 use crate::network::{NetworkError, check_interfaces};
 use crate::{credentials, privileges};
 
-/// Device node for creating TUN interfaces.
-const TUN_DEVICE_PATH: &str = "/dev/net/tun";
 /// UDP port for ESP and for registration with NAT traversal.
 const NAT_T_PORT: u16 = 4500;
 /// Value of the `LISTEN` state in `/proc/net/tcp`.
@@ -78,7 +75,7 @@ pub(super) fn collect_warnings(config: &Config) -> Vec<String> {
 /// Returns the problems that would prevent `gm-sidecar run` from starting on this host, one
 /// sentence each.
 pub(super) fn run_preflight_checks(config: &Config) -> Vec<String> {
-    let mut found = check_requirements();
+    let mut found = Vec::from_iter(require_net_admin().err());
     // Skip the port check if the member is running, because the member itself holds the ports.
     if client::describe_listener(&config.control_socket()).is_none() {
         found.extend(find_port_conflicts(config, |table| {
@@ -88,25 +85,11 @@ pub(super) fn run_preflight_checks(config: &Config) -> Vec<String> {
     found
 }
 
-/// Returns what this host lacks to run any member.
-pub(super) fn check_requirements() -> Vec<String> {
-    let mut found = Vec::new();
-    if !privileges::has_net_admin() {
-        found.push("the capability CAP_NET_ADMIN is missing; run as root".to_owned());
+pub(super) fn require_net_admin() -> Result<(), String> {
+    match privileges::has_net_admin() {
+        true => Ok(()),
+        false => Err("the capability CAP_NET_ADMIN is missing; run as root".to_owned()),
     }
-    if let Err(error) = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .open(TUN_DEVICE_PATH)
-    {
-        found.push(format!(
-            "{TUN_DEVICE_PATH} cannot be opened ({error}); load it with `modprobe tun`"
-        ));
-    }
-    if !is_on_path("nft") {
-        found.push("the program `nft` is missing; install the package nftables".to_owned());
-    }
-    found
 }
 
 /// Returns the paths of the private key and pre-shared key files.
@@ -125,11 +108,6 @@ fn secret_files(config: &Config) -> Vec<PathBuf> {
     files.sort_unstable();
     files.dedup();
     files
-}
-
-fn is_on_path(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 /// Returns a message for each required port that is already in use. The `read_table` callback

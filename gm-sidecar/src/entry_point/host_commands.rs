@@ -2,6 +2,7 @@
 
 use std::io::{IsTerminal, stdin};
 
+use crds::enrolment::NodeLimitation;
 use runtime::{exit, systemd_notify, text};
 
 use super::{
@@ -10,6 +11,7 @@ use super::{
 };
 use crate::cli::JoinArguments;
 use crate::host::{self, HostError};
+use crate::requirements::{self, Role};
 
 impl From<HostError> for ExitError {
     fn from(error: HostError) -> Self {
@@ -29,8 +31,17 @@ pub(super) fn join(arguments: &JoinArguments) -> Result<(), ExitError> {
         None => text::read_from(stdin()).map_err(|error| format!("standard input: {error}")),
     };
     let token = host::parse_token(&text.map_err(to_preflight_error)?)?;
-    if let Some(missing) = check::check_requirements().first() {
-        return Err(to_preflight_error(missing));
+    check::require_net_admin().map_err(to_preflight_error)?;
+    let role = if token.is_gateway {
+        Role::Gateway
+    } else {
+        Role::Host
+    };
+    let limitations = requirements::try_features(role).map_err(to_preflight_error)?;
+    if limitations.contains(&NodeLimitation::NoConnectionListing) {
+        runtime::print_error!(
+            "warning: the kernel lacks CONFIG_INET_DIAG or CONFIG_NF_CT_NETLINK, so open connections to members may break"
+        );
     }
     let result = build_tokio_runtime()?.block_on(host::join(token, arguments))?;
     print_output(format_args!("{result}\n"))
@@ -48,6 +59,7 @@ pub(super) fn run() -> Result<(), ExitError> {
         return Ok(());
     }
     let (environment, rules) = build_tokio_runtime()?.block_on(host::install_initial_firewall())?;
+    host::update_units();
     // At boot, the network starts after this unit, and enrolling may need the network.
     systemd_notify::notify_started();
     enrol_and_run(environment, rules, None)?;

@@ -12,7 +12,7 @@ use netlink_sys::Socket;
 
 use crate::netfilter::has_legacy_table;
 use crate::netfilter::layout::{FIREWALL_CHECK_TABLE, Hook, TABLE_PREFIX, TableName};
-use crate::netfilter::messages::{list_chains, read_packet_counts};
+use crate::netfilter::messages::{list_chains, list_tables, read_packet_counts};
 use crate::netfilter::nft::{FirewallError, replace_table, run_nft_list};
 use crate::network::RoutingManager;
 use crate::nftables::{Firewall, Ruleset};
@@ -148,7 +148,7 @@ impl FirewallCheck {
             self.dropping_rules = None;
             return Ok(None);
         };
-        let rules = list_foreign_rules()?;
+        let rules = list_foreign_rules(socket)?;
         let cause = describe(stage, &rules, &firewall.device);
         if cause.is_none() || *self.dropping_rules.get_or_insert_with(|| rules.clone()) != rules {
             self.dropping_rules = None;
@@ -178,20 +178,35 @@ fn is_foreign(table: &str) -> bool {
 }
 
 /// Lists the nftables rules of other programs, without the values of their counters.
-fn list_foreign_rules() -> Result<String, FirewallError> {
+fn list_foreign_rules(socket: &Socket) -> Result<String, FirewallError> {
     let mut rules = String::new();
-    for table in run_nft_list("tables")?.lines() {
-        if table.rsplit(' ').next().is_some_and(is_foreign) {
-            for line in run_nft_list(table)?.lines() {
-                let mut words = line.split_whitespace();
-                while let Some(word) = words.next() {
-                    match word {
-                        "packets" | "bytes" | "expires" => _ = words.next(),
-                        _ => rules.extend([word, " "]),
-                    }
+    for table in list_tables(socket).map_err(FirewallError::Netlink)? {
+        // Another program has chosen the name, which must not become a command.
+        let is_word = |name: &&str| {
+            name.chars()
+                .all(|letter| letter.is_ascii_alphanumeric() || "_-./".contains(letter))
+        };
+        let name = table
+            .table()
+            .filter(|name| is_foreign(name))
+            .filter(is_word);
+        let (Some(family), Some(name)) = (table.family(), name) else {
+            continue;
+        };
+        let listing = match run_nft_list(&format!("table {family} {name}")) {
+            // A later version of `nft` has written this table.
+            Err(FirewallError::Crashed(_)) => continue,
+            result => result?,
+        };
+        for line in listing.lines() {
+            let mut words = line.split_whitespace();
+            while let Some(word) = words.next() {
+                match word {
+                    "packets" | "bytes" | "expires" => _ = words.next(),
+                    _ => rules.extend([word, " "]),
                 }
-                rules.push('\n');
             }
+            rules.push('\n');
         }
     }
     Ok(rules)

@@ -392,3 +392,38 @@ fn the_firewall_keeps_its_counters_when_its_rules_change() {
         }
     });
 }
+
+mod beside_newer_nft {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root and the nft of Debian 13"]
+    fn a_pod_with_a_set_of_that_version_gets_all_its_rules() {
+        in_new_netns(|| {
+            let mut pod = start_with_service();
+            let newer = std::env::var_os("GETVPN_NEWER_NFT").expect("`--only nft` sets it");
+            let table = "table ip own { set banned { type ipv4_addr; }; }";
+            let status = std::process::Command::new(newer).arg(table).status();
+            assert!(status.expect("nft runs").success());
+
+            // This changes the rules of one table together with the elements of another.
+            let endpoints = (0..40).map(|port| (address(OUTSIDER), 100 + port).into());
+            pod.change(|feed| {
+                feed.members.insert(address(OUTSIDER));
+                let port = feed.ports.values_mut().next().expect("a Service");
+                port.endpoints = endpoints
+                    .map(|endpoint: std::net::SocketAddr| endpoint.into())
+                    .collect();
+            });
+            assert_eq!(pod.send(&socket(), SERVICE), Encrypted);
+            pod.deny_outsiders();
+            pod.restart(|feed| _ = feed.members.remove(&address(MEMBER)));
+            assert_eq!(pod.send(&socket(), OUTSIDER), Encrypted);
+            let firewall = &pod.kernel.desired_rules().firewall;
+            assert!(is_firewall_active(firewall).expect("listed"));
+            for table in TableId::ALL {
+                crate::netfilter::nft::remove_table(&table.name("pod")).expect("removed");
+            }
+        });
+    }
+}

@@ -37,8 +37,10 @@ impl Backend for Writer {
         }
         let starts_tracking = |it: &Change| it.table == TableId::Connections && it.is_new;
         let result = match changes.iter().any(starts_tracking) {
-            true => open_connections::start_connection_tracking(|| self.commit(member, changes)),
-            false => self.commit(member, changes),
+            true => {
+                open_connections::start_connection_tracking(|| self.commit(&desired.rules, changes))
+            }
+            false => self.commit(&desired.rules, changes),
         };
         result.map_err(|error| error.to_string())?;
         for change in changes.iter().filter(resets_counters) {
@@ -79,7 +81,8 @@ impl Writer {
         }
     }
 
-    fn commit(&mut self, member: &str, changes: &[Change]) -> Result<(), FirewallError> {
+    fn commit(&mut self, rules: &Rules, changes: &[Change]) -> Result<(), FirewallError> {
+        let member = &rules.firewall.member;
         let names: Vec<TableName> = changes.iter().map(|it| it.table.name(member)).collect();
         let batches: Vec<_> = names
             .iter()
@@ -95,6 +98,17 @@ impl Writer {
         let mut script = String::new();
         for (name, change) in names.iter().zip(changes) {
             script += &self.render(name, &change.action)?;
+            if change.action == Action::Keep {
+                let body = rules.render(change.table);
+                let sets = body
+                    .lines()
+                    .filter(|line| change.elements.changes_set_in(line));
+                let _ = writeln!(
+                    script,
+                    "table {name} {{\n{}\n}}",
+                    Vec::from_iter(sets).join("\n")
+                );
+            }
             script += &change.elements.to_nft_commands(name);
         }
         let before = read_generation(&self.socket).map_err(FirewallError::Netlink)?;

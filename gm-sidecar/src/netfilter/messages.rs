@@ -87,6 +87,10 @@ pub(crate) struct Message {
     payload: Vec<u8>,
 }
 
+pub(crate) fn list_tables(socket: &Socket) -> io::Result<Vec<Message>> {
+    request(socket, libc::NFT_MSG_GETTABLE, NLM_F_DUMP)
+}
+
 /// Returns the chains of all tables.
 pub(crate) fn list_chains(socket: &Socket) -> io::Result<Vec<Message>> {
     request(socket, libc::NFT_MSG_GETCHAIN, NLM_F_DUMP)
@@ -141,6 +145,19 @@ impl Message {
     pub(crate) fn table(&self) -> Option<&str> {
         self.text(NFTA_TABLE_NAME)
             .filter(|_| self.kind != libc::NFT_MSG_NEWGEN)
+    }
+
+    /// Returns the family of the table, as `nft` calls it.
+    pub(crate) fn family(&self) -> Option<&'static str> {
+        Some(match c_int::from(*self.payload.first()?) {
+            libc::NFPROTO_INET => "inet",
+            libc::NFPROTO_IPV4 => "ip",
+            libc::NFPROTO_IPV6 => "ip6",
+            libc::NFPROTO_ARP => "arp",
+            libc::NFPROTO_BRIDGE => "bridge",
+            libc::NFPROTO_NETDEV => "netdev",
+            _ => return None,
+        })
     }
 
     pub(crate) fn chain(&self) -> Option<&str> {

@@ -1,7 +1,8 @@
 //! Runs the program `nft`.
 
 use std::io::{ErrorKind, Write};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, ExitStatus, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::has_table;
 use super::layout::TableName;
@@ -20,6 +21,8 @@ pub enum FirewallError {
     /// The kernel or `nft` rejected the rules.
     #[error("cannot read or change the firewall rules: `nft` failed: {0}")]
     Rejected(String),
+    #[error("cannot read or change the firewall rules: `nft` ended with {0}")]
+    Crashed(ExitStatus),
 }
 
 /// Removes a table, if there is one.
@@ -46,12 +49,37 @@ pub(crate) fn format_deletion(table: &TableName) -> String {
 
 /// Applies a script atomically. Returns the process ID of `nft`.
 pub(crate) fn apply_nft_script(script: &str) -> Result<u32, FirewallError> {
-    run(&["-f", "-"], script).map(|(id, _)| id)
+    run_script(&["-f", "-"], script)
 }
 
 /// Has the kernel check a script without applying it.
 pub(crate) fn check_nft_script(script: &str) -> Result<(), FirewallError> {
-    run(&["--check", "-f", "-"], script).map(drop)
+    run_script(&["--check", "-f", "-"], script).map(drop)
+}
+
+/// Runs a script that declares every set that it uses.
+///
+/// `nft` reads the sets of all tables before it writes anything, and version 1.0.6 crashes on those
+/// that 1.1.2 or later has created. If a script ends with `list table`, it reads only that table.
+fn run_script(arguments: &[&str], script: &str) -> Result<u32, FirewallError> {
+    static HAS_CRASHED: AtomicBool = AtomicBool::new(false);
+    if !HAS_CRASHED.load(Ordering::Relaxed) {
+        match run(arguments, script) {
+            Err(FirewallError::Crashed(_)) => HAS_CRASHED.store(true, Ordering::Relaxed),
+            result => return result.map(|(id, _)| id),
+        }
+    }
+    let mut lines = script.lines();
+    let declared = lines.find_map(|line| line.strip_prefix("table ")?.strip_suffix(" {"));
+    let listing = declared.map_or_else(String::new, |table| format!("list table {table}\n"));
+    let arguments = [&["--terse"], arguments].concat();
+    run(&arguments, &format!("{script}\n{listing}")).map(|(id, _)| id)
+}
+
+/// Returns a line such as `nftables v1.0.6 (Lester Gooch #5)`.
+pub(crate) fn read_nft_version() -> Result<String, FirewallError> {
+    let (_, output) = run(&["--version"], "")?;
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Runs `nft list` and returns its output.
@@ -95,6 +123,8 @@ fn run(arguments: &[&str], input: &str) -> Result<(u32, Output), FirewallError> 
     if message.contains("Operation not permitted") {
         return Err(FirewallError::Forbidden);
     }
-    let first_line = message.lines().next().unwrap_or("no reason given");
-    Err(FirewallError::Rejected(first_line.to_owned()))
+    Err(match (output.status.code(), message.lines().next()) {
+        (Some(_), Some(first_line)) => FirewallError::Rejected(first_line.to_owned()),
+        _ => FirewallError::Crashed(output.status),
+    })
 }

@@ -177,6 +177,13 @@ impl SetElementBatch {
         }
         text
     }
+
+    /// Returns whether `line` of a table's body declares a set or map that this batch changes.
+    pub(crate) fn changes_set_in(&self, line: &str) -> bool {
+        let mut words = line.split_whitespace();
+        let (kind, name) = (words.next(), words.next());
+        matches!(kind, Some("set" | "map")) && self.0.iter().any(|change| name == Some(&change.set))
+    }
 }
 
 /// Returns `<name>_ipv4` or `<name>_ipv6`.

@@ -1,6 +1,7 @@
 //! Formats selectors, addresses and interface names as `nft` match expressions.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
@@ -99,10 +100,18 @@ pub(crate) fn format_transport_match(selector: &Selector) -> String {
         ("dport", &selector.destination_ports),
     ] {
         if *ports != ANY_PORT {
-            parts.push(format!("th {field} {}-{}", ports.start(), ports.end()));
+            parts.push(format!("th {field} {}", format_ports(ports)));
         }
     }
     parts.join(" ")
+}
+
+/// Formats a range of ports. `nft` before 1.0.3 refuses a range such as `22-22`.
+pub(super) fn format_ports(ports: &RangeInclusive<u16>) -> String {
+    match ports.start() == ports.end() {
+        true => ports.start().to_string(),
+        false => format!("{}-{}", ports.start(), ports.end()),
+    }
 }
 
 pub(super) fn format_range(range: &AddressRange) -> String {

@@ -107,7 +107,10 @@ fn render_port_expression(ports: &AllowedPorts) -> String {
         ServiceProtocol::Sctp => "sctp",
     };
     match &ports.ports {
-        Some(ports) => format!("{protocol} dport {}-{}", ports.0.start(), ports.0.end()),
+        Some(ports) => format!(
+            "{protocol} dport {}",
+            super::match_expressions::format_ports(&ports.0)
+        ),
         None => format!("meta l4proto {protocol}"),
     }
 }
@@ -139,7 +142,7 @@ mod tests {
     fn drops_unlisted_traffic_only_in_restricted_directions() {
         let text = render(&firewall(), &policies());
         for line in [
-            "\t\tip saddr { 10.0.0.7/32, 10.0.1.0/24 } tcp dport 80-80 accept\n",
+            "\t\tip saddr { 10.0.0.7/32, 10.0.1.0/24 } tcp dport 80 accept\n",
             "\t\tip6 saddr { fd00::7/128 } meta l4proto sctp accept\n",
             "\t\tip saddr { 10.2.0.0/16 } ip saddr != { 10.2.3.0/24, 10.2.5.0/24 } accept\n",
             "\t\tudp dport 5000-5010 accept\n\t\tgoto drop_network_policy_ingress\n",

@@ -124,13 +124,12 @@ pub(super) fn render(rules: &Rules) -> String {
         let _ = writeln!(text, "set nodes_{version} {{ type {version}_addr; }}");
     }
     for (kind, levels) in rules.pod.services.capacities() {
-        let ((ip, version), (condition, key)) = (family_keywords(kind.0), render_lookup(kind));
+        let (condition, key) = render_lookup(kind);
+        text += &match rules.pod.hosts.is_host() {
+            true => render_tries_for_any_nft(kind, levels),
+            false => render_tries(kind, levels),
+        };
         let kind = name_prefix(kind);
-        let _ = writeln!(
-            text,
-            "map {kind}_targets {{ typeof {key} : verdict; }}\n\
-                 map {kind}_endpoints {{ typeof {key} . numgen random mod 1 : {ip} daddr . th dport; }}"
-        );
         for level in 0..=levels {
             let attempt = format!("jump {kind}_try_{level}; ");
             let attempts = attempt.repeat(if level < 2 {
@@ -141,10 +140,7 @@ pub(super) fn render(rules: &Rules) -> String {
             let last = if level < 2 { level } else { level - 1 };
             let _ = writeln!(
                 text,
-                "chain {kind}_try_{level} {{ meta nfproto {version} meta l4proto {{ tcp, udp, sctp }} \
-                     dnat {ip} to {key} . numgen random mod {} map @{kind}_endpoints; }}\n\
-                     chain {kind}_pick_{level} {{ {attempts}jump {kind}_try_{last}; {}; }}",
-                1_u64 << level,
+                "chain {kind}_pick_{level} {{ {attempts}jump {kind}_try_{last}; {}; }}",
                 Reason::UntranslatedService.drop()
             );
         }
@@ -162,6 +158,64 @@ pub(super) fn render(rules: &Rules) -> String {
         "{text}chain translate {{ {}\n{lookups}}}\n",
         Hook::SERVICES_OUT
     )
+}
+
+/// Renders the maps, and for each level a chain that draws one index.
+fn render_tries(kind: ServiceFrontendKind, levels: u32) -> String {
+    let (ip, version) = family_keywords(kind.0);
+    let (_, key) = render_lookup(kind);
+    let kind = name_prefix(kind);
+    let mut text = format!(
+        "map {kind}_targets {{ typeof {key} : verdict; }}\n\
+         map {kind}_endpoints {{ typeof {key} . numgen random mod 1 : {ip} daddr . th dport; }}\n"
+    );
+    for level in 0..=levels {
+        let _ = writeln!(
+            text,
+            "chain {kind}_try_{level} {{ meta nfproto {version} meta l4proto {{ tcp, udp, sctp }} \
+             dnat {ip} to {key} . numgen random mod {} map @{kind}_endpoints; }}",
+            1_u64 << level
+        );
+    }
+    text
+}
+
+/// Works like [`render_tries`] for hosts, which bring their own `nft`.
+///
+/// Before 1.0.3, a key can contain neither `numgen` nor a constant, and a value cannot be a
+/// concatenation as well. So each index has a chain, which computes the index from the mark, and
+/// addresses and ports have a map each.
+fn render_tries_for_any_nft(kind: ServiceFrontendKind, levels: u32) -> String {
+    let (ip, version) = family_keywords(kind.0);
+    let (_, key) = render_lookup(kind);
+    let key_type = match kind {
+        (_, true) => "inet_proto . inet_service".to_owned(),
+        (_, false) => format!("{version}_addr . inet_proto . inet_service"),
+    };
+    let kind = name_prefix(kind);
+    let mut text = format!(
+        "map {kind}_targets {{ type {key_type} : verdict; }}\n\
+         map {kind}_addresses {{ type {key_type} . mark : {version}_addr; }}\n\
+         map {kind}_ports {{ type {key_type} . mark : inet_service; }}\n"
+    );
+    for index in 0..1_u64 << levels {
+        let key = format!("{key} . (meta mark & 0 | {index})");
+        let _ = writeln!(
+            text,
+            "chain {kind}_slot_{index} {{ meta nfproto {version} meta l4proto {{ tcp, udp, sctp }} \
+             dnat {ip} to {key} map @{kind}_addresses : {key} map @{kind}_ports; }}"
+        );
+    }
+    for level in 0..=levels {
+        let slots = (0..1_u64 << level).map(|index| format!("{index} : goto {kind}_slot_{index}"));
+        let _ = writeln!(
+            text,
+            "chain {kind}_try_{level} {{ numgen random mod {} vmap {{ {} }}; }}",
+            1_u64 << level,
+            Vec::from_iter(slots).join(", ")
+        );
+    }
+    text
 }
 
 /// Returns the condition and the key with which a rule looks up this kind of frontend.
@@ -234,7 +288,11 @@ fn replace_endpoints(
     }
     // Each map, and which of an endpoint's address and port it has.
     let maps = [("endpoints", 0..2), ("addresses", 0..1), ("ports", 1..2)];
-    let maps = &maps[..if rules.has_dnat { maps.len() } else { 1 }];
+    let maps = match rules.has_dnat {
+        _ if rules.pod.hosts.is_host() => &maps[1..],
+        true => &maps[..],
+        false => &maps[..1],
+    };
     let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
     for (index, number) in (0..before.len().max(after.len())).zip(0..) {
         let (old, new) = (before.get(index), after.get(index));

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use crds::enrolment::NodeLimitation;
 use gm_core::node::{KEY_WAIT_TIMEOUT, Role, Succession};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::sys::signal::{SigSet, Signal};
@@ -26,7 +27,7 @@ use crate::agent_api::{self, Request, Response, Sandbox};
 use crate::cli::NodeAgentArguments;
 use crate::messages;
 use crate::netfilter::conntrack_table::{ConntrackTable, SocketPair};
-use crate::open_connections;
+use crate::{open_connections, requirements};
 
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// Timeout for reading a request, and for the response to [`Request::HandOver`].
@@ -34,6 +35,7 @@ const SOCKET_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between installations of the CNI plugin. Prevents a busy loop if another CNI
 /// plugin keeps undoing the installation.
 const MIN_INSTALL_INTERVAL: Duration = Duration::from_millis(200);
+const KERNEL_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 const REPLACEMENT_AGENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an old agent tolerates an unreachable replacement after handing over its pods. The old
@@ -131,6 +133,8 @@ impl Agent {
     /// Takes the node over. During a rolling update, the previous agent keeps running until this
     /// one is ready.
     fn take_over(self: &Arc<Self>) -> Result<(), NodeError> {
+        self.members
+            .set_limitations(self.wait_for_kernel_features());
         let takeover = Takeover {
             members: &self.members,
             report: &|error| lock(&self.readiness).record_blocked_takeover(error),
@@ -162,6 +166,22 @@ impl Agent {
             Ok(())
         });
         running_pods::sync_with_operator(&self.members)
+    }
+
+    /// Blocks until members can run on this node. An administrator may still load a module.
+    fn wait_for_kernel_features(&self) -> Vec<NodeLimitation> {
+        let mut limitations = loop {
+            match requirements::try_features(requirements::Role::Pod) {
+                Ok(limitations) => break limitations,
+                Err(missing) => lock(&self.readiness).record_blocked_takeover(missing.into()),
+            }
+            thread::sleep(KERNEL_RETRY_INTERVAL);
+        };
+        if self.installer.is_config_volatile() {
+            limitations.push(NodeLimitation::VolatileCniDirectory);
+        }
+        tracing::info!(?limitations, "members can run on this node");
+        limitations
     }
 
     fn serve_sockets(self: &Arc<Self>) -> Result<(), NodeError> {

@@ -29,6 +29,8 @@ pub(crate) enum NodeError {
         "another program keeps removing getvpn's CNI configuration; with Cilium, set `cni.exclusive=false`"
     )]
     CniConfigRemoved,
+    #[error("members cannot run on this node: {0}")]
+    Unsupported(#[from] crate::requirements::Missing),
     #[error("the node agent is still taking over the members from the previous agent")]
     TakingOver,
     #[error("cannot take over pod {pod} from the previous agent: {source}")]

@@ -21,6 +21,9 @@ use super::state::{list_directory, remove_file};
 const CONFIG_EXTENSIONS: [&str; 3] = ["conflist", "conf", "json"];
 const CONFIG_FILE: &str = "00-getvpn.conflist";
 const LOAD_ONLY_INLINED_PLUGINS_KEY: &str = "loadOnlyInlinedPlugins";
+/// Content of our copy while the node has no primary configuration. It keeps the node unready, as it
+/// would be without getvpn. Removing the copy would let pods start before the agent has restored it.
+const PLACEHOLDER: &[u8] = b"{}\n";
 /// CNI version for a configuration that specifies none. Versions before 0.3 cannot chain plugins.
 const DEFAULT_CNI_VERSION: &str = "0.3.1";
 
@@ -33,8 +36,42 @@ pub(super) struct CniInstaller {
 
 impl CniInstaller {
     /// Installs the CNI plugin's binary and configuration file, unless they are up to date. A
-    /// failure leaves the previous configuration in place.
+    /// failure leaves the previous configuration in place, unless its original is gone.
     pub(super) fn install(&self) -> Result<(), NodeError> {
+        let result = self.copy_primary_config();
+        let copy = self.config_directory.join(CONFIG_FILE);
+        let is_placeholder = fs::read(&copy).map(|content| content == PLACEHOLDER);
+        match (&result, is_placeholder) {
+            (
+                Err(NodeError::CniConfig {
+                    source: CniConfigError::NotFound,
+                    ..
+                }),
+                Ok(false),
+            ) => {
+                write_atomically(&copy, PLACEHOLDER, 0o600)?;
+            }
+            // An original that is only half written must not let pods start without getvpn.
+            (
+                Err(NodeError::CniConfig {
+                    source: CniConfigError::NotFound | CniConfigError::Json(_),
+                    ..
+                }),
+                _,
+            ) => {}
+            (Err(NodeError::CniConfig { .. }), Ok(true)) => self.remove()?,
+            _ => {}
+        }
+        result
+    }
+
+    /// Returns whether a reboot clears the configuration directory.
+    pub(super) fn is_config_volatile(&self) -> bool {
+        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+        is_in_memory(&self.config_directory, &mounts)
+    }
+
+    fn copy_primary_config(&self) -> Result<(), NodeError> {
         let primary = self.find_primary_config()?;
         let json = fs::read(&primary).map_err(NodeError::with_path(&primary))?;
         let (mut list, mut plugins) =
@@ -166,6 +203,24 @@ impl CniInstaller {
             None => Err(CniConfigError::NotFound.with_path(directory)),
         }
     }
+}
+
+/// Returns whether `directory` is on a tmpfs, as on Bottlerocket, or on an overlay that writes to
+/// one, as on Container-Optimized OS. The node's other mounts are not visible in `mountinfo`, so the
+/// overlay's upper directory counts by its name.
+fn is_in_memory(directory: &Path, mountinfo: &str) -> bool {
+    let mounts = mountinfo.lines().filter_map(|line| {
+        let (mount, file_system) = line.split_once(" - ")?;
+        Some((mount.split(' ').nth(4)?, file_system))
+    });
+    let above = mounts.filter(|(point, _)| directory.starts_with(point));
+    let (_, file_system) = above
+        .max_by_key(|(point, _)| point.len())
+        .unwrap_or_default();
+    let mut fields = file_system.split([' ', ',']);
+    matches!(fields.next(), Some("tmpfs" | "ramfs"))
+        || (fields.filter_map(|option| option.strip_prefix("upperdir=")))
+            .any(|upper| upper.starts_with("/tmp/") || upper.starts_with("/run/"))
 }
 
 /// Splits a CNI configuration into its top-level fields and its plugin list. A single-plugin
@@ -313,6 +368,51 @@ mod tests {
                 .to_string();
             assert!(error.contains(name) && error.contains(cause), "{error}");
             assert_eq!(node.types(), "bridge getvpn");
+        }
+    }
+
+    #[test]
+    fn the_copy_is_unusable_exactly_while_the_node_has_no_configuration() {
+        let node = Node::new();
+        let primary = node.installer.config_directory.join("10-pods.conf");
+        for (returning, works) in [("bridge", true), ("multus", false)] {
+            node.write("10-pods.conf", &json!({ "type": "bridge" }));
+            node.installer.install().expect("installed");
+            fs::remove_file(&primary).expect("removed");
+            node.installer.install().expect_err("no original");
+            assert_eq!(node.read(CONFIG_FILE), json!({}));
+            fs::write(&primary, "{").expect("written");
+            node.installer.install().expect_err("half written");
+            assert_eq!(node.read(CONFIG_FILE), json!({}));
+
+            node.write("10-pods.conf", &json!({ "type": returning }));
+            assert_eq!(node.installer.install().is_ok(), works);
+            assert_eq!(node.installer.has_config_file(), works);
+        }
+    }
+
+    #[test]
+    fn a_tmpfs_or_an_overlay_that_writes_to_one_is_in_memory() {
+        let root = "1 0 0:1 / / ro - overlay overlay rw,lowerdir=/a,upperdir=/run/containerd/1\n";
+        for (file_system, expected) in [
+            ("tmpfs tmpfs rw,mode=755", true),
+            (
+                "overlay overlayfs rw,lowerdir=/etc,upperdir=/tmp/etc_overlay/etc",
+                true,
+            ),
+            (
+                "overlay overlay rw,lowerdir=/a,upperdir=/var/lib/docker/1/diff",
+                false,
+            ),
+            ("ext4 /dev/vda rw", false),
+        ] {
+            let mounts =
+                format!("{root}2 1 0:2 /cni/net.d /host/net.d rw shared:1 - {file_system}");
+            assert_eq!(
+                is_in_memory(Path::new("/host/net.d"), &mounts),
+                expected,
+                "{file_system}"
+            );
         }
     }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use crds::enrolment::NodeLimitation;
 use crds::member_report::Report;
 use crds::node_member::StartFailure;
 use crds::pod;
@@ -26,7 +27,10 @@ use super::state::{control_socket, member_directory, save_sandbox};
 use crate::agent_api::Sandbox;
 use crate::control::client;
 use crate::pod::probe::{self, Probe};
-use crate::pod::{POD_JOINS_INBOUND_ONLY_ENV_VAR, POD_WAS_RUNNING_ENV_VAR, heartbeat, log_file};
+use crate::pod::{
+    NODE_LIMITATIONS_ENV_VAR, POD_JOINS_INBOUND_ONLY_ENV_VAR, POD_WAS_RUNNING_ENV_VAR, heartbeat,
+    log_file,
+};
 use crate::{datapath, messages, privileges};
 
 /// Interval for polling whether a member has keys or has exited.
@@ -79,7 +83,11 @@ struct LogLine {
 
 impl Supervisor {
     /// Saves the pod sandbox's details to disk and starts a member process for the pod.
-    pub(super) fn start(sandbox: Sandbox, cpu_share: CpuShare) -> Result<Self, NodeError> {
+    pub(super) fn start(
+        sandbox: Sandbox,
+        cpu_share: CpuShare,
+        limitations: Vec<NodeLimitation>,
+    ) -> Result<Self, NodeError> {
         let member = Arc::new(Member {
             sandbox,
             state: Mutex::default(),
@@ -94,7 +102,8 @@ impl Supervisor {
                     ok_or_warn(result.map_err(NodeError::with_operation("set a nice value")));
                 }
                 if shared.enter_sandbox() {
-                    shared.supervise(build_member_command, heartbeat::INTERVAL);
+                    let command = |sandbox: &_| build_member_command(sandbox, &limitations);
+                    shared.supervise(command, heartbeat::INTERVAL);
                 }
             })
             .map_err(NodeError::with_operation("spawn a thread"))?;
@@ -331,7 +340,7 @@ fn drop_privileges() -> Result<(), NodeError> {
     prctl::set_no_new_privs().map_err(NodeError::with_operation("set no_new_privs"))
 }
 
-fn build_member_command(sandbox: &Sandbox) -> Command {
+fn build_member_command(sandbox: &Sandbox, limitations: &[NodeLimitation]) -> Command {
     let addresses: Vec<_> = sandbox.addresses.iter().map(ToString::to_string).collect();
     let mut command = Command::new("/proc/self/exe");
     command
@@ -351,6 +360,10 @@ fn build_member_command(sandbox: &Sandbox) -> Command {
                 .then_some((POD_WAS_RUNNING_ENV_VAR, "true")),
         )
         .envs((sandbox.joins_inbound_only).then_some((POD_JOINS_INBOUND_ONLY_ENV_VAR, "true")))
+        .env(
+            NODE_LIMITATIONS_ENV_VAR,
+            serde_json::json!(limitations).to_string(),
+        )
         .env("GETVPN_LOG", &sandbox.member.log)
         .env("GETVPN_LOG_FORMAT", "json");
     command

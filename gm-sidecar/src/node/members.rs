@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use crds::enrolment::NodeLimitation;
 use crds::node_member::{PodName, StartFailure};
 use crds::pod::{MEMBER_NAME, TUN_NAME};
 use runtime::lock;
@@ -31,6 +32,8 @@ struct Inner {
     /// The namespaces in which no member may start.
     released_namespaces: BTreeSet<String>,
     cgroup: Option<AgentCgroup>,
+    /// What members report about this node.
+    limitations: Vec<NodeLimitation>,
 }
 
 impl Inner {
@@ -45,6 +48,10 @@ impl Members {
     /// Gives the members that start from now on the CPU weight of their pods.
     pub(super) fn set_cgroup(&self, cgroup: AgentCgroup) {
         lock(&self.0).cgroup = Some(cgroup);
+    }
+
+    pub(super) fn set_limitations(&self, limitations: Vec<NodeLimitation>) {
+        lock(&self.0).limitations = limitations;
     }
 
     /// Returns the member of a sandbox, starting it if necessary.
@@ -64,7 +71,11 @@ impl Members {
         }
         let share =
             (inner.cgroup.as_ref()).and_then(|it| ok_or_warn(it.read_share(&sandbox.pod.uid)));
-        let supervisor = Supervisor::start(sandbox, share.unwrap_or_default())?;
+        let supervisor = Supervisor::start(
+            sandbox,
+            share.unwrap_or_default(),
+            inner.limitations.clone(),
+        )?;
         let member = Arc::clone(&supervisor.member);
         inner.supervisors.insert(id, supervisor);
         inner.write_cpu_weight();

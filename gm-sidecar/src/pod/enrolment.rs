@@ -456,6 +456,9 @@ impl Enrolment {
             without_multicast: report.without_multicast,
             groups: groups.collect(),
             cut_off: self.rejection.clone().or(report.cut_off),
+            node_limitations: (self.pod_env.on_node.iter())
+                .flat_map(|pod| pod.limitations.clone())
+                .collect(),
         }
     }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use super::{ProbeKind, ReachabilityProbe};
 use crate::netfilter::layout::{Hook, PROBE_TABLE_PREFIX, TableName, Tag};
-use crate::netfilter::nft::{FirewallError, remove_table, replace_table, run_nft_list};
+use crate::netfilter::nft::{FirewallError, remove_table, replace_table};
 use crate::netfilter::{connect, messages};
 
 /// Temporary nftables table that counts a probe's plaintext packets. The table is removed on drop.
@@ -21,10 +21,15 @@ pub(super) struct PlaintextCounter {
 impl PlaintextCounter {
     /// Installs the counter rules, after removing tables left by dead processes.
     pub(super) fn new(probe: &ReachabilityProbe, device: &str) -> Result<Self, FirewallError> {
-        let listing = run_nft_list("tables inet")?;
-        let is_running = |pid: &str| Path::new("/proc").join(pid).exists();
-        for table in find_orphaned_tables(&listing, is_running) {
-            remove_table(&TableName::inet(table))?;
+        let tables = connect().and_then(|socket| messages::list_tables(&socket));
+        for table in tables.map_err(FirewallError::Netlink)? {
+            let name = table.table().unwrap_or_default();
+            let pid = name
+                .strip_prefix(PROBE_TABLE_PREFIX)
+                .and_then(|pid| pid.parse::<u32>().ok());
+            if pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
+                remove_table(&TableName::inet(name))?;
+            }
         }
         // Include the PID in the name, because several processes may probe concurrently.
         let table = TableName::inet(&format!("{PROBE_TABLE_PREFIX}{}", std::process::id()));
@@ -51,19 +56,6 @@ impl Drop for PlaintextCounter {
             tracing::debug!(%error, "cannot remove the rules that count packets");
         }
     }
-}
-
-/// Returns the nftables counter tables that dead processes left behind. `listing` is the output of
-/// `nft list tables`.
-fn find_orphaned_tables(listing: &str, is_running: impl Fn(&str) -> bool) -> Vec<&str> {
-    let tables = listing
-        .lines()
-        .filter_map(|line| line.strip_prefix("table inet "));
-    let is_abandoned = |table: &&str| {
-        let pid = table.strip_prefix(PROBE_TABLE_PREFIX);
-        pid.is_some_and(|pid| !is_running(pid))
-    };
-    tables.filter(is_abandoned).collect()
 }
 
 /// Renders the nftables rules that count plaintext probe packets. Outbound packets are counted
@@ -108,7 +100,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::netfilter::nft::apply_nft_script;
+    use crate::netfilter::nft::{apply_nft_script, run_nft_list};
     use crate::test_support::test_netns::{in_new_netns, ip};
 
     fn test_probe(target: &str, kind: ProbeKind) -> ReachabilityProbe {
@@ -143,14 +135,6 @@ mod tests {
         }
     }
 
-    #[test]
-    fn finds_only_tables_of_dead_processes() {
-        let listing = "table inet getvpn_m-1\ntable inet getvpn_reach-7\ntable inet getvpn-reach-7\n\
-                       table inet getvpn-reach-8\n";
-        let found = find_orphaned_tables(listing, |pid| pid == "8");
-        assert_eq!(found, ["getvpn-reach-7"]);
-    }
-
     /// Runs in a new network namespace, with both hosts on loopback.
     #[test]
     #[ignore = "needs root"]
@@ -158,7 +142,8 @@ mod tests {
         in_new_netns(|| {
             ip("link set lo up");
             // No process has PID 0, so this table is orphaned.
-            apply_nft_script("table inet getvpn-reach-0").expect("a table");
+            apply_nft_script("table inet getvpn-reach-0\ntable inet getvpn-reach-1")
+                .expect("tables");
             for kind in [ProbeKind::Tcp, ProbeKind::Udp, ProbeKind::Icmp] {
                 for target in ["10.1.0.3:443", "[fd00::3]:443"] {
                     PlaintextCounter::new(&test_probe(target, kind), "getvpn0").expect("rules");
@@ -181,7 +166,10 @@ mod tests {
                     "{device}"
                 );
             }
-            assert_eq!(run_nft_list("tables").expect("a list"), "");
+            assert_eq!(
+                run_nft_list("tables").expect("a list"),
+                "table inet getvpn-reach-1\n"
+            );
         });
     }
 }

@@ -201,6 +201,19 @@ impl TestPod {
         self.flush();
     }
 
+    /// Gives the member the rules of a VM.
+    pub(crate) fn become_host(&self) {
+        let host = crds::host::HostSettings {
+            addresses: settings().addresses.into_iter().map(Into::into).collect(),
+            ..Default::default()
+        };
+        self.feed.set_settings(Some(SubscriptionSettings {
+            host: Some(host),
+            ..settings()
+        }));
+        self.flush();
+    }
+
     pub(crate) fn flush(&self) {
         let result = self.runtime.block_on(self.feed.flush());
         assert!(result.is_ok(), "{:?}", self.health.check_readiness());

@@ -56,7 +56,7 @@ fn failed_first_start_installs_fallback_rules() {
         assert!(!namespace.reaches_neighbour(), "{wrong}");
         let rules = rules(&namespace, &member);
         assert!(
-            rules.contains("udp dport 9-9"),
+            rules.contains("udp dport 9 "),
             "`allowClear` flows must still be allowed: {rules}"
         );
         // A corrected configuration replaces the fallback rules.

@@ -257,7 +257,7 @@ fn bypass_is_evaluated_before_allow_clear() {
     assert!(namespace.succeeds(&["nft", marks]));
     let trace = namespace.trace();
     // Port 10 is in both `bypass` and `allowClear`. Port 9 is only in `allowClear`.
-    for (port, list) in [(10, "dport 10-10 "), (9, "dport 9-10 ")] {
+    for (port, list) in [(10, "dport 10 "), (9, "dport 9-10 ")] {
         let destination = format!("echo > /dev/udp/10.99.0.1/{port}");
         let mut verdict = None;
         wait_until("the trace of a packet", || {

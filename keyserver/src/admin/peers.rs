@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use axum::extract::{Json, Path, State};
 use crds::admin::error::{ErrorBody, ErrorCode};
-use crds::admin::request::RecoverRequest;
+use crds::admin::request::RecoverWithEvictions;
+use keyserver_core::identity::MemberIdentity;
+use keyserver_core::server::Eviction;
 
 use super::response::{ApiError, ApiResult, JsonBody, build_api_error, extract_body};
 use crate::raft::{RemovalError, Role};
@@ -25,11 +27,23 @@ pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> ApiResult<(
 
 pub(super) async fn recover(
     State(runner): State<RunnerHandle>,
-    request: JsonBody<RecoverRequest>,
+    request: JsonBody<RecoverWithEvictions>,
 ) -> ApiResult<()> {
-    let force = extract_body(request)?.force;
-    let raft = runner.call(|_, raft| raft.clone()).await?;
-    let requested = raft.request_recovery(force).await;
+    let request = extract_body(request)?;
+    let (raft, mut evictions) = runner
+        .call(|runner, raft| (raft.clone(), runner.core.evictions()))
+        .await?;
+    for (group, names) in request.evictions {
+        for name in names {
+            let identity = MemberIdentity::from_lossless_string(&name).ok_or_else(|| {
+                let message = format!("evictions: {name:?} of group {group:?} is not an identity such as FQDN:web-0.shop.member.getvpn");
+                build_api_error(ErrorCode::BadRequest, message)
+            })?;
+            let group = group.clone();
+            evictions.push(Eviction { group, identity });
+        }
+    }
+    let requested = raft.request_recovery(request.force, evictions).await;
     requested
         .map(Json)
         .map_err(|error| build_api_error(ErrorCode::BadRequest, error.to_string()))

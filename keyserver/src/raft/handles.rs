@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use keyserver_core::server::Eviction;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{mpsc, watch};
 
@@ -73,7 +74,7 @@ pub struct RaftHandle<A: Application> {
     pub diverged: watch::Sender<bool>,
     /// The Raft membership to use after a restart. Set when an administrator requests recovery from
     /// a lost quorum.
-    pub recovery: watch::Sender<Option<Membership>>,
+    pub recovery: watch::Sender<Option<(Membership, Vec<Eviction>)>>,
     pub(super) application: A,
     pub(super) vote_tracker: VoteTracker,
     pub(super) join_requests: Arc<JoinRequests>,

@@ -90,9 +90,10 @@ impl<A: Application> MembershipManager<A> {
     async fn reconcile(&mut self) -> bool {
         self.update_advertised_node_info(false);
         let role = self.handle.role.borrow().clone();
-        if matches!(role, Role::Primary { .. }) {
+        if let Role::Primary { term, .. } = role {
             self.set_no_leader_reason(None);
-            return self.reconcile_as_leader().await;
+            return self.handle.application.accepts_commands(term)
+                && self.reconcile_as_leader().await;
         }
         self.unreachable_since.clear();
         for removal in self.pending_removals.drain(..) {

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
+use keyserver_core::server::Eviction;
 
 use super::handles::RaftHandle;
 use super::role::Role;
@@ -34,8 +35,12 @@ pub enum RecoveryError {
 
 impl<A: Application> RaftHandle<A> {
     /// Requests a restart of this key server as the only Raft voter. With `force`, unreachable key
-    /// servers are assumed to have lost their data.
-    pub async fn request_recovery(&self, force: bool) -> Result<(), RecoveryError> {
+    /// servers are assumed to have lost their data. It then repeats those `evictions` that it lacks.
+    pub async fn request_recovery(
+        &self,
+        force: bool,
+        evictions: Vec<Eviction>,
+    ) -> Result<(), RecoveryError> {
         let (stored, own_id) = (self.membership(), self.store.node_id());
         let membership = stored.membership();
         if membership.get_node(&own_id).is_none() {
@@ -67,7 +72,7 @@ impl<A: Application> RaftHandle<A> {
         let nodes = BTreeMap::from_iter(membership.nodes().map(|(id, node)| (*id, node.clone())));
         let recovered = Membership::new(vec![BTreeSet::from([own_id])], nodes)
             .map_err(|_| RecoveryError::NoData)?;
-        self.recovery.send_replace(Some(recovered));
+        self.recovery.send_replace(Some((recovered, evictions)));
         Ok(())
     }
 }

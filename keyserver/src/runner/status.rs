@@ -123,6 +123,7 @@ impl Runner {
             name: self.name.clone(),
             version: runtime::version::number().to_owned(),
             formation: cluster_id.map(|cluster_id| cluster_id.to_string()),
+            is_being_added: cluster_id.is_some() && members.get_node(&metrics.id).is_none(),
             role,
             primary_admin_address,
             primary,

@@ -231,15 +231,15 @@ impl Store {
         .await
     }
 
-    /// Returns the member bans saved by [`Self::discard_log`]. They are read once, when the store
-    /// is opened.
+    /// Returns the saved member bans. They are read once, when the store is opened.
     pub(crate) fn saved_evictions(&self) -> &[Eviction] {
         &self.shared.evictions
     }
 
-    /// Deletes the backup of member bans that [`Self::discard_log`] saved.
-    pub(crate) async fn clear_saved_evictions(&self) -> Result<(), StorageError> {
-        self.write(vec![self.encode_evictions_record(&[])?]).await
+    /// Replaces the member bans that the next process reapplies.
+    pub(crate) async fn save_evictions(&self, evictions: &[Eviction]) -> Result<(), StorageError> {
+        self.write(vec![self.encode_evictions_record(evictions)?])
+            .await
     }
 
     fn encode_evictions_record(&self, evictions: &[Eviction]) -> Result<StoreChange, StorageError> {

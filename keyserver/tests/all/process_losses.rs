@@ -282,8 +282,12 @@ async fn recovery_requires_proof_or_force_and_keeps_evictions_and_signing_key() 
     servers.wait_for_log(2, "quorum_lost").await;
     assert!(refusal(false).await.contains("--force"));
 
+    let missed = [("voice".to_owned(), vec!["FQDN:missed".to_owned()])];
     survivor
-        .recover(&RecoverRequest { force: true })
+        .recover_with_evictions(&crds::admin::request::RecoverWithEvictions::new(
+            true,
+            missed.into(),
+        ))
         .await
         .expect("accepted");
     servers.wait_for_log(2, "keys_reset").await;
@@ -297,7 +301,7 @@ async fn recovery_requires_proof_or_force_and_keeps_evictions_and_signing_key() 
     let after = wait_for_keys(&survivor, "voice").await;
     assert_eq!(after.signing_key, before.signing_key);
     assert!(after.epoch > before.epoch);
-    assert_eq!(survivor.evicted("voice").await.expect("listed").len(), 1);
+    assert_eq!(survivor.evicted("voice").await.expect("listed").len(), 2);
 }
 
 #[tokio::test]

@@ -97,6 +97,10 @@ pub struct ProtectArgs {
     /// They no longer apply between members. Requires permission to edit the group
     #[arg(long)]
     pub ignore_plugin_policies: bool,
+    /// With node agents, also restart the workloads of pods that joined while they ran. Needed once
+    /// on nodes that clear their CNI directory at boot
+    #[arg(long, conflicts_with = "rehearse")]
+    pub restart: bool,
     /// Make the pods members but encrypt nothing, and print what encryption would break. Exit code
     /// 3 if there is anything
     #[arg(long)]
@@ -104,6 +108,29 @@ pub struct ProtectArgs {
     /// Check the prerequisites, print the resources to commit to Git, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+}
+
+/// The arguments of `install`.
+#[derive(Args, Debug)]
+pub struct InstallArgs {
+    /// The Helm chart: a directory, an archive or an `oci://` URL. A published plugin defaults to
+    /// the chart of its release
+    #[arg(long, env = "GETVPN_CHART", value_name = "CHART", value_hint = clap::ValueHint::AnyPath)]
+    pub chart: Option<String>,
+    /// Whether sidecars or node agents will encrypt the traffic. A new installation gets node agents
+    /// wherever they work
+    #[arg(long, value_enum, ignore_case = true)]
+    pub placement: Option<Placement>,
+    /// How long Helm waits for the operator and the agents, such as 90s or 10m
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration)]
+    pub timeout: Duration,
+    /// Run the checks, print the values, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Further arguments for `helm upgrade --install`, such as `--set KEY=VALUE`. They override the
+    /// chosen values
+    #[arg(last = true, value_name = "HELM_ARGUMENTS")]
+    pub helm_arguments: Vec<String>,
 }
 
 /// Subcommands that operate on a Kubernetes cluster.
@@ -117,6 +144,12 @@ pub enum ClusterCommand {
         #[arg(value_name = "NAMESPACE")]
         namespaces: Vec<String>,
     },
+    /// Run `preflight`, then install or upgrade getvpn with Helm. An existing release keeps its
+    /// values. Exit code 3 if a check fails
+    #[command(
+        after_help = "Examples:\n  kubectl getvpn install\n  kubectl getvpn install --chart charts/getvpn -- --set global.imageRegistry=registry.example.com"
+    )]
+    Install(InstallArgs),
     /// Encrypt all traffic between the pods of the given namespaces. Adding sidecars restarts the
     /// workloads
     #[command(after_help = "Example:\n  kubectl getvpn protect namespace front shop data")]

@@ -17,7 +17,7 @@ use super::error::{ClusterError, is_forbidden};
 
 const DEFAULT_NAMESPACE: &str = "getvpn-system";
 /// Name of the operator's Deployment and ClusterRoleBinding.
-const OPERATOR_NAME: &str = "getvpn-operator";
+pub const OPERATOR_NAME: &str = "getvpn-operator";
 const DEFAULT_ENROLMENT_PORT: u16 = 10251;
 
 pub struct Installation {

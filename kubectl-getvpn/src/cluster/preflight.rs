@@ -15,7 +15,7 @@ use operator_core::migration::plugin_policies::describe_bypass;
 use operator_core::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use operator_core::objects::list_utils::{counted, sorted_unique};
 use operator_core::pods::injection::find_quota_conflict;
-use operator_core::pods::namespace_protection::check_default_storage_class;
+use operator_core::pods::namespace_protection::{EMPTY_DIR_NOTE, has_default_storage_class};
 
 use super::diagnosis::Severity;
 pub use report::Report;
@@ -36,14 +36,14 @@ pub fn check(state: &ClusterState) -> Report {
         );
     }
     if state.has_list_permission("storageclasses") {
-        let problem = check_default_storage_class(&state.storage_classes);
-        report.cluster.default_storage_class = Some(problem.is_none());
-        if let Some(problem) = problem {
-            let (message, remedy) = split_problem_and_remedy(&problem);
-            report.finding_recorder("Cluster", "storage").add_error(
+        let has_class = has_default_storage_class(&state.storage_classes);
+        report.cluster.default_storage_class = Some(has_class);
+        if !has_class {
+            report.finding_recorder("Cluster", "storage").add(
+                Severity::Note,
                 "NoStorageClass",
-                message,
-                remedy,
+                EMPTY_DIR_NOTE,
+                "nothing, or make a StorageClass the default before `protect`",
             );
         }
     }
@@ -58,11 +58,7 @@ pub fn check(state: &ClusterState) -> Report {
                 "run this command as a cluster administrator",
             );
     }
-    report.findings.sort();
-    report.passed = report
-        .findings
-        .iter()
-        .all(|finding| finding.severity != Severity::Error);
+    report.update_verdict();
     report
 }
 
@@ -157,21 +153,30 @@ fn check_nodes(state: &ClusterState, report: &mut Report) {
             "drop NET_RAW from member pods, or upgrade the nodes",
         );
     }
-    for (image, selinux_type) in [
-        ("Red Hat", "spc_t"),
-        ("CoreOS", "spc_t"),
-        ("Bottlerocket", "super_t"),
-    ] {
-        if usable.iter().any(|info| info.os_image.contains(image)) {
-            report.set_helm_value("nodeAgent.seLinuxOptions.type", selinux_type);
-        }
+    // No API shows whether a node enforces SELinux, and nodes without it ignore these types.
+    if usable
+        .iter()
+        .any(|info| info.os_image.contains("Bottlerocket"))
+    {
+        report.set_helm_value("nodeAgent.seLinuxOptions.type", "super_t");
+    } else {
+        report.set_helm_value("nodeAgent.seLinuxOptions.type", "spc_t");
+        report.set_helm_value("groupMember.seLinuxType", "spc_t");
+    }
+    // k3d runs k3s in containers, which have the network plugins elsewhere.
+    if state.platform() == Some("k3s")
+        && state
+            .nodes
+            .iter()
+            .any(|node| node.name_any().starts_with("k3d-"))
+    {
+        report.set_helm_value("nodeAgent.networkPlugins", "/bin");
     }
     if let Some(platform) = state.platform() {
         report.set_helm_value("platform", platform);
     }
     if state.platform() == Some("openshift") {
-        let remedy =
-            "allow NET_ADMIN, user 0 and hostPath volumes for the service accounts of member pods";
+        let remedy = "allow NET_ADMIN, user 0, any SELinux context and hostPath volumes for the service accounts of member pods";
         report.finding_recorder("Cluster", "platform").add_warning(
             "SecurityContextConstraints",
             "the constraint `restricted-v2` rejects the sidecar",

@@ -11,8 +11,8 @@ use operator_core::objects::labels;
 use operator_core::pods::injection::find_quota_conflict;
 use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
 use operator_core::pods::namespace_protection::{
-    DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, GroupName, NamespaceProtection,
-    check_default_storage_class, default_placement, has_dns_label_chars,
+    DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, EMPTY_DIR_NOTE, GroupName, NamespaceProtection,
+    default_placement, has_default_storage_class, has_dns_label_chars,
 };
 use operator_core::resources::group_member::pods::{is_finished, uses_host_network};
 
@@ -79,7 +79,7 @@ pub async fn resolve_protect_settings(
     let system = installation.namespaced.namespace.clone();
     let flags = installation.read_flags().await?.ok_or_else(|| {
         ClusterError::Usage(format!(
-            "getvpn is not installed in namespace `{system}`; install its Helm chart first, or use --operator-namespace"
+            "getvpn is not installed in namespace `{system}`; run `kubectl getvpn install` first, or use --operator-namespace"
         ))
     })?;
     let (has_agents, group) = (flags.has_node_agents(), request.group.clone());
@@ -106,15 +106,6 @@ pub async fn resolve_protect_settings(
     let mut problems = Vec::new();
     if plan.placement == MemberPlacement::Node && !has_agents {
         problems.push("no node agents are installed; set `nodeAgent.enabled=true` in the chart, or use --placement sidecar".to_owned());
-    }
-    if plan.existing.is_none() {
-        let classes = Api::<StorageClass>::all(connection.client.clone());
-        let classes = classes.list(&ListParams::default()).await;
-        problems.extend(check_default_storage_class(
-            &classes
-                .map_err(ClusterError::wrap_api_error("list StorageClasses"))?
-                .items,
-        ));
     }
     if request.is_rehearsal
         && plan
@@ -195,6 +186,18 @@ pub async fn resolve_protect_settings(
         warn_about_pull_secret(connection, secret).await;
     }
     Ok(plan)
+}
+
+/// Returns whether the cluster has a default StorageClass, and otherwise prints the consequence.
+pub async fn check_storage_class(connection: &Connection) -> Result<bool, ClusterError> {
+    let classes = Api::<StorageClass>::all(connection.client.clone());
+    let classes = classes.list(&ListParams::default()).await;
+    let classes = classes.map_err(ClusterError::wrap_api_error("list StorageClasses"))?;
+    let has_class = has_default_storage_class(&classes.items);
+    if !has_class {
+        runtime::print_error!("note: {EMPTY_DIR_NOTE}");
+    }
+    Ok(has_class)
 }
 
 /// From Kubernetes 1.35, a pod needs credentials even for an image that its node already has.

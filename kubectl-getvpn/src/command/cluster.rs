@@ -3,9 +3,11 @@
 mod completion;
 mod connectivity;
 mod diagnostics;
+mod evict;
 mod explain;
 mod exposure;
 mod hosts;
+mod install;
 mod list;
 mod logs;
 mod migration;
@@ -57,6 +59,9 @@ pub(crate) fn run(
     arguments.all_namespaces |=
         matches!(command, ClusterCommand::Report { .. }) && arguments.namespace.is_none();
     with_session(&arguments, async |session| {
+        if let ClusterCommand::Install(install) = &command {
+            return session.install(&arguments, install).await;
+        }
         if command.uses_current_namespace() {
             session.require_namespace().await?;
         }
@@ -100,6 +105,7 @@ impl ClusterSession {
         let connection = &self.connection;
         match command {
             ClusterCommand::Preflight { namespaces } => self.preflight(&namespaces).await,
+            ClusterCommand::Install(_) => unreachable!("`run` handles it, with the global flags"),
             ClusterCommand::Protect(arguments) => self.protect(arguments).await,
             ClusterCommand::Unprotect {
                 targets, now: true, ..
@@ -145,8 +151,7 @@ impl ClusterSession {
             }
             ClusterCommand::Evict { group, member } => {
                 let member = self.resolve_identity(member).await;
-                admin::evict_member(&self.connect_to_key_servers(&group).await?, &group, member)
-                    .await
+                self.evict(&group, member).await
             }
             ClusterCommand::Admit { group, member } => {
                 let member = self.resolve_identity(member).await;

@@ -6,6 +6,7 @@ use crds::v1alpha1::{Action, FailureMode, GetVpnGroup, GroupMember, SecurityAsso
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::objects::list_utils::sorted_unique;
+use operator_core::resources::group_member::node_limitations;
 use operator_core::resources::group_member::pods::{is_finished, runs_member};
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::traffic::edges::{bypass_label, deny_rule_label, preset_label};
@@ -117,12 +118,28 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         .collect();
     vec![
         list_namespaces(members, pods),
+        list_node_limitations(members),
         exceptions,
         algorithms,
         key_sections.keys,
         key_sections.events,
         versions,
     ]
+}
+
+fn list_node_limitations(members: &[GroupMember]) -> Section {
+    let mut section = Section::new(
+        "nodeLimitations",
+        "Limitations of nodes",
+        &["groupMember", "condition", "message"],
+        "What node agents have found that lets their pods send plaintext or lose connections.",
+    );
+    section.rows = node_limitations::list_conditions(members)
+        .map(|(member, condition)| {
+            json!([namespaced_name(member), condition.type_, condition.message])
+        })
+        .collect();
+    section
 }
 
 fn describe_image(pod: &Pod) -> Option<(String, String)> {

@@ -10,6 +10,7 @@ pub mod inputs;
 pub mod observed_state;
 pub mod ownership;
 pub mod pre_shared_keys;
+pub mod recovery;
 pub mod rollout;
 pub mod status;
 

@@ -6,6 +6,7 @@
 #[cfg(test)]
 mod tests;
 
+use crds::node_member::WAIT_CONTAINER;
 use crds::pod::CONTAINER;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 
@@ -36,7 +37,7 @@ pub(super) fn trim_member_pod(pod: &mut Pod) {
     }
 }
 
-/// Keeps the sidecar, and the containers that declare or use a port.
+/// Keeps getvpn's containers, and the containers that declare or use a port.
 fn trim_containers(containers: Vec<Container>) -> Vec<Container> {
     let trim = |container: Container| {
         let mut kept = Container {
@@ -51,7 +52,7 @@ fn trim_containers(containers: Vec<Container>) -> Vec<Container> {
             kept.image = container.image;
             kept.security_context = container.security_context;
             kept.volume_mounts = container.volume_mounts;
-        } else if kept == Container::default() {
+        } else if kept == Container::default() && container.name != WAIT_CONTAINER {
             return None;
         }
         kept.name = container.name;

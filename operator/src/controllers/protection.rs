@@ -120,15 +120,6 @@ async fn protect_namespace(
     let members = context.cache.members.in_namespace(&name);
     let mut problems =
         plan.check_prerequisites(&namespace.metadata, members.iter().map(AsRef::as_ref));
-    if plan.existing.is_none() {
-        let classes = Api::<StorageClass>::all(context.client.clone());
-        let classes = classes.list(&ListParams::default()).await;
-        problems.extend(namespace_protection::check_default_storage_class(
-            &classes
-                .api_context(|| "list StorageClasses".to_owned())?
-                .items,
-        ));
-    }
     let webhooks = list_required_webhooks(context).await?;
     let group = (operator_namespace.as_str(), DEFAULT_GROUP_NAME);
     problems.extend(find_webhook_cycles(context, &webhooks, &name, group));
@@ -140,7 +131,14 @@ async fn protect_namespace(
     if plan.existing.is_none() {
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
-        let [group, association] = plan.build_group_manifests(&names, random);
+        let classes = Api::<StorageClass>::all(context.client.clone());
+        let classes = classes.list(&ListParams::default()).await;
+        let classes = classes.api_context(|| "list StorageClasses".to_owned())?;
+        let has_class = namespace_protection::has_default_storage_class(&classes.items);
+        if !has_class {
+            tracing::info!("{}", namespace_protection::EMPTY_DIR_NOTE);
+        }
+        let [group, association] = plan.build_group_manifests(&names, has_class, random);
         // Create the SecurityAssociation only if it is missing. An earlier attempt may have created
         // it and then failed.
         if context

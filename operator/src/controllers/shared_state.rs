@@ -80,7 +80,9 @@ impl ControllerState {
             member_lists: MemberLists::default(),
             defaults: KeyServerDefaults {
                 image: context.arguments.key_server_image.clone(),
-                image_pull_policy: context.arguments.image_pull_policy.clone(),
+                image_pull_policy: context
+                    .arguments
+                    .pull_policy(&context.arguments.key_server_image),
                 image_pull_secrets: context.arguments.image_pull_secrets.clone(),
                 platform_assigns_ids: context.arguments.platform_assigns_ids,
                 operator_namespace: context.arguments.namespace.clone(),

@@ -967,7 +967,8 @@ spec:
                 description: |-
                   Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
                   VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
-                  TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped.
+                  TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
+                  PlaintextAfterReboot, KernelFeatureMissing.
                   Present only if the group sets `spec.migration`: Migrated, Paused.
                 items:
                   properties:

@@ -59,7 +59,7 @@ spec:
       containers:
         - name: agent
           image: {{ include "getvpn.image" (list . .Values.groupMember.image) }}
-          imagePullPolicy: {{ include "getvpn.pullPolicy" (list . "IfNotPresent") }}
+          imagePullPolicy: {{ include "getvpn.pullPolicy" (list . .Values.groupMember.image) }}
           args:
             - node-agent
             - --network-configurations=/host/cni/net.d

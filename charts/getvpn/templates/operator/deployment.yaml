@@ -49,7 +49,7 @@ spec:
       containers:
         - name: operator
           image: {{ include "getvpn.image" (list . .Values.operator.image) }}
-          imagePullPolicy: {{ include "getvpn.pullPolicy" (list . .Values.operator.image.pullPolicy) }}
+          imagePullPolicy: {{ include "getvpn.pullPolicy" (list . .Values.operator.image) }}
           args:
             # Keep the two image arguments first, because Kustomize overlays patch them by index.
             - --key-server-image={{ include "getvpn.image" (list . .Values.keyServer.image) }}
@@ -67,6 +67,9 @@ spec:
             {{- end }}
             {{- if eq (.Values.platform | default "") "openshift" }}
             - --platform-assigns-ids
+            {{- end }}
+            {{- with .Values.groupMember.seLinuxType }}
+            - --sidecar-selinux-type={{ . }}
             {{- end }}
             - --tun-device={{ .Values.injection.tunDevice }}
             {{- if .Values.nodeAgent.enabled }}

@@ -45,7 +45,7 @@ pub struct KeyServers {
     /// other several times a second, and never probe members.
     #[serde(default)]
     pub dead_peer_detection: DeadPeerDetection,
-    /// The persistent volume of each key server.
+    /// The volume of each key server.
     #[serde(default)]
     pub storage: Storage,
     /// Log level of the key servers: `Error`, `Warn`, `Info`, `Debug` or `Trace`. A change triggers
@@ -197,15 +197,22 @@ pub enum DeadPeerDetectionMode {
     Disabled,
 }
 
-/// The persistent volume of each key server. It holds the encrypted keys, the member list and the
-/// Raft log.
+/// The volume of each key server. It holds the encrypted keys, the member list and the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     validation = Rule::new("has(self.className) == has(oldSelf.className) && (!has(self.className) || self.className == oldSelf.className)")
         .message("`className` is immutable").field_path(".className"),
+    validation = Rule::new("(has(self.type) && self.type == 'EmptyDir') == (has(oldSelf.type) && oldSelf.type == 'EmptyDir')")
+        .message("`type` is immutable").field_path(".type"),
+    validation = Rule::new("!has(self.type) || self.type != 'EmptyDir' || !has(self.className)")
+        .message("may not be set if `type` is 'EmptyDir'").field_path(".className"),
 )]
 pub struct Storage {
+    /// Kind of volume: `PersistentVolumeClaim`, which is the default, or `EmptyDir`, which needs no
+    /// storage class and ignores the other fields. It cannot be changed.
+    #[serde(default, rename = "type", skip_serializing_if = "Option::is_none")]
+    pub kind: Option<StorageType>,
     /// Size of the volume, a quantity such as `1Gi`. It can grow, but not shrink.
     #[serde(default = "default_volume_size")]
     #[schemars(length(min = 1, max = 32))]
@@ -219,6 +226,24 @@ pub struct Storage {
     /// deletes them.
     #[serde(default)]
     pub retention: Retention,
+}
+
+impl Storage {
+    /// Returns whether a key server loses its data together with its pod.
+    #[must_use]
+    pub fn is_empty_dir(&self) -> bool {
+        self.kind == Some(StorageType::EmptyDir)
+    }
+}
+
+/// Kind of a key server's volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub enum StorageType {
+    /// The volume outlasts the pod.
+    PersistentVolumeClaim,
+    /// A new pod starts empty, and copies the state from the other key servers.
+    EmptyDir,
 }
 
 fn default_volume_size() -> String {

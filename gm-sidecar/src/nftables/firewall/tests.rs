@@ -143,7 +143,7 @@ fn registration_removes_fail_close_rules() {
         test_firewall().build_ruleset(&closed_plan()),
         test_firewall().build_ruleset(&open),
     );
-    for rule in ["sport 22-22", "goto drop_closed_outbound"] {
+    for rule in ["sport 22 ", "goto drop_closed_outbound"] {
         assert!(closed.contains(rule), "{closed}");
         assert!(!open.contains(rule), "{open}");
     }

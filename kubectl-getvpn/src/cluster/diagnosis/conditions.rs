@@ -12,6 +12,9 @@ use operator_core::objects::conditions::{
     CONDITION_SECURITY_REDUCED,
 };
 use operator_core::resources::association::CONDITION_ACCEPTED;
+use operator_core::resources::group_member::node_limitations::{
+    REASON_NOT_IN_KERNEL, REASON_VOLATILE_CNI_DIRECTORY,
+};
 use operator_core::resources::group_member::pods::{
     REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY,
 };
@@ -105,6 +108,14 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
         "on the host, see `gm-sidecar status` and `journalctl -u gm-host`; if it is gone, run `kubectl getvpn member remove NAME --now`",
     ),
     (REASON_POD_CUT_OFF, CUT_OFF_REMEDY),
+    (
+        REASON_VOLATILE_CNI_DIRECTORY,
+        "repeat `kubectl getvpn protect` with --restart, or run `kubectl rollout restart`",
+    ),
+    (
+        REASON_NOT_IN_KERNEL,
+        "see docs/reference/platforms.md#kernel-features",
+    ),
     (
         REASON_HELD_BACK,
         "fix the cause in the message; the migration then continues by itself",

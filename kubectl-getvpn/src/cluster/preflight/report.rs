@@ -17,9 +17,9 @@ pub struct Report {
     pub(super) cluster: ClusterSummary,
     pub(super) findings: Vec<Finding>,
     /// Recommended Helm values. Keys use the dotted syntax of `helm --set`.
-    pub(super) helm_values: BTreeMap<&'static str, String>,
+    pub helm_values: BTreeMap<&'static str, String>,
     #[serde(skip)]
-    pub(super) agents_unsupported: bool,
+    pub agents_unsupported: bool,
 }
 
 /// The detected properties of the cluster. A field is `None` if the Kubernetes API does not expose
@@ -39,6 +39,29 @@ pub(super) struct ClusterSummary {
 }
 
 impl Report {
+    /// Removes the findings that an installation resolves, or must be able to repair.
+    pub fn plan_installation(&mut self, adds_agents: bool) {
+        self.findings
+            .retain(|finding| match finding.reason.as_str() {
+                "PodSecurityForbids" | "QuotaForbids" => !adds_agents,
+                _ => true,
+            });
+        for finding in &mut self.findings {
+            // These concern single namespaces, or agents that an upgrade may repair or remove.
+            if ["PodSecurityForbids", "QuotaForbids"].contains(&finding.reason.as_str())
+                || finding.object.ends_with("node-agents")
+            {
+                finding.severity = finding.severity.max(Severity::Warning);
+            }
+        }
+        self.update_verdict();
+    }
+
+    pub(super) fn update_verdict(&mut self) {
+        self.findings.sort();
+        self.passed = (self.findings.iter()).all(|finding| finding.severity != Severity::Error);
+    }
+
     pub(super) fn finding_recorder(&mut self, kind: &str, name: &str) -> FindingRecorder<'_> {
         FindingRecorder::new(kind, name, &mut self.findings)
     }
@@ -104,10 +127,7 @@ impl fmt::Display for Report {
                 "\n{severity:?}  {object}  {reason}\n  {message}\n  what to do: {remedy}"
             )?;
         }
-        match self.helm_values.is_empty() {
-            true => writeln!(formatter, "\nHelm values: use the defaults")?,
-            false => writeln!(formatter, "\nHelm values:")?,
-        }
+        writeln!(formatter, "\nHelm values:")?;
         for (key, value) in &self.helm_values {
             writeln!(formatter, "  --set {key}={value}")?;
         }

@@ -70,6 +70,7 @@ impl ClusterSession {
                 ))
             })?,
             addresses: args.address.iter().filter_map(single_address).collect(),
+            is_gateway: (args.address.iter()).any(|network| single_address(network).is_none()),
             interfaces: member.spec.interfaces,
             operator,
             server_name: endpoint.files.remove(SERVER_NAME_FILE).unwrap_or_default(),

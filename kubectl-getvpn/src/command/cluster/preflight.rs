@@ -32,7 +32,10 @@ impl ClusterSession {
         Ok(exit_code_for_checks(report.passed))
     }
 
-    async fn read_cluster_state(&self, names: &[String]) -> Result<ClusterState, ClusterError> {
+    pub(super) async fn read_cluster_state(
+        &self,
+        names: &[String],
+    ) -> Result<ClusterState, ClusterError> {
         let version = self.connection.client.apiserver_version().await;
         let version =
             version.map_err(ClusterError::wrap_api_error("read the Kubernetes version"))?;

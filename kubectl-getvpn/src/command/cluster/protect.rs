@@ -6,6 +6,7 @@ mod multicast;
 mod nodes;
 pub(super) mod progress;
 mod release;
+mod restart;
 mod strict_peers;
 mod summary;
 mod undo;
@@ -57,7 +58,10 @@ impl ClusterSession {
         let namespaces = BTreeSet::from_iter(targets.namespaces.iter().cloned());
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
-        let [mut group, mut association] = plan.build_group_manifests(&namespaces, random);
+        let has_storage =
+            plan.existing.is_some() || protect_preflight::check_storage_class(connection).await?;
+        let [mut group, mut association] =
+            plan.build_group_manifests(&namespaces, has_storage, random);
         if let Some(mode) = arguments.keying {
             association["spec"]["transform"]["keying"] = json!(mode);
         }
@@ -185,6 +189,9 @@ impl ClusterSession {
         }
         done =
             done && wait_for_migrations(connection, &namespaces, Goal::Encrypted, deadline).await?;
+        if done && arguments.restart && plan.placement == MemberPlacement::Node {
+            done = restart::restart_adopted_pods(connection, &namespaces, deadline).await?;
+        }
         // Until now, some receivers had no member and could not have decrypted it.
         if done && !arguments.multicast.is_empty() {
             done = multicast::encrypt(

@@ -272,8 +272,16 @@ fn select_pod_to_replace(
 }
 
 /// Returns the pod ordinal of the first key server that still has to join the Raft cluster.
+///
+/// A key server that has lost its data is listed twice until it has taken over its former vote.
 fn find_server_missing_from_raft(goal: &RolloutGoal, cluster: &RaftCluster) -> Option<usize> {
-    (0..goal.replicas).find(|ordinal| cluster.member(*ordinal).is_none())
+    (0..goal.replicas).find(|ordinal| {
+        let members = cluster.members.iter();
+        members
+            .filter(|member| member.ordinal == Some(*ordinal))
+            .count()
+            != 1
+    })
 }
 
 /// Plans a Raft leadership transfer. Returns `Wait` if no successor has caught up with the log.

@@ -11,7 +11,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crds::v1alpha1::{
-    AllowedNamespaces, GetVpnGroup, GroupMember, MemberPlacement, NamespacesFrom,
+    AllowedNamespaces, GetVpnGroup, GroupMember, MemberPlacement, NamespacesFrom, StorageType,
 };
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -34,6 +34,9 @@ pub const DEFAULT_GROUP_MEMBER_NAME: &str = "protected";
 /// `kubectl getvpn protect` and the operator set it. getvpn edits a group's `allowedNamespaces`
 /// only if the group has this label.
 pub const CREATED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/created-by", "getvpn-protect");
+
+/// What users are told when a new group gets `emptyDir` volumes.
+pub const EMPTY_DIR_NOTE: &str = "there is no default StorageClass, so the key servers of a new group keep their state in emptyDir volumes; if all their pods are lost together, the group starts again with new keys";
 
 const DEFAULT_STORAGE_CLASS_ANNOTATION: &str = "storageclass.kubernetes.io/is-default-class";
 
@@ -194,12 +197,17 @@ impl NamespaceProtection {
     pub fn build_group_manifests(
         &self,
         namespaces: &BTreeSet<String>,
+        has_default_storage_class: bool,
         random: [u8; 4],
     ) -> [Value; 2] {
         let GroupName { namespace, name } = &self.group;
+        let key_servers = match has_default_storage_class {
+            true => json!({}),
+            false => json!({ "storage": { "type": StorageType::EmptyDir } }),
+        };
         let group = json!({
             "groupID": u32::from_be_bytes(random) >> 1,
-            "keyServers": {},
+            "keyServers": key_servers,
             "identity": "Hostname",
             "migration": {},
             "allowedNamespaces": self.allowed_namespaces(namespaces),
@@ -239,14 +247,9 @@ pub fn default_placement(has_agents: bool) -> MemberPlacement {
     }
 }
 
-/// Returns an error message if the cluster has no default StorageClass. A new group needs one for
-/// its key server volumes.
-pub fn check_default_storage_class(classes: &[StorageClass]) -> Option<String> {
-    let is_default = |it: &StorageClass| {
-        labels::annotation(&it.metadata, DEFAULT_STORAGE_CLASS_ANNOTATION) == Some("true")
-    };
-    (!classes.iter().any(is_default)).then(|| {
-        format!("the key servers need volumes, and there is no default StorageClass; annotate one with `{DEFAULT_STORAGE_CLASS_ANNOTATION}=true`")
+pub fn has_default_storage_class(classes: &[StorageClass]) -> bool {
+    classes.iter().any(|class| {
+        labels::annotation(&class.metadata, DEFAULT_STORAGE_CLASS_ANNOTATION) == Some("true")
     })
 }
 

@@ -4,6 +4,7 @@
 pub mod certificate;
 pub mod events;
 pub mod gateway;
+pub mod node_limitations;
 pub mod orphans;
 pub mod pods;
 pub mod policy_coverage;

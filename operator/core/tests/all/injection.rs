@@ -25,6 +25,7 @@ pub(crate) fn template() -> InjectionTemplate {
         image_pull_policy: "IfNotPresent".to_owned(),
         version: "0.1.0".to_owned(),
         tun: TunDeviceSource::HostPath,
+        selinux_type: None,
         resources: Resources::default(),
         traces: None,
         node_agents: true,

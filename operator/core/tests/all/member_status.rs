@@ -31,6 +31,7 @@ fn group_with_member(name: &str, extra_spec: &str) -> String {
 
 fn pod(number: u8) -> MemberPod {
     MemberPod {
+        is_adopted: false,
         name: format!("web-{number}"),
         uid: format!("uid-{number}"),
         address: Some([10, 1, 1, number].into()),
@@ -796,4 +797,52 @@ fn starting_pods_get_grace_period_and_finishing_pods_are_ignored() {
         MemberPod::new(&exited_pod("Always")).is_some(),
         "the container will be restarted"
     );
+}
+
+#[test]
+fn only_adopted_pods_are_exposed_by_a_volatile_cni_directory() {
+    use crds::enrolment::NodeLimitation::{NoEgressHook, VolatileCniDirectory};
+
+    let objects = load(&group_with_member("phones", ""));
+    let limitations = [
+        vec![VolatileCniDirectory],
+        vec![VolatileCniDirectory, NoEgressHook],
+        vec![],
+    ];
+    let pods = [(1, true), (2, false), (3, true)].map(|(number, is_adopted)| MemberPod {
+        on_node: true,
+        is_adopted,
+        ..pod(number)
+    });
+    let reports = pods.iter().zip(limitations).map(|(pod, node_limitations)| {
+        let report = crds::enrolment::MemberReport {
+            node_limitations,
+            ..Default::default()
+        };
+        (pod.uid.clone(), report)
+    });
+    let status = compute_status(&MemberStatusInputs {
+        member: &objects.members[0],
+        now: time_from_millis(0).expect("a time"),
+        rejection: None,
+        group: Some(&objects.groups[0]),
+        pods: &pods,
+        without_sidecar: &[],
+        registered: None,
+        reports: &reports.collect(),
+        sidecar_image: "sidecar:1",
+        injection: injection_allowed(),
+    });
+    for (kind, named) in [
+        ("PlaintextAfterReboot", "`web-1`"),
+        ("KernelFeatureMissing", "`web-2`"),
+    ] {
+        let message = &find_condition(&status.conditions, kind)
+            .expect(kind)
+            .message;
+        assert!(
+            message.contains(named) && message.matches("`web-").count() == 1,
+            "{message}"
+        );
+    }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
 use operator_core::pods::namespace_protection::{
-    NamespaceProtection, build_disallow_namespace_patch, check_default_storage_class,
+    NamespaceProtection, build_disallow_namespace_patch, has_default_storage_class,
 };
 use serde_json::{Value, from_value, json};
 
@@ -21,7 +21,7 @@ fn plan(edit: impl FnOnce(&mut Value)) -> NamespaceProtection {
         placement: MemberPlacement::Sidecar,
         operator_namespace: "vpn".to_owned(),
     };
-    let [mut group, _] = plan.build_group_manifests(&names(&["shop"]), [255; 4]);
+    let [mut group, _] = plan.build_group_manifests(&names(&["shop"]), true, [255; 4]);
     edit(&mut group);
     plan.existing = Some(from_value(group).expect("a group"));
     plan
@@ -56,8 +56,8 @@ fn each_missing_prerequisite_is_named() {
         let annotations = json!({ "storageclass.kubernetes.io/is-default-class": is_default });
         [from_value(json!({ "metadata": { "annotations": annotations } })).expect("a class")]
     };
-    assert_eq!(check_default_storage_class(&class("true")), None);
-    assert!(check_default_storage_class(&class("false")).is_some());
+    assert!(has_default_storage_class(&class("true")));
+    assert!(!has_default_storage_class(&class("false")));
 }
 
 #[test]

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crds::admin::status::ServerStatus;
-use operator_core::key_server::observed_state::{ObservedKeyServers, ObservedStatefulSet};
+use crds::admin::status::{PeerStatus, ServerRole, ServerStatus};
+use operator_core::key_server::observed_state::{
+    ObservedKeyServerPod, ObservedKeyServers, ObservedStatefulSet, PodState,
+};
 use operator_core::key_server::rollout::{
     RolloutGoal, RolloutPlan, RolloutStep, WaitReason, plan_rollout,
 };
@@ -88,4 +90,50 @@ fn starts_all_key_servers_with_retained_volumes_before_scaling_down() {
     };
     assert_eq!(replicas(&new, None), 1);
     assert_eq!(replicas(&new, stateful_set(3)), 1);
+}
+
+#[test]
+fn waits_until_an_emptied_key_server_has_taken_over_its_vote() {
+    let name = |ordinal: usize| format!("voice-ks-{ordinal}");
+    let peer = |ordinal, voter, reachable| PeerStatus {
+        voter,
+        reachable: Some(reachable),
+        ..PeerStatus::new(name(ordinal))
+    };
+    let pod = |ordinal: usize| ObservedKeyServerPod {
+        name: name(ordinal),
+        uid: name(ordinal),
+        address: None,
+        template_hash: Some(if ordinal == 4 { "now" } else { "old" }.to_owned()),
+        state: PodState::Ready,
+        deleting: false,
+        problem: None,
+    };
+    let step = |replaced: &[PeerStatus]| {
+        let others = (0..4).map(|ordinal| peer(ordinal, true, true));
+        let primary = ServerStatus {
+            peers: others.chain(replaced.iter().cloned()).collect(),
+            ..ServerStatus::new(name(0), ServerRole::Primary)
+        };
+        let observed = ObservedKeyServers {
+            set: stateful_set(5),
+            pods: (0..5).map(|ordinal| (ordinal, pod(ordinal))).collect(),
+            servers: BTreeMap::from([(0, primary)]),
+        };
+        plan_rollout(
+            "voice",
+            &RolloutGoal {
+                replicas: 5,
+                ..goal()
+            },
+            &observed,
+        )
+        .step
+    };
+    let learning = [peer(4, true, false), peer(4, false, true)];
+    assert_eq!(step(&learning), RolloutStep::Wait(WaitReason::Join(4)));
+    assert!(matches!(
+        step(&[peer(4, true, true)]),
+        RolloutStep::Replace { ordinal: 3, .. }
+    ));
 }

@@ -21,6 +21,7 @@ use operator_core::resources::group_member::status::{
 
 fn server(ordinal: usize, version: &str) -> (usize, ServerStatus) {
     let status = ServerStatus {
+        is_being_added: false,
         supports_pair_keys: true,
         name: format!("voice-ks-{ordinal}"),
         version: version.to_owned(),
@@ -115,6 +116,7 @@ fn member_status_for_versions(
     let pods: Vec<MemberPod> = pods
         .iter()
         .map(|(name, _)| MemberPod {
+            is_adopted: false,
             name: (*name).to_owned(),
             uid: format!("uid-{name}"),
             address: None,

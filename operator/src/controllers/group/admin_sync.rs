@@ -90,6 +90,25 @@ pub(super) async fn sync_group(
         client,
         group_state,
     };
+    let server = observed.servers.get(&ordinal);
+    let cluster_id = server.and_then(|server| server.formation.clone());
+    // Key servers that lose their state also lose their evictions. They admit no member until those
+    // are restored, even if this process stops halfway.
+    if let Some(desired) = desired.policy
+        && find_group_status(observed, ordinal, &name).is_none()
+        && primary.has_evictions()
+        && let PolicyPushOutcome::Accepted(view) = primary
+            .push_policy(&desired.closed(), observed, None)
+            .await?
+    {
+        replace_group_status(observed, ordinal, *view);
+    }
+    if let Some(view) = find_group_status(observed, ordinal, &name) {
+        primary
+            .restore_evictions(cluster_id.as_deref(), view)
+            .await?;
+        primary.evict_retired_hosts().await?;
+    }
     if let Some(desired) = desired.policy {
         let pushed = primary
             .push_policy(
@@ -109,14 +128,6 @@ pub(super) async fn sync_group(
         outcome.rows = None;
         return Ok(());
     };
-    let server = observed.servers.get(&ordinal);
-    let cluster_id = server.and_then(|server| server.formation.clone());
-    // Key servers that lose their state also lose the list of evicted (banned) members. Restore
-    // that list first, so that those members cannot register again.
-    primary
-        .restore_evictions(cluster_id.as_deref(), &view)
-        .await?;
-    primary.evict_retired_hosts().await?;
     outcome.signing_key_error = primary.sync_signing_key(&view).await?;
     outcome.handled_rekey_request = primary.handle_rekey_request().await?;
     let listed = primary.list_members(&view).await?;

@@ -38,6 +38,15 @@ fn may_have_lost_evictions(
 }
 
 impl PrimaryKeyServerSession<'_> {
+    /// Returns whether the group has identities to evict if its key servers start empty.
+    pub(super) fn has_evictions(&self) -> bool {
+        let status = self.group.status.as_ref();
+        let recorded = status.and_then(|status| status.evicted.as_ref());
+        let hosts = sharing::list_hosts(&self.state.context.cache, self.group);
+        recorded.is_some_and(|recorded| !recorded.identities.is_empty())
+            || (hosts.iter()).any(|object| host::retired_names(object).into_iter().next().is_some())
+    }
+
     /// Restores the list of evicted members from the group's status if the key servers may have
     /// lost that list. `cluster_id` is the ID of the current Raft cluster.
     pub(super) async fn restore_evictions(

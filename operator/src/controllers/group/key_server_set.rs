@@ -1,9 +1,11 @@
 //! Reconciles the StatefulSet of a group's key servers and its supporting objects, one rollout step
 //! at a time.
 
+mod recovery;
+
 use std::time::Duration;
 
-use crds::v1alpha1::GetVpnGroup;
+use crds::v1alpha1::{GetVpnGroup, StorageType};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::DeleteParams;
@@ -88,8 +90,12 @@ pub(super) async fn reconcile(
     // Fetch the key servers' state first, so that a later failure does not block the status update
     // or the policy push.
     let observe_result = fetch_key_server_state(state, &namespace, &group, set_state).await;
-    let inputs = KeyServerInputs::new(owner, sharing_groups, &state.defaults)
+    let mut inputs = KeyServerInputs::new(owner, sharing_groups, &state.defaults)
         .map_err(KeyServerSetError::Rejected)?;
+    // The CRD of an earlier release removes the field, but a StatefulSet cannot gain claims.
+    if (set_state.observed.set.as_ref()).is_some_and(|set| set.storage_size.is_none()) {
+        inputs.key_servers.storage.kind = Some(StorageType::EmptyDir);
+    }
     if paused {
         return observe_result.map_err(KeyServerSetError::Failed);
     }
@@ -125,6 +131,9 @@ pub(super) async fn reconcile(
         return Err(Error::NameConflict(conflicts).into());
     }
     let mut goal = build_rollout_goal(owner, &inputs, &set_state.observed, group_state);
+    if inputs.key_servers.storage.is_empty_dir() {
+        recovery::recover_lost_majority(state, &inputs, &goal, set_state).await?;
+    }
     goal.retained_replicas =
         count_retained_volumes(state, owner, &goal, &set_state.observed).await?;
     let mut next = plan_rollout(&group, &goal, &set_state.observed);
@@ -310,7 +319,8 @@ async fn plan_volume_expansion(
     group_state: &mut CachedGroupState,
 ) -> Result<VolumeExpansionStep, Error> {
     let size = &inputs.key_servers.storage.size;
-    let Some(set) = &set_state.observed.set else {
+    let set = set_state.observed.set.as_ref();
+    let Some(set) = set.filter(|set| set.storage_size.is_some()) else {
         return Ok(VolumeExpansionStep::Done);
     };
     // A StatefulSet creates new PVCs with the right size, but it may also adopt smaller PVCs from a
@@ -440,17 +450,26 @@ async fn execute_rollout_step(
             }
         }
         RolloutStep::Replace { ordinal, uid } => {
-            let name = names::key_server_pod_name(group, *ordinal);
-            let pods: Api<Pod> = Api::namespaced(state.context.client.clone(), namespace);
-            let deleted =
-                kube_requests::delete(&pods, &name, Some(uid.clone()), DeleteParams::default())
-                    .await;
-            deleted.api_context(|| format!("replace pod {namespace}/{name}"))?;
+            delete_pod(state, inputs, *ordinal, uid).await?;
         }
     }
     let steps = &state.context.metrics.rollout_steps;
     steps.get_or_create(&RolloutStepLabel { step: label }).inc();
     Ok(())
+}
+
+async fn delete_pod(
+    state: &ControllerState,
+    inputs: &KeyServerInputs,
+    ordinal: usize,
+    uid: &str,
+) -> Result<(), Error> {
+    let namespace = &inputs.namespace;
+    let name = names::key_server_pod_name(&inputs.group, ordinal);
+    let pods: Api<Pod> = Api::namespaced(state.context.client.clone(), namespace);
+    let deleted =
+        kube_requests::delete(&pods, &name, Some(uid.to_owned()), DeleteParams::default()).await;
+    deleted.api_context(|| format!("replace pod {namespace}/{name}"))
 }
 
 #[cfg(test)]

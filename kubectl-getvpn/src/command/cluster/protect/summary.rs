@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::migration::pods::target_step;
 use operator_core::pods::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, GroupName};
+use operator_core::resources::group_member::node_limitations;
 use operator_core::resources::group_member::pods::{is_finished, is_leaving, runs_member};
 use operator_core::resources::group_sharing::GroupKey;
 
@@ -40,6 +41,13 @@ pub(super) async fn print_summary(
     let mut nodes = UnreadyNodes::default();
     nodes.refresh(connection).await?;
     let (lines, is_encrypted) = summarize(&group, &members, &pods, &nodes);
+    for (member, condition) in node_limitations::list_conditions(&members) {
+        let namespace = member.namespace().unwrap_or_default();
+        try_println!("Warning for {namespace}: {}.", condition.message);
+        if condition.type_ == node_limitations::CONDITION_PLAINTEXT_AFTER_REBOOT {
+            try_println!("Add --restart to this command to restart their workloads.");
+        }
+    }
     try_println!("{}", lines.join("\n"));
     Ok(is_encrypted)
 }

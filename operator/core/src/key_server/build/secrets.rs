@@ -68,7 +68,8 @@ pub fn build_sealing_key_secret(inputs: &KeyServerInputs, key: &str) -> Secret {
     let name = names::sealing_key_secret_name(&inputs.group);
     let mut secret = build_secret(inputs, name, "Opaque", entries);
     secret.immutable = Some(true);
-    if inputs.key_servers.storage.retention == Retention::Retain {
+    let storage = &inputs.key_servers.storage;
+    if storage.retention == Retention::Retain && !storage.is_empty_dir() {
         secret.metadata.owner_references = None;
     }
     secret

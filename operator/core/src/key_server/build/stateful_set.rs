@@ -46,7 +46,8 @@ pub(super) fn build(inputs: &KeyServerInputs) -> StatefulSet {
             }),
             selector: meta::key_server_pod_selector(inputs),
             template: build_pod_template(inputs),
-            volume_claim_templates: Some(vec![build_volume_claim_template(inputs)]),
+            volume_claim_templates: (!inputs.key_servers.storage.is_empty_dir())
+                .then(|| vec![build_volume_claim_template(inputs)]),
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
                     when_deleted: Some(variant_name(inputs.key_servers.storage.retention)),
@@ -146,6 +147,13 @@ fn build_pod_template(inputs: &KeyServerInputs) -> PodTemplateSpec {
         labels::TEMPLATE_HASH_ANNOTATION.to_owned(),
         template_hash(inputs),
     );
+    if key_servers.storage.is_empty_dir() {
+        // Cluster Autoscaler would otherwise never remove a key server's node.
+        annotations.insert(
+            "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes".to_owned(),
+            names::STATE_VOLUME.to_owned(),
+        );
+    }
     let mut node_selector = from_pairs(&[("kubernetes.io/os", "linux")]);
     node_selector.extend(key_servers.placement.node_selector.clone());
     let id = (!inputs.platform_assigns_ids).then_some(NONROOT_UID);

@@ -1,8 +1,8 @@
 //! Builds the volumes and mounts of a key server pod.
 
 use k8s_openapi::api::core::v1::{
-    ConfigMapVolumeSource, KeyToPath, ProjectedVolumeSource, SecretProjection, SecretVolumeSource,
-    Volume, VolumeMount, VolumeProjection,
+    ConfigMapVolumeSource, EmptyDirVolumeSource, KeyToPath, ProjectedVolumeSource,
+    SecretProjection, SecretVolumeSource, Volume, VolumeMount, VolumeProjection,
 };
 
 use super::config::{
@@ -40,6 +40,13 @@ pub(super) fn build(inputs: &KeyServerInputs) -> Vec<Volume> {
         },
         build_secret_volume("sealing", names::sealing_key_secret_name(group)),
     ];
+    if inputs.key_servers.storage.is_empty_dir() {
+        volumes.push(Volume {
+            name: names::STATE_VOLUME.to_owned(),
+            empty_dir: Some(EmptyDirVolumeSource::default()),
+            ..Volume::default()
+        });
+    }
     volumes.extend(build_trace_collector_ca_volume(inputs).map(|(volume, _)| volume));
     volumes
 }
@@ -49,7 +56,7 @@ fn build_trace_collector_ca_volume(inputs: &KeyServerInputs) -> Option<(Volume, 
     inputs.traces.as_ref()?.build_ca_bundle_volume("collector")
 }
 
-/// Builds the key server container's volume mounts. The persistent volume comes from the
+/// Builds the key server container's volume mounts. A persistent volume comes from the
 /// StatefulSet's `volumeClaimTemplates`.
 pub(super) fn build_mounts(inputs: &KeyServerInputs) -> Vec<VolumeMount> {
     let mount = |name: &str, path: &str, read_only: bool| VolumeMount {

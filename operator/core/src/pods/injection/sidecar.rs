@@ -40,6 +40,8 @@ pub struct InjectionTemplate {
     pub version: String,
     /// The source of the sidecar's TUN device.
     pub tun: TunDeviceSource,
+    /// The SELinux type of the sidecar container, instead of its pod's.
+    pub selinux_type: Option<String>,
     /// The sidecar's default resources, used if no GroupMember specifies any.
     pub resources: Resources,
     /// The trace collector, if tracing is enabled.
@@ -301,6 +303,9 @@ pub(super) fn build_container(
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
     });
+    if let Some(name) = &template.selinux_type {
+        container["securityContext"]["seLinuxOptions"] = json!({ "type": name });
+    }
     if let (TunDeviceSource::Resource(name), Some(resources)) =
         (&template.tun, container.get_mut("resources"))
     {

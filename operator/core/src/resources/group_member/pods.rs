@@ -39,6 +39,8 @@ pub struct MemberPod {
     pub ready: bool,
     /// Whether the pod uses the node agent instead of a sidecar.
     pub on_node: bool,
+    /// See [`is_adopted`].
+    pub is_adopted: bool,
     /// The sidecar's image, or `None` if the pod has no sidecar container.
     pub sidecar_image: Option<String>,
     /// The sidecar container's `state.waiting.reason`, which explains why the sidecar is not
@@ -97,6 +99,12 @@ pub fn is_orphaned(pod: &Pod, members: &SelectorIndex<'_>) -> bool {
 /// Returns whether the pod uses the node agent instead of a sidecar.
 pub fn uses_node_agent(pod: &Pod) -> bool {
     labels::annotation(&pod.metadata, ANNOTATION).is_some()
+}
+
+/// Returns whether the pod ran before its node agent gave it a member. It has no init container that
+/// waits for the member, so only the CNI plugin holds it back after a reboot.
+pub fn is_adopted(pod: &Pod) -> bool {
+    uses_node_agent(pod) && all_containers(pod).all(|container| container.name != WAIT_CONTAINER)
 }
 
 /// Returns whether the pod has a sidecar with the `NET_ADMIN` capability, which encryption
@@ -312,6 +320,14 @@ fn find_members_selecting_pod<'a>(
 }
 
 impl MemberPod {
+    /// Formats the pod's name and node for a message.
+    pub(super) fn describe(&self) -> String {
+        match &self.node {
+            Some(node) => format!("`{}` on node `{node}`", self.name),
+            None => format!("`{}`", self.name),
+        }
+    }
+
     /// Extracts the member state from `pod`. Returns `None` if the pod has finished or is shutting
     /// down.
     pub fn new(pod: &Pod) -> Option<Self> {
@@ -349,6 +365,7 @@ impl MemberPod {
             created: pod.metadata.creation_timestamp.clone(),
             runs_to_completion: runs_to_completion(spec),
             ready,
+            is_adopted: is_adopted(pod),
             on_node,
             sidecar_image,
             waiting_reason: waiting,

@@ -10,6 +10,7 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use super::node_limitations;
 use super::pods::{MemberPod, REASON_NODE_AGENT_UNAVAILABLE, REASON_NODE_NOT_READY};
 use super::policy_coverage::{REASON_ADDRESS_WITHOUT_PERMIT_RULE, REASON_NO_PERMIT_RULE};
 use super::selector::CONDITION_NO_MATCHING_PODS;
@@ -295,6 +296,10 @@ fn build_condition_updates(
     updates.extend(stalled);
     updates.extend(build_sidecar_too_old_condition(inputs));
     updates.extend(build_multicast_unavailable_condition(inputs));
+    updates.extend(node_limitations::build_conditions(
+        inputs.pods,
+        inputs.reports,
+    ));
     updates.extend(extra_conditions);
     updates
 }
@@ -391,8 +396,8 @@ fn build_injected_pods_registered_condition(
 /// servers are not at fault. The message lists all causes, and the reason is that of the first.
 fn build_unreachable_pods_condition(pods: &[&PodHealth<'_>]) -> Option<ConditionUpdate> {
     let describe = |health: &&PodHealth<'_>| match health.cut_off {
-        Some(cause) => format!("{} ({cause})", describe_pod(health.pod)),
-        None => describe_pod(health.pod),
+        Some(cause) => format!("{} ({cause})", health.pod.describe()),
+        None => health.pod.describe(),
     };
     let causes = [
         (
@@ -519,7 +524,7 @@ fn build_multicast_unavailable_condition(
             let report = inputs.reports.get(&pod.uid);
             report.is_some_and(|report| report.without_multicast.contains(interface))
         })
-        .map(describe_pod);
+        .map(MemberPod::describe);
     let affected = join_truncated(affected)?;
     let message = format!(
         "rekeys use multicast, which `{interface}` does not support in {affected}; these pods re-register before their keys expire; enable multicast on the interface, or set `rekey.transport: Unicast` in the group"
@@ -531,14 +536,6 @@ fn build_multicast_unavailable_condition(
         reason,
         message,
     ))
-}
-
-/// Formats a pod's name and node for a message.
-fn describe_pod(pod: &MemberPod) -> String {
-    match &pod.node {
-        Some(node) => format!("`{}` on node `{node}`", pod.name),
-        None => format!("`{}`", pod.name),
-    }
 }
 
 /// Returns up to `MAX_UNHEALTHY_PODS` unhealthy pods, each with the time at which its problem was
