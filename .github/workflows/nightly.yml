@@ -14,8 +14,8 @@ jobs:
     uses: ./.github/workflows/tier.yml
     with:
       name: all
-      command: cargo xtask test --all
-      timeout-minutes: 240
+      command: xtask/setup --all-tests && cargo xtask test --all
+      timeout-minutes: 300
 
   search:
     runs-on: ubuntu-24.04

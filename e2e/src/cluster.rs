@@ -71,15 +71,19 @@ impl Cluster {
     /// Connects to the running test cluster and checks that the operator is installed.
     pub fn connect() -> Result<Self> {
         let connect = || {
-            let paths = ClusterPaths::from_environment()?;
-            let api = ApiClient::new(&paths)?;
-            let cluster = Self { paths, api };
+            let cluster = Self::connect_without_operator()?;
             cluster.json(&["-n", OPERATOR_NAMESPACE, "deployment", "getvpn-operator"])?;
             anyhow::Ok(cluster)
         };
         connect().context(
             "the cluster tests need `cargo xtask cluster up` and `cargo xtask cluster install`",
         )
+    }
+
+    pub fn connect_without_operator() -> Result<Self> {
+        let paths = ClusterPaths::from_environment()?;
+        let api = ApiClient::new(&paths)?;
+        Ok(Self { paths, api })
     }
 
     /// Runs asynchronous requests to the API server.

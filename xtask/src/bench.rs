@@ -47,7 +47,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         bail!("the benchmark creates network namespaces: run it as root");
     }
     programs::require(REQUIRED_TOOLS, "xtask/setup --tests")?;
-    let directory = workspace::build_production("release")?;
+    let directory = workspace::build_with_tool("release", "getvpn-bench")?;
     // A quick run must not overwrite the published results.
     let output = if arguments.quick {
         target_directory().join("benchmarks")

@@ -45,7 +45,7 @@ impl Sysroot {
         } else {
             let home = target_directory().join("debian").join(architecture.name());
             // Always download again to pick up package fixes.
-            download(architecture, &CROSS_PACKAGES, &home).with_context(|| {
+            download(architecture, None, &CROSS_PACKAGES, &home).with_context(|| {
                 format!(
                     "cannot download Debian packages for {}",
                     architecture.name()
@@ -62,7 +62,7 @@ impl Sysroot {
         let mut root = home.join("root");
         if !root.join(STATUS_FILE).is_file() {
             println!("downloading from Debian: {}", packages.join(" "));
-            root = download(architecture, packages, home)?;
+            root = download(architecture, None, packages, home)?;
         }
         Ok(Self { root, architecture })
     }
@@ -269,8 +269,33 @@ fn parse_owners(output: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Downloads and unpacks `packages` and their dependencies. Returns the sysroot directory.
-fn download(architecture: Architecture, packages: &[&str], home: &Path) -> Result<PathBuf> {
+/// Unpacks the `nft` of another Debian release into `home`, unless it is there. Returns a directory
+/// for the `PATH`.
+pub(crate) fn unpack_nft(suite: &str, home: &Path) -> Result<PathBuf> {
+    let (architecture, directory) = (Architecture::host()?, home.join("bin"));
+    if directory.join("nft").is_file() {
+        return Ok(directory);
+    }
+    let root = download(architecture, Some(suite), &["nftables"], home)?;
+    let (root, triplet) = (root.display(), architecture.triplet());
+    let script = format!(
+        "#!/bin/sh\nlibraries={root}/lib/{triplet}:{root}/usr/lib/{triplet}\n\
+         for loader in {root}/lib/{triplet}/ld-linux-* {root}/usr/lib/{triplet}/ld-linux-*; do\n\
+         [ ! -e $loader ] || exec $loader --library-path $libraries {root}/usr/sbin/nft \"$@\"\ndone\n"
+    );
+    let tree = Tree::from([("nft".to_owned(), Entry::File(0o755, script.into()))]);
+    e2e_cluster::tar::unpack(&tree, &directory)?;
+    Ok(directory)
+}
+
+/// Downloads and unpacks `packages` and their dependencies, from this machine's release unless
+/// `suite` names another. Returns the sysroot directory.
+fn download(
+    architecture: Architecture,
+    suite: Option<&str>,
+    packages: &[&str],
+    home: &Path,
+) -> Result<PathBuf> {
     let (name, home) = (architecture.name(), std::path::absolute(home)?);
     let (root, cache) = (home.join("root"), home.join("cache"));
     for directory in [&root, &cache] {
@@ -283,10 +308,34 @@ fn download(architecture: Architecture, packages: &[&str], home: &Path) -> Resul
     std::fs::create_dir_all(lists.join("lists/partial"))?;
     std::fs::create_dir_all(archives.join("partial"))?;
     std::fs::write(&status, "")?;
+    let mut other_sources = Vec::new();
+    if let Some(suite) = suite {
+        let query = ["indextargets", "--format=$(REPO_URI)", "Label: Debian"];
+        let mirrors = run(Command::new("apt-get").args(query))?;
+        let mirror = mirrors
+            .lines()
+            .next()
+            .context("apt knows no Debian mirror; run `apt-get update`")?;
+        let (sources, keys) = (
+            home.join("sources.list"),
+            "/usr/share/keyrings/debian-archive-keyring.gpg",
+        );
+        std::fs::write(
+            &sources,
+            format!("deb [signed-by={keys}] {mirror} {suite} main\n"),
+        )?;
+        other_sources.push(format!(
+            "--option=Dir::Etc::SourceList={}",
+            sources.display()
+        ));
+        other_sources.push("--option=Dir::Etc::SourceParts=-".to_owned());
+    }
     let apt = |arguments: &[&str]| -> Result<String> {
         let mut command = Command::new("apt-get");
         let option = |name: &str, value: &Path| format!("{name}={}", value.display());
-        command.args(["--quiet", "--yes", "--no-install-recommends"]);
+        command
+            .args(["--quiet", "--yes", "--no-install-recommends"])
+            .args(&other_sources);
         for option in [
             format!("APT::Architecture={name}"),
             format!("APT::Architectures={name}"),

@@ -11,6 +11,7 @@ use std::process::Command;
 
 use anyhow::{Result, bail};
 
+use crate::images::dockerfile;
 use crate::{programs, root, workspace};
 use snapshot::Snapshot;
 
@@ -20,6 +21,7 @@ const PATHS: &[&str] = &[
     "crds/generated",
     "docs/reference",
     chart::ADMISSION_POLICIES,
+    dockerfile::PATH,
 ];
 
 /// Options of `cargo xtask generate`.
@@ -66,5 +68,6 @@ fn write(root: &Path) -> Result<()> {
         programs::run_in_foreground(example.current_dir(root), &failure)?;
     }
     chart::write(root)?;
+    dockerfile::write(root)?;
     kustomize::write(root)
 }

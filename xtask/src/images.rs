@@ -6,6 +6,7 @@
 //! `--profile dev` reuses the local test binaries and includes their shared libraries, which saves
 //! a rebuild of several minutes. Such images are for testing only.
 
+pub(crate) mod dockerfile;
 mod recipe;
 
 use std::collections::BTreeSet;
@@ -13,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, bail};
-use e2e_cluster::files;
 use e2e_cluster::image::{Image, write_all};
 use e2e_cluster::load::load;
 use e2e_cluster::paths::ClusterPaths;
+use e2e_cluster::{files, tar};
 
 use crate::architecture::Architecture;
 use crate::debian::{Package, Sysroot};
@@ -45,6 +46,9 @@ pub(crate) struct Arguments {
     /// Load the images into the running cluster too
     #[arg(long)]
     load: bool,
+    /// Write each image's files to a subdirectory of this one, instead of an archive
+    #[arg(long, value_name = "FOLDER", conflicts_with = "load")]
+    unpack: Option<PathBuf>,
 }
 
 /// Image tag for test clusters. Matches the default tag of the chart in the repository.
@@ -101,11 +105,15 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         Some(dir) => dir.clone(),
         None => build_binaries(&selected, &arguments.profile)?,
     };
-    pack(
-        &selected,
-        &directory,
-        arguments.tag.as_deref().unwrap_or(revision::version()),
-    )?;
+    let tag = arguments.tag.as_deref().unwrap_or(revision::version());
+    if let Some(parent) = &arguments.unpack {
+        return with_host_inputs(&directory, tag, |build| {
+            (selected.iter()).try_for_each(|recipe| {
+                tar::unpack(&recipe.image(build)?.0.files, &parent.join(recipe.name))
+            })
+        });
+    }
+    pack(&selected, &directory, tag)?;
     for recipe in selected.iter().filter(|_| arguments.load) {
         load(
             &ClusterPaths::from_environment()?,
@@ -125,7 +133,7 @@ fn build_binaries(recipes: &[&ImageRecipe], profile: &str) -> Result<PathBuf> {
     }
 }
 
-fn with_host_inputs(
+pub(crate) fn with_host_inputs(
     directory: &Path,
     tag: &str,
     pack: impl FnOnce(&BuildInputs<'_>) -> Result<()>,
@@ -186,7 +194,7 @@ fn archive_path(name: &str) -> PathBuf {
 /// Builds the production binaries, checks that they are statically linked and returns their
 /// directory.
 fn build_static_binaries(names: &[&str], profile: &str) -> Result<PathBuf> {
-    let directory = workspace::build_production(profile)?;
+    let directory = workspace::build_production(profile, names)?;
     ensure_static(
         &directory,
         names,

@@ -27,7 +27,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     )?;
     let bin_dir = match &arguments.programs {
         Some(directory) => std::path::absolute(directory)?,
-        None => workspace::build_production("release")?,
+        None => workspace::build_production("release", &crate::sbom::SHIPPED_BINARIES)?,
     };
     println!("building the tests");
     let build =

@@ -68,7 +68,7 @@ enum Command {
     /// Run the demo with development binaries: three key servers, four members, encrypted traffic,
     /// and a rekey and primary failover under traffic. Use `build` for production binaries
     Demo(demo::Arguments),
-    /// Build all binaries, statically linked and optimised, into `target/programs`
+    /// Build the four programs, statically linked and optimised, into `target/programs`
     Build(BuildArgs),
     /// Check formatting, lints and generated files, and run the simulation and all tests that need
     /// neither root nor real time
@@ -111,12 +111,24 @@ struct BuildArgs {
     /// Cargo profile; `dist` takes longer to build and produces slightly faster binaries
     #[arg(long, default_value = "release")]
     profile: String,
+    /// Also build this tool, such as `getvpn-bench` or `getvpn-load`; may be repeated
+    #[arg(long, value_name = "NAME")]
+    tool: Vec<String>,
+}
+
+impl BuildArgs {
+    fn programs(&self) -> Vec<&str> {
+        let tools = self.tool.iter().map(String::as_str);
+        sbom::SHIPPED_BINARIES.into_iter().chain(tools).collect()
+    }
 }
 
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().command {
-        Command::Build(arguments) => workspace::build_production(&arguments.profile)
-            .map(|programs| println!("the binaries are in {}", programs.display())),
+        Command::Build(arguments) => {
+            workspace::build_production(&arguments.profile, &arguments.programs())
+                .map(|programs| println!("the binaries are in {}", programs.display()))
+        }
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Check => tests::check(),
         Command::Test(arguments) => tests::test(&arguments),

@@ -21,8 +21,11 @@ use crate::sbom::{CrateGraph, SHIPPED_BINARIES};
 use crate::windows::{self, PLUGIN_BINARY};
 use crate::{root, target_directory, workspace};
 
+/// One of the two targets for macOS, which only a Mac can build.
+pub(crate) const MACOS_TARGET: &str = "aarch64-apple-darwin";
+
 /// Options of `cargo xtask release`.
-#[derive(clap::Args)]
+#[derive(Default, clap::Args)]
 pub(crate) struct Arguments {
     /// Architecture to build for; may be repeated. Defaults to every architecture that this machine
     /// has a toolchain for
@@ -38,6 +41,50 @@ pub(crate) struct Arguments {
     /// URL of the source repository, used in image labels
     #[arg(long, value_name = "URL")]
     source: Option<String>,
+    /// Registry to which `xtask/publish` will push the images and charts, such as
+    /// `registry.example.com/team`. The chart and the plugin get it as their default
+    #[arg(long, value_name = "REGISTRY", value_parser = parse_registry)]
+    registry: Option<String>,
+    /// Directory with the plugin for macOS, as `amd64/kubectl-getvpn` and `arm64/kubectl-getvpn`
+    #[arg(long, value_name = "DIRECTORY")]
+    macos_plugins: Option<PathBuf>,
+    /// Whether development builds keep their version, which saves compiling them all again.
+    #[arg(skip)]
+    reuses_test_build: bool,
+}
+
+impl Arguments {
+    pub(crate) fn for_tests(registry: &str) -> Result<Self> {
+        Ok(Self {
+            architectures: vec![Architecture::host()?],
+            profile: "dev".to_owned(),
+            registry: Some(registry.to_owned()),
+            reuses_test_build: true,
+            ..Self::default()
+        })
+    }
+}
+
+/// Returns the registry in lower case, as image names require.
+fn parse_registry(text: &str) -> Result<String, &'static str> {
+    let is_valid = |letter: char| letter.is_ascii_alphanumeric() || "._-:/".contains(letter);
+    match !text.is_empty() && !text.contains("//") && text.chars().all(is_valid) {
+        true => Ok(text.trim_end_matches('/').to_ascii_lowercase()),
+        false => {
+            Err("expected a host and a path without a scheme, such as registry.example.com/team")
+        }
+    }
+}
+
+/// Packs the member's Debian package from the development build, and returns its path.
+pub(crate) fn pack_member_for_tests() -> Result<PathBuf> {
+    let names = ["gm-sidecar"];
+    let bin_dir = images::build_dev_binaries(&names, &mut workspace::build_command(&names))?;
+    images::with_host_inputs(&bin_dir, "test", |build| {
+        package::PACKAGES[0].write(build, &bin_dir)
+    })?;
+    let name = format!("gm-sidecar_test_{}.deb", Architecture::host()?.name());
+    Ok(std::path::absolute(bin_dir.join(name))?)
 }
 
 /// Returns the output directory for release artifacts.
@@ -66,11 +113,17 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if has_windows {
         crates.add_target(windows::TARGET, &[PLUGIN_BINARY])?;
     }
+    if arguments.macos_plugins.is_some() {
+        crates.add_target(MACOS_TARGET, &[PLUGIN_BINARY])?;
+    }
     let notices = crates.notices()?;
+    let registry = arguments.registry.as_deref();
+    let chart = registry.map(|registry| format!("oci://{registry}/charts/getvpn:{}", version()));
+    let environment = Vec::from_iter(chart.as_deref().map(|url| ("GETVPN_PUBLISHED_CHART", url)));
     let (mut packages, mut all_images) = (Vec::new(), Vec::new());
     for architecture in &architectures {
         let system = debian::Sysroot::for_architecture(*architecture)?;
-        let bin_dir = build_binaries(&arguments.profile, &system)?;
+        let bin_dir = build_binaries(arguments, &system, &environment)?;
         let build = images::BuildInputs {
             bin_dir: &bin_dir,
             sysroot: &system,
@@ -91,17 +144,22 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         .iter()
         .map(|it| ("linux", it.name()))
         .collect();
+    let mut other_plugins = Vec::new();
     if has_windows {
-        let system = ("windows", Architecture::Amd64.name());
-        let program = windows::build(&arguments.profile)?;
-        let content = binary_archive(&program, &notices)?;
-        files::write(
-            &directory.join(archive_name(PLUGIN_BINARY, system)),
-            content,
-        )?;
-        platforms.push(system);
+        let program = windows::build(&arguments.profile, &environment)?;
+        other_plugins.push((("windows", Architecture::Amd64.name()), program));
     }
-    manifests::write(&helm, &directory)?;
+    if let Some(parent) = &arguments.macos_plugins {
+        for name in [Architecture::Amd64, Architecture::Arm64].map(Architecture::name) {
+            other_plugins.push((("darwin", name), parent.join(name).join(PLUGIN_BINARY)));
+        }
+    }
+    for (platform, program) in other_plugins {
+        let archive = directory.join(archive_name(PLUGIN_BINARY, platform));
+        files::write(&archive, binary_archive(&program, &notices)?)?;
+        platforms.push(platform);
+    }
+    manifests::write(&helm, &directory, registry)?;
     let sbom_json = serde_json::to_vec_pretty(&crates.to_sbom(&packages)?)?;
     files::write(
         &directory.join(format!("getvpn-{}.cdx.json", version())),
@@ -161,15 +219,24 @@ fn check_toolchain(target: &str, missing: &[String], is_required: bool) -> Resul
 }
 
 /// Builds the release binaries and returns their directory.
-fn build_binaries(profile: &str, system: &debian::Sysroot) -> Result<PathBuf> {
-    // Reuse the development build that the tests have already compiled.
+fn build_binaries(
+    arguments: &Arguments,
+    system: &debian::Sysroot,
+    environment: &[(&str, &str)],
+) -> Result<PathBuf> {
+    let profile = &arguments.profile;
+    // Reuse the dependencies that the tests have already compiled.
     if profile == "dev" && system.architecture == Architecture::host()? {
+        let mut build = workspace::build_command(&SHIPPED_BINARIES);
+        if !arguments.reuses_test_build {
+            build.envs(workspace::version_variables());
+        }
         return images::build_dev_binaries(
             &SHIPPED_BINARIES,
-            workspace::build_command(&SHIPPED_BINARIES).envs(workspace::version_variables()),
+            build.envs(environment.iter().copied()),
         );
     }
-    let bin_dir = workspace::build_for_sysroot(profile, &SHIPPED_BINARIES, system)?;
+    let bin_dir = workspace::build_for_sysroot(profile, &SHIPPED_BINARIES, system, environment)?;
     images::ensure_static(&bin_dir, &SHIPPED_BINARIES, system)?;
     Ok(bin_dir)
 }

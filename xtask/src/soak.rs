@@ -10,7 +10,6 @@ use e2e_cluster::{CHART_VALUES, down, files};
 
 use crate::cluster::{self, ClusterArgs, TempCluster};
 use crate::earlier_release::Release;
-use crate::sbom::SHIPPED_BINARIES;
 use crate::stage::TestRun;
 use crate::{application_image, images, interrupt, programs, root, workspace};
 
@@ -69,9 +68,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         .map(Release::find)
         .transpose()?;
     if !arguments.packed {
-        if arguments.profile == "dev" {
-            workspace::build(&[&SHIPPED_BINARIES[..], &[PROGRAM]].concat())?;
-        }
+        workspace::build_with_tool(&arguments.profile, PROGRAM)?;
         images::pack_all(&arguments.profile)?;
     }
     let events = plan(arguments)?;

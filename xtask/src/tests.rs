@@ -1,6 +1,7 @@
 //! `cargo xtask check` and `cargo xtask test`: run the steps of a tier, one at a time.
 
 mod plan;
+mod scenarios;
 
 use anyhow::Result;
 use e2e_cluster::binaries::Versions;
@@ -9,7 +10,7 @@ use e2e_cluster::paths::ClusterPaths;
 use crate::cluster::TempCluster;
 use crate::nextest::Nextest;
 use crate::stage::TestRun;
-use crate::{cluster, conformance, interrupt, programs, upgrade, workspace};
+use crate::{cluster, conformance, interrupt, programs, release, upgrade, workspace};
 use plan::{Action, Shape, Step, Suite, Tier};
 
 const NEEDS_ROOT: &str = "needs root for a cluster";
@@ -18,7 +19,8 @@ const NEEDS_ROOT: &str = "needs root for a cluster";
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     /// Also run the long cluster scenarios, the production-like cluster, a short soak test,
-    /// upgrades from each release, the Windows build, the API documentation and instruction counts
+    /// VMs, other versions of nft, an installation from a registry, upgrades from each release, the
+    /// plugin for Windows and macOS, the API documentation and instruction counts
     #[arg(long)]
     all: bool,
     /// Run only this test suite, including its part of `--all`
@@ -51,7 +53,14 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
     let mut tools = Vec::from_iter(steps.iter().flat_map(Step::required_tools));
     tools.sort_unstable();
     tools.dedup();
-    programs::require(&tools, "xtask/setup --tests")?;
+    programs::require(
+        &tools,
+        if tier == Tier::All {
+            "xtask/setup --all-tests"
+        } else {
+            "xtask/setup --tests"
+        },
+    )?;
     if steps.iter().any(|step| step.shape().is_some()) && programs::is_root() {
         cluster::check_prerequisites()?;
     }
@@ -68,7 +77,10 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
     }
     let mut has_kubernetes = true;
     let nextest = std::thread::scope(|scope| {
-        if steps.iter().any(|step| step.suite == Suite::Cluster) {
+        if steps
+            .iter()
+            .any(|step| [Suite::Cluster, Suite::Vm, Suite::Publish].contains(&step.suite))
+        {
             scope.spawn(|| {
                 has_kubernetes = run.check_fn("download or build Kubernetes and Helm", || {
                     e2e_cluster::up::build(&ClusterPaths::from_environment()?, Versions::Current)
@@ -116,7 +128,22 @@ impl Runner<'_> {
                     Ok(cluster) => nextest.run(name, &cluster.configure_stage(stage.clone()))?,
                     Err(reason) => nextest.skip(stage, reason)?,
                 },
-                Action::Soak | Action::Upgrades if !programs::is_root() => run.skip(NEEDS_ROOT),
+                Action::Soak | Action::Upgrades | Action::OtherNft | Action::Published
+                    if !programs::is_root() =>
+                {
+                    run.skip(NEEDS_ROOT)
+                }
+                Action::OtherNft => self.run_with_other_nft()?,
+                Action::Published => self.run_published()?,
+                Action::Vms(stage) => match cluster {
+                    Ok(cluster) => {
+                        let stage = stage
+                            .clone()
+                            .env("GETVPN_PACKAGE", release::pack_member_for_tests()?);
+                        nextest.run(name, &cluster.configure_stage(stage))?;
+                    }
+                    Err(reason) => nextest.skip(stage, reason)?,
+                },
                 Action::Soak => {
                     let mut soak = workspace::xtask();
                     soak.args(["soak", "--seed=1", "--minutes=5", "--ip-families=dual"]);
@@ -136,7 +163,7 @@ impl Runner<'_> {
     fn run_on_cluster(&self, shape: Shape, steps: &[Step]) -> Result<()> {
         let run = self.run;
         let (flavor, options): (_, &[&str]) = match shape {
-            Shape::Plain => ("plain", &[]),
+            Shape::Plain | Shape::ForVms => ("plain", &[]),
             Shape::Production if processes::find_executable("micromamba").is_some() => {
                 ("production", &["--socket-lb", "--oldest"])
             }

@@ -19,19 +19,19 @@ const COMPILER: &str = "x86_64-w64-mingw32-gcc";
 /// is needed.
 const PREBUILT_NASM_ENV: (&str, &str) = ("AWS_LC_SYS_PREBUILT_NASM", "1");
 
-/// Returns a clippy command that checks the plugin for the Windows target, to catch Linux-only
+/// Returns a clippy command that checks the plugin for Windows or macOS, to catch Linux-only
 /// code.
 ///
 /// Clippy generates no machine code and links nothing, so `true` replaces the C compiler and the
 /// archiver.
-pub(crate) fn clippy_command() -> Command {
+pub(crate) fn clippy_command(target: &str) -> Command {
     let mut command = cargo();
     // Select the whole workspace to reuse the build scripts and proc macros compiled by the main
     // clippy run.
     command.args(["clippy", "--workspace", "--locked", "--bin", PLUGIN_BINARY]);
-    command.args(["--target", TARGET, "--", "-D", "warnings"]);
+    command.args(["--target", target, "--", "-D", "warnings"]);
     for tool in ["CC", "AR"] {
-        command.env(format!("{tool}_{}", TARGET.replace('-', "_")), "true");
+        command.env(format!("{tool}_{}", target.replace('-', "_")), "true");
     }
     command.env(PREBUILT_NASM_ENV.0, PREBUILT_NASM_ENV.1);
     command
@@ -47,9 +47,8 @@ pub(crate) fn missing_tools() -> Result<Vec<String>> {
 }
 
 /// Builds the plugin for Windows and returns the path of the executable.
-pub(crate) fn build(profile: &str) -> Result<PathBuf> {
-    let selected = format!("--bin={PLUGIN_BINARY}");
-    let bin_dir =
-        workspace::build_static(profile, TARGET, &[&selected], &[], &[PREBUILT_NASM_ENV])?;
+pub(crate) fn build(profile: &str, environment: &[(&str, &str)]) -> Result<PathBuf> {
+    let environment = [environment, &[PREBUILT_NASM_ENV]].concat();
+    let bin_dir = workspace::build_static(profile, TARGET, &[PLUGIN_BINARY], &[], &environment)?;
     Ok(bin_dir.join(Path::new(PLUGIN_BINARY).with_extension("exe")))
 }

@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 
 use crate::architecture::Architecture;
 use crate::debian::Sysroot;
+use crate::sbom::SHIPPED_BINARIES;
 use crate::{programs, revision, root, target_directory};
 
 /// Compiler flags for all production binaries.
@@ -40,6 +41,15 @@ pub(crate) fn without_cargo_env(mut command: Command) -> Command {
 /// Builds the binaries in `names` with the dev profile and the same features as the tests.
 pub(crate) fn build(names: &[&str]) -> Result<()> {
     programs::run_in_foreground(&mut build_command(names), "failed to build the binaries")
+}
+
+/// Builds the shipped programs and the binary `tool`, and returns their directory.
+pub(crate) fn build_with_tool(profile: &str, tool: &str) -> Result<PathBuf> {
+    let names = [&SHIPPED_BINARIES[..], &[tool]].concat();
+    match profile {
+        "dev" => build(&names).map(|()| dev_bin_dir()),
+        _ => build_production(profile, &names),
+    }
 }
 
 /// Returns the cargo command that [`build`] runs.
@@ -92,12 +102,12 @@ pub(crate) fn production_bin_dir() -> PathBuf {
     target_directory().join("programs")
 }
 
-/// Builds all production binaries for the host and returns [`production_bin_dir`].
+/// Builds the production binaries in `names` for the host and returns [`production_bin_dir`].
 ///
 /// The binaries are statically linked, so the same build runs on this host, in minimal images and
 /// on hosts with an older libc.
-pub(crate) fn build_production(profile: &str) -> Result<PathBuf> {
-    let built = build_static(profile, &host_target()?, &["--bins"], &[], &[])?;
+pub(crate) fn build_production(profile: &str, names: &[&str]) -> Result<PathBuf> {
+    let built = build_static(profile, &host_target()?, names, &[], &[])?;
     let bin_dir = production_bin_dir();
     update_symlink(&built, &bin_dir)?;
     Ok(bin_dir)
@@ -109,13 +119,12 @@ pub(crate) fn build_for_sysroot(
     profile: &str,
     names: &[&str],
     sysroot: &Sysroot,
+    environment: &[(&str, &str)],
 ) -> Result<PathBuf> {
     let architecture = sysroot.architecture;
     let target = architecture.target();
-    let selected: Vec<String> = names.iter().map(|name| format!("--bin={name}")).collect();
-    let selected: Vec<&str> = selected.iter().map(String::as_str).collect();
     if architecture == Architecture::host()? {
-        return build_static(profile, target, &selected, &[], &[]);
+        return build_static(profile, target, names, &[], environment);
     }
     // Link against the sysroot's libc, because the cross-compiler's own copy receives no fixes.
     let libraries = sysroot.library_directory();
@@ -125,7 +134,7 @@ pub(crate) fn build_for_sysroot(
         format!("-C link-arg=-B{libraries}"),
         format!("-L native={libraries}"),
     ];
-    build_static(profile, target, &selected, &flags, &[])
+    build_static(profile, target, names, &flags, environment)
 }
 
 /// Builds static production binaries with extra rustc flags and environment variables, and returns
@@ -133,7 +142,7 @@ pub(crate) fn build_for_sysroot(
 pub(crate) fn build_static(
     profile: &str,
     target: &str,
-    selected: &[&str],
+    names: &[&str],
     flags: &[String],
     environment: &[(&str, &str)],
 ) -> Result<PathBuf> {
@@ -147,7 +156,7 @@ pub(crate) fn build_static(
         .args(["build", "--locked", "--profile", profile])
         .args(["--target", target])
         .args(["--workspace", "--exclude=xtask", "--exclude=test-support"])
-        .args(selected)
+        .args(names.iter().map(|name| format!("--bin={name}")))
         // Static binaries can resolve names without NSS modules, because glibc has had the DNS and
         // `/etc/hosts` backends built in since 2.34. A cluster test verifies this.
         //

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
+use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use flate2::Compression;
@@ -67,6 +68,15 @@ pub fn pack(tree: &Tree) -> Result<Vec<u8>> {
         archive.append(&header, content)?;
     }
     Ok(archive.into_inner()?)
+}
+
+/// Writes `tree` to `directory`.
+pub fn unpack(tree: &Tree, directory: &Path) -> Result<()> {
+    let packed = pack(tree)?;
+    let mut archive = tar::Archive::new(packed.as_slice());
+    archive.set_preserve_permissions(true);
+    let unpacked = archive.unpack(directory);
+    unpacked.with_context(|| format!("cannot write to {}", directory.display()))
 }
 
 /// Compresses `content` with `gzip`, omitting the timestamp.

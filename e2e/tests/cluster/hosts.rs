@@ -13,7 +13,8 @@ use crate::NODES;
 use crate::command_line::Plugin;
 use crate::load::{self, Load, PORT};
 use crate::outages::fixture::{Fixture, OnDrop, Pod, TIMEOUT};
-use machine::{Machine, run_on};
+use machine::Machine;
+pub(crate) use machine::run_on;
 
 const CERTIFICATE: &str = "/var/lib/getvpn-host/wan/chain.pem";
 
@@ -29,7 +30,7 @@ struct Scenario<'a> {
     outsider: Machine<'a>,
 }
 
-fn expose_operator(cluster: &Cluster) {
+pub(crate) fn expose_operator(cluster: &Cluster) {
     let mut helm = Command::new(e2e_cluster::kubectl::helm_path(&cluster.paths).expect("helm"));
     helm.env("KUBECONFIG", cluster.paths.kubeconfig())
         .args([

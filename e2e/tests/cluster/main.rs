@@ -35,6 +35,7 @@ mod pod_life;
 mod pre_shared_keys;
 mod production;
 mod protect;
+mod published;
 mod quickstart;
 mod rehearsal;
 mod roles;
@@ -49,6 +50,7 @@ mod tenants;
 mod uninstallation;
 mod upgrade;
 mod used_permissions;
+mod vm;
 
 use e2e::cluster::NODES;
 

@@ -7,7 +7,6 @@ use anyhow::Result;
 use e2e_cluster::kubectl;
 use e2e_cluster::paths::ClusterPaths;
 
-use crate::sbom::SHIPPED_BINARIES;
 use crate::{images, root, workspace};
 
 /// Namespace of the operator. The namespace and release name match the chart's documentation.
@@ -16,9 +15,7 @@ const RELEASE_NAME: &str = "getvpn";
 
 /// Builds the images, and the programs that use the cluster from the host.
 pub(super) fn build(profile: &str) -> Result<()> {
-    if profile == "dev" {
-        workspace::build(&[&SHIPPED_BINARIES[..], &["getvpn-quickstart"]].concat())?;
-    }
+    workspace::build_with_tool(profile, "getvpn-quickstart")?;
     images::pack_all(profile)
 }
 

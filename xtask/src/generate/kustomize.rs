@@ -48,6 +48,8 @@ pub(crate) fn write(root: &Path) -> Result<()> {
     let (crd_yaml, objects) = render(&root.join("charts/getvpn"), &helm, &[])?;
     fs::create_dir_all(&base)?;
     fs::write(base.join("crds.yaml"), crd_yaml)?;
+    // Overlays change only the image names, and rely on this policy.
+    let objects = objects.replace("imagePullPolicy: Never", "imagePullPolicy: IfNotPresent");
     fs::write(base.join("operator.yaml"), objects)?;
     fs::write(base.join(FINGERPRINT_FILE), fingerprint)?;
     Ok(())

@@ -21,6 +21,9 @@ const ROOT_USER: &str = "0:0";
 /// certificate.
 const CA_BUNDLE_PATH: &str = "etc/ssl/certs/ca-certificates.crt";
 
+pub(super) const ENVIRONMENT: &str = "PATH=/usr/bin:/bin";
+const LABEL_PREFIX: &str = "org.opencontainers.image.";
+
 /// Inputs shared by all images of a build.
 pub(crate) struct BuildInputs<'a> {
     /// Directory containing the getvpn binaries.
@@ -42,7 +45,7 @@ pub(super) struct ImageRecipe {
     /// Name of the getvpn binary that the image contains.
     pub(super) binary: &'static str,
     title: &'static str,
-    user: &'static str,
+    pub(super) user: &'static str,
     /// Debian binaries to include, along with their shared libraries.
     system_binaries: &'static [&'static str],
     /// Whether to include BusyBox. Such an image has no entrypoint, so containers must specify a
@@ -92,6 +95,20 @@ impl ImageRecipe {
         !self.has_shell
     }
 
+    pub(super) fn entry_point(&self) -> Vec<String> {
+        Vec::from_iter((!self.has_shell).then(|| format!("/usr/bin/{}", self.binary)))
+    }
+
+    /// Returns the labels that do not depend on the build.
+    pub(super) fn labels(&self) -> [(String, String); 3] {
+        [
+            ("title", format!("getvpn {}", self.name)),
+            ("description", self.title.to_owned()),
+            ("licenses", env!("CARGO_PKG_LICENSE").to_owned()),
+        ]
+        .map(|(name, value)| (format!("{LABEL_PREFIX}{name}"), value))
+    }
+
     /// Assembles the image and returns it with the Debian packages whose files it includes.
     pub(super) fn image(&self, build: &BuildInputs<'_>) -> Result<(Image, BTreeSet<Package>)> {
         let file = build.bin_dir.join(self.binary);
@@ -101,11 +118,8 @@ impl ImageRecipe {
         for program in self.system_binaries {
             files.extend(build.sysroot.binary_with_libraries(program)?);
         }
-        let mut entry_point = Vec::new();
         if self.has_shell {
             files.extend(busybox_files(build.sysroot)?);
-        } else {
-            entry_point.push(format!("/{path}"));
         }
         // Skip symlinks in the package lookup, because BusyBox links are named after binaries from
         // packages that are not in the image.
@@ -122,23 +136,20 @@ impl ImageRecipe {
         files.insert(path, Entry::File(0o755, read(&file)?));
         files.extend(self.common_files(build.notices)?);
         let labels = [
-            ("title", Some(format!("getvpn {}", self.name))),
-            ("description", Some(self.title.to_owned())),
             ("version", Some(build.tag.to_owned())),
-            ("licenses", Some(env!("CARGO_PKG_LICENSE").to_owned())),
             ("revision", revision::full_commit()),
             ("source", build.source.map(str::to_owned)),
         ];
         let labels = labels
             .into_iter()
-            .filter_map(|(name, value)| Some((format!("org.opencontainers.image.{name}"), value?)));
+            .filter_map(|(name, value)| Some((format!("{LABEL_PREFIX}{name}"), value?)));
         let image = Image {
             reference: format!("docker.io/getvpn/{}:{}", self.name, build.tag),
             files,
-            entry_point,
+            entry_point: self.entry_point(),
             user: self.user.to_owned(),
-            environment: vec!["PATH=/usr/bin:/bin".to_owned()],
-            labels: BTreeMap::from_iter(labels),
+            environment: vec![ENVIRONMENT.to_owned()],
+            labels: BTreeMap::from_iter(labels.chain(self.labels())),
             architecture: Some(build.sysroot.architecture.name()),
             is_compressed: build.is_compressed,
         };

@@ -16,7 +16,22 @@ pub(super) fn require_helm() -> Result<PathBuf> {
     kustomize::find_helm().context("Helm not found: install it, or run `cargo xtask cluster build`")
 }
 
-pub(super) fn write(helm: &Path, directory: &Path) -> Result<()> {
+/// With a `registry`, the chart takes its images from there unless the user's values say otherwise.
+pub(super) fn write(helm: &Path, directory: &Path, registry: Option<&str>) -> Result<()> {
+    let copy = tempfile::tempdir()?;
+    let charts = copy.path().join("charts");
+    run(Command::new("cp")
+        .arg("-RL")
+        .args([&root().join("charts"), &charts]))?;
+    if let Some(registry) = registry {
+        // Unlike a value, an annotation is not carried into the next version by `--reuse-values`.
+        let file = charts.join("getvpn/Chart.yaml");
+        let annotation = format!("\nannotations:\n  getvpn.dev/image-registry: {registry}\n");
+        files::write(
+            &file,
+            files::read_text(&file)?.replace("\nannotations:\n", &annotation),
+        )?;
+    }
     for chart in ["getvpn", "getvpn-crds"] {
         run(Command::new(helm)
             .args([
@@ -26,7 +41,7 @@ pub(super) fn write(helm: &Path, directory: &Path) -> Result<()> {
                 "--app-version",
                 version(),
             ])
-            .arg(root().join("charts").join(chart))
+            .arg(charts.join(chart))
             .arg("--destination")
             .arg(directory))?;
     }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use e2e_cluster::files::read;
-use e2e_cluster::tar::{Entry, Tree, pack};
+use e2e_cluster::tar::{Entry, Tree, unpack};
 use processes::run;
 
 use crate::images::BuildInputs;
@@ -13,10 +13,9 @@ use crate::root;
 
 /// Definition of a Debian package.
 pub(super) struct PackageRecipe {
-    /// Name of the package, binary and systemd unit. The unit file and maintainer scripts are in
-    /// `NAME/package`.
+    /// Name of the package and binary. The unit files and maintainer scripts are in `NAME/package`.
     name: &'static str,
-    is_service: bool,
+    units: &'static [&'static str],
     depends: &'static [&'static str],
     summary: &'static str,
     description: &'static str,
@@ -25,21 +24,21 @@ pub(super) struct PackageRecipe {
 pub(super) const PACKAGES: [PackageRecipe; 3] = [
     PackageRecipe {
         name: "gm-sidecar",
-        is_service: true,
+        units: &["gm-sidecar.service", "gm-sidecar-wait-online.service"],
         depends: &["nftables"],
         summary: "GET VPN group member",
         description: "Encrypts the traffic of this host and the hosts behind it with group keys.",
     },
     PackageRecipe {
         name: "keyserver",
-        is_service: true,
+        units: &["keyserver.service"],
         depends: &[],
         summary: "GET VPN key server",
         description: "Distributes policy and keys to group members, together with other key servers.",
     },
     PackageRecipe {
         name: "kubectl-getvpn",
-        is_service: false,
+        units: &[],
         depends: &["iproute2", "iputils-ping"],
         summary: "GET VPN command line",
         description: "Manages groups on Kubernetes and on hosts, and runs labs on this machine.",
@@ -53,10 +52,7 @@ impl PackageRecipe {
         let tree = self.tree(build)?;
         let temp_dir = tempfile::tempdir()?;
         let unpacked = temp_dir.path().join("all");
-        let packed = pack(&tree)?;
-        let mut archive = tar::Archive::new(packed.as_slice());
-        archive.set_preserve_permissions(true);
-        archive.unpack(&unpacked)?;
+        unpack(&tree, &unpacked)?;
         run(Command::new("dpkg-deb")
             .args(["--build", "--root-owner-group"])
             // Fix the timestamps to make the package reproducible.
@@ -82,25 +78,26 @@ impl PackageRecipe {
         let program = read(&program)?;
         let size = program.len().div_ceil(1024);
         let mut tree = Tree::from([(format!("usr/bin/{name}"), Entry::File(0o755, program))]);
-        if self.is_service {
+        if !self.units.is_empty() {
             // Restrict `/etc/getvpn` to its owner, because it will hold keys.
             tree.insert("etc/getvpn".to_owned(), Entry::Directory(0o700));
         }
-        let unit = format!("{name}.service");
         let control = self.control(build.sysroot.architecture.name(), size, &depends);
         let mut add = |path: &str, mode, content| {
             tree.insert(path.to_owned(), Entry::File(mode, content));
         };
         add("DEBIAN/control", 0o644, control.into_bytes());
-        if self.is_service {
+        if !self.units.is_empty() {
             add(
                 "DEBIAN/postinst",
                 0o755,
                 read(&package_dir.join("postinst"))?,
             );
             add("DEBIAN/prerm", 0o755, read(&package_dir.join("prerm"))?);
-            let service = read(&package_dir.join(&unit))?;
-            add(&format!("usr/lib/systemd/system/{unit}"), 0o644, service);
+            for unit in self.units {
+                let text = read(&package_dir.join(unit))?;
+                add(&format!("usr/lib/systemd/system/{unit}"), 0o644, text);
+            }
         }
         let (notices, licence) = (build.notices.into(), read(&root().join("LICENSE"))?);
         add(&format!("usr/share/doc/{name}/copyright"), 0o644, notices);
@@ -164,7 +161,7 @@ mod tests {
     #[test]
     #[ignore = "needs Debian with the packages of `xtask/setup`"]
     fn package_contains_unit_binary_and_no_config() {
-        for recipe in PACKAGES.iter().filter(|it| it.is_service) {
+        for recipe in PACKAGES.iter().filter(|recipe| !recipe.units.is_empty()) {
             let (_temp_dir, files) = build_and_extract(recipe);
             let text = |path: &str| {
                 std::fs::read_to_string(files.join(path)).unwrap_or_else(|_| panic!("no {path}"))

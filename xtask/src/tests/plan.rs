@@ -7,7 +7,7 @@ use anyhow::Result;
 use crate::nextest::{Ignored, Stage};
 use crate::stage::TestRun;
 use crate::workspace::{self, cargo};
-use crate::{conformance, generate, layers, licences, windows};
+use crate::{conformance, generate, layers, licences, release, windows};
 
 /// How much a run covers. Each tier includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +47,12 @@ pub(super) enum Suite {
     Lab,
     /// Chart tests, and tests on temporary local Kubernetes clusters
     Cluster,
+    /// Reboots of a node and a host under QEMU
+    Vm,
+    /// A release that is pushed to a local registry and installed from there
+    Publish,
+    /// Hosts with the `nft` of other Debian releases, and pods beside it
+    Nft,
     /// Upgrades from each release, like `cargo xtask test-upgrade`
     Upgrade,
 }
@@ -56,6 +62,8 @@ pub(super) enum Suite {
 pub(super) enum Shape {
     Plain,
     Production,
+    /// A plain cluster that other tests have not used.
+    ForVms,
 }
 
 pub(super) struct Step {
@@ -71,6 +79,9 @@ pub(super) enum Action {
     /// Consecutive steps with the same shape share one cluster.
     TestOn(Shape, Stage),
     Soak,
+    Vms(Stage),
+    OtherNft,
+    Published,
     Upgrades,
 }
 
@@ -107,19 +118,20 @@ const TOOLS_ONLY: &str = "package(xtask) | binary_id(gdoi::all) \
 const WIRE_FORMATS: &str = "test(/^interop_(esp|ike_tshark|inband_rekey|openssl)::/)";
 /// `cargo xtask test-kernel` runs these lab tests.
 const STOCK_KERNEL: &str = "test(/^stock_kernel::/)";
+pub(super) const BESIDE_NEWER_NFT: &str = "binary_id(gm-sidecar) & test(/::beside_newer_nft::/)";
 /// Unit tests of the CEL rules, which run again to show that a real API server agrees.
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
 const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
-const OWN_CLUSTER: &str = "test(/^(production|upgrade)::/)";
+const OWN_CLUSTER: &str = "test(/^(production|published|upgrade|vm)::/)";
 const ON_PRODUCTION: &str = "test(/^(injection|pod_life|production|quickstart|services)::/)";
 
 /// Returns all steps in the order in which they run.
 #[rustfmt::skip]
 pub(super) fn steps() -> Vec<Step> {
-    use Action::{Soak, TestOn, Upgrades};
+    use Action::{OtherNft, Published, Soak, TestOn, Upgrades, Vms};
     use Shape::{Plain, Production};
-    use Suite::{Cluster, Lab, Static, Unit, Upgrade};
+    use Suite::{Cluster, Lab, Nft, Publish, Static, Unit, Upgrade, Vm};
     use Tier::{All, Check, Test};
 
     // Subtract, so that a new test binary runs without being listed here.
@@ -147,7 +159,7 @@ pub(super) fn steps() -> Vec<Step> {
         (Check, Unit, "examples in the documentation", run(cargo_with("test --workspace --locked --doc"))),
         (Check, Unit, "simulation", tests(SIMULATION)),
 
-        (Test, Unit, "tests that need root", some(Ignored::Only, &format!("({unit}) - ({TOOLS_ONLY})"))),
+        (Test, Unit, "tests that need root", some(Ignored::Only, &format!("({unit}) - ({TOOLS_ONLY}) - ({BESIDE_NEWER_NFT})"))),
         (Test, Unit, "tests in real time", tests(&format!("({crates}) & ({REAL_TIME})"))),
         (Test, Lab, "lab tests", tests(&format!("{LAB} - {WIRE_FORMATS} - {STOCK_KERNEL}"))),
         (Test, Cluster, "validation rules on an API server", TestOn(Plain, cel_rules())),
@@ -157,10 +169,14 @@ pub(super) fn steps() -> Vec<Step> {
         (All, Cluster, "validation rules like production", TestOn(Production, cel_rules())),
         (All, Cluster, "cluster tests like production", TestOn(Production, cluster(format!("& {ON_PRODUCTION}")))),
         (All, Cluster, "a short soak test", Soak),
+        (All, Vm, "reboots of a node and a host", Vms(cluster("& test(/^vm::/)".to_owned()).env("NEXTEST_SUCCESS_OUTPUT", "final"))),
+        (All, Nft, "other versions of nft", OtherNft),
+        (All, Publish, "an installation from a registry", Published),
         (All, Unit, "instruction counts", run(instruction_counts())),
         // A workspace build enables every feature of this public crate.
         (All, Static, "crds with default features", run(cargo_with("check --package crds --locked"))),
-        (All, Static, "kubectl plugin for Windows", run(windows::clippy_command())),
+        (All, Static, "kubectl plugin for Windows", run(windows::clippy_command(windows::TARGET))),
+        (All, Static, "kubectl plugin for macOS", run(windows::clippy_command(release::MACOS_TARGET))),
         (All, Static, "API documentation", run(documentation())),
         // This step is last, because it rebuilds the programs with another version.
         (All, Upgrade, "upgrades from each release", Upgrades),
@@ -180,6 +196,9 @@ impl Step {
             (Suite::Lab, _) => {
                 "bird charon-systemd curl ip keepalived nft ping prometheus promtool swanctl"
             }
+            (Suite::Vm, _) => "busybox debootstrap dnsmasq mkfs.ext4 qemu-system-x86_64 systemctl",
+            (Suite::Publish, _) => "busybox docker-registry skopeo",
+            (Suite::Nft, _) => "bird curl ip keepalived nft ping",
             (Suite::Cluster, Tier::Check) => "lua5.4 promtool",
             // `cluster::check_prerequisites` checks for the tools that the cluster itself needs.
             (Suite::Cluster | Suite::Upgrade, _) => {
@@ -192,6 +211,7 @@ impl Step {
     pub(super) fn shape(&self) -> Option<Shape> {
         match self.action {
             Action::TestOn(shape, _) => Some(shape),
+            Action::Vms(_) => Some(Shape::ForVms),
             _ => None,
         }
     }

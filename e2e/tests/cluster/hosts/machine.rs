@@ -20,7 +20,7 @@ pub(super) struct Machine<'a> {
     disk: TempDir,
 }
 
-pub(super) fn run_on(cluster: &Cluster, machine: &str, script: &str) -> Result<String> {
+pub(crate) fn run_on(cluster: &Cluster, machine: &str, script: &str) -> Result<String> {
     Ok(processes::run(
         cluster
             .command_on_machine(machine, "sh")
