@@ -244,7 +244,7 @@ fn reboot_host(application: &Application<'_>, base: &Path) {
     println!("{}", vm.sh(&join).expect("joined"));
 
     application.reboot(&mut vm, [HOST.1.into()]);
-    vm.sh("systemctl is-active gm-host-wait-online nginx | uniq | grep -x active; systemctl is-active nginx")
+    vm.sh("systemctl is-active gm-host-wait-online; systemctl is-active nginx")
         .expect("nginx has started");
     let request = ["probe", "tcp-get", &format!("{}:8080", HOST.1), "1"];
     let result = cluster.exec(&namespace.name, "server", "main", &request);

@@ -56,7 +56,7 @@ fn enable_optional_parts(rules: &mut Rules) {
         rules.has_fast_path,
     ) = (true, true, true);
     (rules.pod.denies_outsiders, rules.pod.has_resets) = (true, true);
-    (rules.firewall.host_has_nat, rules.has_dnat) = (true, true);
+    (rules.firewall.host_has_nat, rules.has_dnat) = (true, rules.firewall.is_pod);
     rules.firewall.redirect = rules.firewall.is_pod.then(|| "eth0".to_owned());
     rules.firewall.restrict_mark_to_ports = Some([848].into());
     let uplinks = &mut rules.firewall.uplinks;
