@@ -20,8 +20,8 @@ pub(crate) async fn remove_kernel_state(
         .filter(|it| *it != TableId::Connections)
     {
         match remove_table(&table.name(member)) {
-            // A kernel without this family rejects the command, and has no such table.
-            Err(FirewallError::Rejected(_)) if table.family() == TableFamily::Netdev => {}
+            // A kernel without this family rejects the request, and has no such table.
+            Err(FirewallError::Netlink(_)) if table.family() == TableFamily::Netdev => {}
             result => result?,
         }
     }

@@ -10,7 +10,7 @@ use super::events::RulesetWatcher;
 use super::plan::{Action, Backend, Change};
 use crate::netfilter::layout::{TableId, TableName};
 use crate::netfilter::messages::{list_chains, list_sets, read_generation};
-use crate::netfilter::nft::{FirewallError, apply_nft_script, format_deletion};
+use crate::netfilter::nft::{FirewallError, apply_nft_script, format_addition, format_deletion};
 use crate::netfilter::set_elements::SetElementClient;
 use crate::network::{NetworkError, RoutingManager};
 use crate::nftables::{Rules, Ruleset, drops};
@@ -89,8 +89,9 @@ impl Writer {
             .zip(changes.iter().map(|it| &it.elements))
             .collect();
         // `nft` also takes over if the elements are too many for one netlink message.
-        if changes.iter().all(|it| it.action == Action::Keep)
-            && self.elements.commit(&batches).is_ok()
+        let all_are = |action| changes.iter().all(|change| change.action == action);
+        if (all_are(Action::Keep) && self.elements.commit(&batches).is_ok())
+            || (all_are(Action::Remove) && self.elements.delete_tables(&names).is_ok())
         {
             self.watcher.skip_own_events(self.elements.port(), || false);
             return Ok(());
@@ -103,11 +104,7 @@ impl Writer {
                 let sets = body
                     .lines()
                     .filter(|line| change.elements.changes_set_in(line));
-                let _ = writeln!(
-                    script,
-                    "table {name} {{\n{}\n}}",
-                    Vec::from_iter(sets).join("\n")
-                );
+                script += &format_addition(name, &Vec::from_iter(sets).join("\n"));
             }
             script += &change.elements.to_nft_commands(name);
         }
@@ -174,12 +171,12 @@ impl Writer {
                         let _ = writeln!(script, "delete {kind} {name} {object}");
                     }
                 }
-                format!("{script}table {name} {{\n{body}}}\n")
+                script + &format_addition(name, body)
             }
             Action::Rewrite { body, flush } => {
                 let mut script = format!("table {name}\nflush table {name}\n");
                 script += &self.render_obsolete_deletions(name, body)?;
-                let _ = writeln!(script, "table {name} {{\n{body}}}");
+                script += &format_addition(name, body);
                 script.extend(flush.iter().map(|set| format!("flush set {name} {set}\n")));
                 script
             }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::has_table;
 use super::layout::TableName;
+use super::set_elements::SetElementClient;
 
 /// Error reading or changing the firewall rules.
 #[derive(Debug, thiserror::Error)]
@@ -27,10 +28,14 @@ pub enum FirewallError {
 
 /// Removes a table, if there is one.
 pub(crate) fn remove_table(table: &TableName) -> Result<(), FirewallError> {
-    if has_table(table) {
-        apply_nft_script(&format_deletion(table))?;
+    if !has_table(table) {
+        return Ok(());
     }
-    Ok(())
+    let deleted = SetElementClient::default().delete_tables(std::slice::from_ref(table));
+    deleted.map_err(|error| match error.kind() {
+        ErrorKind::PermissionDenied => FirewallError::Forbidden,
+        _ => FirewallError::Netlink(error),
+    })
 }
 
 /// Atomically replaces a table with one that has the declarations and chains in `body`.
@@ -47,6 +52,22 @@ pub(crate) fn format_deletion(table: &TableName) -> String {
     format!("table {table}\ndelete table {table}\n")
 }
 
+/// Returns commands that add `body` to a table that may exist.
+///
+/// Each set has a command of its own, because `nft` 0.9.8 crashes on a new set inside the block.
+pub(crate) fn format_addition(table: &TableName, body: &str) -> String {
+    let (mut script, mut block) = (format!("table {table}\n"), String::new());
+    for line in body.lines() {
+        match line.trim_start().split_once(' ') {
+            Some((kind @ ("set" | "map"), rest)) => {
+                script += &format!("add {kind} {table} {rest}\n");
+            }
+            _ => block.extend([line, "\n"]),
+        }
+    }
+    format!("{script}table {table} {{\n{block}}}\n")
+}
+
 /// Applies a script atomically. Returns the process ID of `nft`.
 pub(crate) fn apply_nft_script(script: &str) -> Result<u32, FirewallError> {
     run_script(&["-f", "-"], script)
@@ -57,12 +78,14 @@ pub(crate) fn check_nft_script(script: &str) -> Result<(), FirewallError> {
     run_script(&["--check", "-f", "-"], script).map(drop)
 }
 
+/// Whether `nft` has crashed on a script of this process.
+pub(crate) static HAS_CRASHED: AtomicBool = AtomicBool::new(false);
+
 /// Runs a script that declares every set that it uses.
 ///
 /// `nft` reads the sets of all tables before it writes anything, and version 1.0.6 crashes on those
 /// that 1.1.2 or later has created. If a script ends with `list table`, it reads only that table.
 fn run_script(arguments: &[&str], script: &str) -> Result<u32, FirewallError> {
-    static HAS_CRASHED: AtomicBool = AtomicBool::new(false);
     if !HAS_CRASHED.load(Ordering::Relaxed) {
         match run(arguments, script) {
             Err(FirewallError::Crashed(_)) => HAS_CRASHED.store(true, Ordering::Relaxed),

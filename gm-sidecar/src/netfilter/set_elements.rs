@@ -12,7 +12,7 @@ use std::sync::Arc;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP};
 use netlink_packet_netfilter::nftables::{
     DataAttribute, ListAttribute, NfTablesMessage, SetElementAttribute, SetElementList,
-    SetElementMessage, Verdict, VerdictAttribute,
+    SetElementMessage, TableAttribute, TableMessage, Verdict, VerdictAttribute,
 };
 use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
@@ -253,7 +253,30 @@ impl SetElementClient {
         let messages = batches
             .iter()
             .flat_map(|(table, it)| it.to_netlink_messages(table));
-        let messages: Vec<_> = messages.collect();
+        self.transact(messages.collect())
+    }
+
+    /// Deletes the tables in one transaction. They need not exist.
+    ///
+    /// `nft` could not do that beside the sets of a later version; see `nft::run_script`.
+    pub(crate) fn delete_tables(&mut self, tables: &[TableName]) -> io::Result<()> {
+        let messages = tables.iter().flat_map(|table| {
+            let named = || TableMessage {
+                attributes: vec![TableAttribute::Name(table.name.clone())],
+            };
+            [
+                (NfTablesMessage::NewTable(named()), NLM_F_CREATE),
+                (NfTablesMessage::DeleteTable(named()), 0),
+            ]
+            .map(|(message, flags)| {
+                let header = NetfilterHeader::new(table.family.into(), 0, 0);
+                (NetfilterMessage::new(header, message), flags)
+            })
+        });
+        self.transact(messages.collect())
+    }
+
+    fn transact(&mut self, messages: Vec<(NetfilterMessage, u16)>) -> io::Result<()> {
         let Some(last) = messages.len().checked_sub(1) else {
             return Ok(());
         };

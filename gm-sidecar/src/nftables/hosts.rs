@@ -125,9 +125,11 @@ impl HostRules {
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
+    use std::sync::atomic::Ordering;
 
     use crds::services::ServiceProtocol::Udp;
 
+    use crate::netfilter::nft::HAS_CRASHED;
     use crate::netfilter::{connect, messages};
     use crate::test_support::test_netns::{in_new_netns, nft};
     use crate::test_support::test_pod::Fate::Encrypted;
@@ -166,6 +168,7 @@ mod tests {
                     crate::netfilter::conntrack::delete_matching(|_| true).expect("flushed");
                 }
             }
+            assert!(!HAS_CRASHED.load(Ordering::Relaxed));
         });
     }
 }

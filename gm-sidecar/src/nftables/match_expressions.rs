@@ -1,5 +1,6 @@
 //! Formats selectors, addresses and interface names as `nft` match expressions.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -106,12 +107,16 @@ pub(crate) fn format_transport_match(selector: &Selector) -> String {
     parts.join(" ")
 }
 
-/// Formats a range of ports. `nft` before 1.0.3 refuses a range such as `22-22`.
-pub(super) fn format_ports(ports: &RangeInclusive<u16>) -> String {
-    match ports.start() == ports.end() {
-        true => ports.start().to_string(),
-        false => format!("{}-{}", ports.start(), ports.end()),
+/// Formats an interval. `nft` before 1.0.3 refuses one such as `22-22`.
+pub(super) fn format_interval<T: Display + PartialEq>(first: T, last: T) -> String {
+    match first == last {
+        true => first.to_string(),
+        false => format!("{first}-{last}"),
     }
+}
+
+pub(super) fn format_ports(ports: &RangeInclusive<u16>) -> String {
+    format_interval(ports.start(), ports.end())
 }
 
 pub(super) fn format_range(range: &AddressRange) -> String {

@@ -58,7 +58,7 @@ fn enable_optional_parts(rules: &mut Rules) {
     (rules.pod.denies_outsiders, rules.pod.has_resets) = (true, true);
     (rules.firewall.host_has_nat, rules.has_dnat) = (true, rules.firewall.is_pod);
     rules.firewall.redirect = rules.firewall.is_pod.then(|| "eth0".to_owned());
-    rules.firewall.restrict_mark_to_ports = Some([848].into());
+    rules.firewall.restrict_mark_to_ports = rules.firewall.is_pod.then(|| [848].into());
     let uplinks = &mut rules.firewall.uplinks;
     uplinks.subnets = vec!["10.1.0.9/24".parse().expect("a subnet")];
     uplinks.tun_masquerade_source = Some(address("10.7.0.1"));
@@ -112,17 +112,38 @@ fn diagnose_explains_every_reason() {
     assert_eq!(BTreeSet::from_iter(labels), BTreeSet::from_iter(explained));
 }
 
-#[test]
-#[ignore = "needs root"]
-fn the_kernel_accepts_every_table() {
+fn assert_kernel_accepts(tables: BTreeSet<(TableId, String)>) {
     in_new_netns(|| {
         ip("link add eth0 type veth peer name getvpn0");
-        let all = all_rules();
-        for (table, body) in BTreeSet::from_iter(all.iter().flat_map(render_tables)) {
+        for (table, body) in tables {
             let result = replace_table(&table.name("pod"), &body);
             assert!(result.is_ok(), "{result:?}\n{body}");
         }
     });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_kernel_accepts_every_table() {
+    assert_kernel_accepts(all_rules().iter().flat_map(render_tables).collect());
+}
+
+/// These tests also run with other versions of `nft`.
+mod hosts {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn the_kernel_accepts_every_table_that_a_host_needs() {
+        let mut all = all_rules();
+        all.retain(|rules| !rules.firewall.is_pod);
+        let tables = all.iter().flat_map(render_tables);
+        assert_kernel_accepts(
+            tables
+                .filter(|(table, _)| *table != TableId::FastPath)
+                .collect(),
+        );
+    }
 }
 
 #[test]

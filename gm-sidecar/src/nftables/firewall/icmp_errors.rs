@@ -15,7 +15,7 @@ use super::host_rules::UplinkAddresses;
 use super::rule_order::{Direction, access_list_in_match_order};
 use crate::netfilter::layout::{Hook, Mark};
 use crate::nftables::drops::Reason;
-use crate::nftables::match_expressions::family_keywords;
+use crate::nftables::match_expressions::{family_keywords, format_interval, format_ports};
 
 /// Name of the chain that checks the packet quoted in an ICMP error.
 pub(super) const QUOTED_PACKET_CHAIN: &str = "quoted";
@@ -142,12 +142,10 @@ fn format_quoted_packet_match(selector: &Selector) -> String {
         (offsets.destination, &selector.destination),
     ] {
         if !range.matches_all_addresses() && !between_members {
-            parts.push(format!(
-                "@th,{offset},{} {:#x}-{:#x}",
-                offsets.address_bits,
-                address_to_u128(range.start()),
-                address_to_u128(range.end())
-            ));
+            let [first, last] = [range.start(), range.end()]
+                .map(|address| format!("{:#x}", address_to_u128(address)));
+            let interval = format_interval(first, last);
+            parts.push(format!("@th,{offset},{} {interval}", offsets.address_bits));
         }
     }
     if let Some(protocol) = selector.protocol {
@@ -158,7 +156,7 @@ fn format_quoted_packet_match(selector: &Selector) -> String {
         (offsets.destination_port, &selector.destination_ports),
     ] {
         if *ports != ANY_PORT {
-            parts.push(format!("@th,{offset},16 {}-{}", ports.start(), ports.end()));
+            parts.push(format!("@th,{offset},16 {}", format_ports(ports)));
         }
     }
     parts.join(" ")
