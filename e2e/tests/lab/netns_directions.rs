@@ -181,7 +181,7 @@ mod alone {
         "m-1",
         &[
             "nft",
-            "table ip second { counter seen { }; chain out { type filter hook postrouting priority 200; oifname eth0 ip protocol icmp counter name seen; }; }",
+            "table ip observer { counter seen { }; chain leaving { type filter hook postrouting priority 200; oifname eth0 ip protocol icmp counter name seen; }; }",
         ],
     )
     .expect("rules");
@@ -213,7 +213,7 @@ mod alone {
             "pings unencrypted, everything else encrypted"
         );
         let counter = rig
-            .run("m-1", &["nft", "list", "counter", "ip", "second", "seen"])
+            .run("m-1", &["nft", "list", "counter", "ip", "observer", "seen"])
             .expect("counter");
         assert!(
             counter.contains("packets ") && !counter.contains("packets 0 "),
