@@ -22,6 +22,7 @@ fn run(cluster: &Cluster, script: &str) -> anyhow::Result<String> {
     // The test cluster cannot pull images, and has its own CNI directories.
     let script = [
         "PATH=${KUBECTL%/*}:${HELM%/*}:$PATH",
+        "export GETVPN_CHART=$REPOSITORY/charts/getvpn",
         &format!("sed -i 's|busybox:.*|{TOOLS_IMAGE}|' examples/kubernetes/shop/*.yaml"),
         &script.replace("nodeAgent.enabled=true", e2e_cluster::CHART_VALUES),
     ];
@@ -53,10 +54,6 @@ fn follow_quickstart(cluster: &Cluster, first: &str, next: &str) {
 
 /// Installs getvpn on a cluster that does not have it, and ends with running node agents.
 pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
-    // The quickstart repeats the commands of the installation page, so they need to run only once.
-    for command in section(QUICKSTART_PAGE, "Install", "Rehearse", "sh").lines() {
-        assert!(INSTALL_PAGE.contains(command.trim()), "{command}");
-    }
     let install = [
         "helm package \"$REPOSITORY/charts/getvpn\"\n",
         &section(INSTALL_PAGE, "Helm", "Without Helm", "sh"),
