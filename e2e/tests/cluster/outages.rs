@@ -194,7 +194,7 @@ impl Fixture<'_> {
             let patched = self.system(&["patch", AGENTS, "--type=json", "-p", &patch.to_string()]);
             patched.expect("patched");
             let undo = OnDrop::new(|| drop(self.system(&["rollout", "undo", AGENTS])));
-            self.wait_for_blocked_rollout("has no keys");
+            self.wait_for_blocked_rollout("members cannot run on this node");
             drop(undo);
             self.wait_for_agents();
         });
