@@ -94,7 +94,7 @@ fn ping_through_snat(
         &format!("ip route add {peer}/32 via 192.0.2.1 src {host}"),
     );
     let translation = format!(
-        "table ip translator {{ chain out {{ type nat hook postrouting priority srcnat; ip saddr {host} snat to {SNAT_ADDRESS}; }}; }}"
+        "table ip translator {{ chain leaving {{ type nat hook postrouting priority srcnat; ip saddr {host} snat to {SNAT_ADDRESS}; }}; }}"
     );
     rig.run("m-4", &["nft", &translation]).expect("translator");
     let recording = e2e::wire::Recording::start(&rig.lab).expect("capture");
