@@ -49,6 +49,12 @@ pub const NOT_LEADER_REASON: &str = "NotLeader";
 /// Interval between heartbeats on an idle stream. A heartbeat is an empty update message.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The request header with which a node agent subscribes to fast heartbeats. They are the JSON value
+/// `null`, and are neither acknowledged nor relayed. An older operator sends none.
+pub const FAST_HEARTBEATS_HEADER: &str = "getvpn-fast-heartbeats";
+/// Interval between fast heartbeats.
+pub const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Idle timeout of a stream. A publisher or subscriber closes the stream if it receives nothing for
 /// this long.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);

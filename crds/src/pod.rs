@@ -98,6 +98,9 @@ pub const IKE_PORT: u16 = 10_848;
 /// UDP port on which members announce themselves to each other and probe the encrypted path.
 pub const HELLO_PORT: u16 = 10_849;
 
+/// Start of the names of the `bypass` flows that the preset `KubeletProbes` expands to.
+pub const KUBELET_PROBES_FLOW_PREFIX: &str = "preset.kubelet-probes";
+
 /// Preferred source and destination port of connectivity probes. Servers rarely use it, and it is
 /// outside the kernel's default ephemeral range.
 pub const PROBE_PORT: u16 = 61_009;

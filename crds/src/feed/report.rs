@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::is_default;
+use crate::member_config::Protocol;
 pub use crate::member_config::network_policies::FlowDirection;
 
 /// A pod's report to the operator. It lists the pod's unencrypted flows, and any problems that
@@ -118,6 +119,22 @@ pub struct DroppedFlow {
 constructors! {
     DroppedFlow(reason: impl Into<String>, direction: FlowDirection, packets: u64) {
         peer, protocol, port, last_seen_seconds,
+    }
+}
+
+impl DroppedFlow {
+    /// Formats the peer and port, such as `to 10.96.0.7 TCP 80`.
+    pub fn describe_peer(&self) -> String {
+        let mut words = vec![match self.direction {
+            FlowDirection::Outbound => "to".to_owned(),
+            FlowDirection::Inbound => "from".to_owned(),
+        }];
+        words.push((self.peer).map_or_else(|| "other peers".to_owned(), |peer| peer.to_string()));
+        if self.port != 0 {
+            words.extend(Protocol::name_of(self.protocol).map(str::to_owned));
+            words.push(self.port.to_string());
+        }
+        words.join(" ")
     }
 }
 

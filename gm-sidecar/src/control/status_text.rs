@@ -6,7 +6,6 @@ use crds::member_config::Protocol;
 use crds::member_report::{BlockedFlow, format_flow};
 use gm_core::member::host_presets::PresetFlow;
 use gm_core::member::{DropSourceReport, GroupReport, TrafficKeyReport};
-use operator_core::traffic::drops::describe_peer;
 
 use super::report::{DeviceReport, PacketTotals, ReplayWindowReport, Report};
 
@@ -56,7 +55,7 @@ pub fn render(report: &Report) -> String {
         lines.push(format!("dropped         {count} {reason}"));
     }
     for flow in report.recent_drops.iter().take(MAX_DROPPED_FLOWS) {
-        let (peer, reason) = (describe_peer(flow), &flow.reason);
+        let (peer, reason) = (flow.describe_peer(), &flow.reason);
         let (packets, age) = (flow.packets, flow.last_seen_seconds);
         lines.push(format!(
             "last dropped    {packets} {peer} as {reason}, {age}s ago"

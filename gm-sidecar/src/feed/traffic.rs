@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 
 use crds::feed::{CountedFlow, FlowDirection, MigrationStep, TrafficCounts, Treatment};
 use crds::member_config::FlowEntry;
-use crds::v1alpha1::Preset;
+use crds::pod::KUBELET_PROBES_FLOW_PREFIX;
 use gm_core::feed::{CounterKind, FlowCounter, ReplicaChanges, TrafficMeter, find_bypass};
 use gm_core::recent_drops::DroppedPackets;
 use gm_core::spd::Selector;
-use operator_core::pods::presets::preset_of_flow;
 use runtime::clock;
 
 use super::{Feed, State};
@@ -146,7 +145,7 @@ impl State {
 }
 
 fn is_kubelet_entry(entry: &FlowEntry) -> bool {
-    entry.name.as_deref().and_then(preset_of_flow) == Some(Preset::KubeletProbes)
+    (entry.name.as_ref()).is_some_and(|name| name.starts_with(KUBELET_PROBES_FLOW_PREFIX))
 }
 
 fn count_drop(dropped: &DroppedPackets, now: Instant) -> Option<FlowCounter> {

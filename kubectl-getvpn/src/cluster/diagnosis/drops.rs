@@ -3,9 +3,10 @@
 //! A member counts drops since it started, so a counter does not show whether a fault is over. Drops
 //! are a problem only if the counter grows between two reports, or if their flow is recent.
 
+use crds::feed::DroppedFlow;
 use crds::member_report::{DropSourceReport, Report};
 use operator_core::objects::list_utils::{counted, join_truncated};
-use operator_core::traffic::drops::{DropKind, Level, describe_peer, find_outbound_fault};
+use operator_core::traffic::drops::{DropKind, Level, find_outbound_fault};
 
 use super::finding::{FindingRecorder, Severity};
 
@@ -51,7 +52,7 @@ pub(super) fn check(
                 .iter()
                 .filter(|flow| flow.reason == label)
         };
-        let mut peers = join_truncated(flows().map(describe_peer));
+        let mut peers = join_truncated(flows().map(DroppedFlow::describe_peer));
         let mut message =
             format!("the firewall dropped {count} unencrypted packets of protected flows");
         if !label.starts_with(PLAINTEXT_COUNTER_PREFIX) {

@@ -97,7 +97,7 @@ pub fn expand_preset(preset: Preset, environment: &MemberEnvironment) -> Vec<Flo
             .collect::<Vec<_>>()
     };
     let flow = |index: usize, protocol, destination: Option<IpAddr>, remote_ports: &[u16]| Flow {
-        name: format!("preset.{}-{index}", preset_name(preset)),
+        name: format!("{}-{index}", flow_name_prefix(preset)),
         action: None,
         protocol,
         protocol_number: None,
@@ -181,20 +181,19 @@ pub fn registration_service_port(ike_port: u16, nat_traversal: NatTraversal) -> 
 
 /// Returns the preset from which [`expand_preset`] made the flow called `name`.
 pub fn preset_of_flow(name: &str) -> Option<Preset> {
-    let rest = name.strip_prefix("preset.")?;
     Preset::ALL
         .into_iter()
-        .find(|preset| rest.starts_with(preset_name(*preset)))
+        .find(|preset| name.starts_with(flow_name_prefix(*preset)))
 }
 
-fn preset_name(preset: Preset) -> &'static str {
+fn flow_name_prefix(preset: Preset) -> &'static str {
     match preset {
-        Preset::KubeletProbes => "kubelet-probes",
-        Preset::ClusterDns => "cluster-dns",
-        Preset::KubernetesApi => "kubernetes-api",
-        Preset::RegistrationTransit => "registration-transit",
-        Preset::RoutingProtocols => "routing-protocols",
-        Preset::NetworkTime => "network-time",
+        Preset::KubeletProbes => crds::pod::KUBELET_PROBES_FLOW_PREFIX,
+        Preset::ClusterDns => "preset.cluster-dns",
+        Preset::KubernetesApi => "preset.kubernetes-api",
+        Preset::RegistrationTransit => "preset.registration-transit",
+        Preset::RoutingProtocols => "preset.routing-protocols",
+        Preset::NetworkTime => "preset.network-time",
     }
 }
 

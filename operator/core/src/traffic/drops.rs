@@ -1,7 +1,6 @@
 //! What each reason for which a member drops packets means to a user.
 
 use crds::feed::{DroppedFlow, FlowDirection};
-use crds::member_config::Protocol;
 
 use Level::{Fault, Intended, Transient};
 
@@ -38,20 +37,6 @@ pub fn find_outbound_fault(flow: &DroppedFlow) -> Option<&'static DropKind> {
     let is_failing =
         flow.direction == FlowDirection::Outbound && flow.packets >= MIN_FAILING_PACKETS;
     DropKind::find(&flow.reason).filter(|kind| is_failing && kind.level == Fault)
-}
-
-/// Formats the peer and port of a flow, such as `to 10.96.0.7 TCP 80`.
-pub fn describe_peer(flow: &DroppedFlow) -> String {
-    let mut words = vec![match flow.direction {
-        FlowDirection::Outbound => "to".to_owned(),
-        FlowDirection::Inbound => "from".to_owned(),
-    }];
-    words.push((flow.peer).map_or_else(|| "other peers".to_owned(), |peer| peer.to_string()));
-    if flow.port != 0 {
-        words.extend(Protocol::name_of(flow.protocol).map(str::to_owned));
-        words.push(flow.port.to_string());
-    }
-    words.join(" ")
 }
 
 const fn kind(

@@ -14,7 +14,7 @@ use crate::migration::format_problem_and_affected_objects;
 use crate::objects::list_utils::join_truncated;
 use crate::pods::network_policies;
 use crate::resources::opt_out;
-use crate::traffic::drops::{describe_peer, find_outbound_fault};
+use crate::traffic::drops::find_outbound_fault;
 
 /// Number of seconds without a probe response after which a peer counts as failed.
 const PROBE_TIMEOUT_SECONDS: u32 = 8;
@@ -180,7 +180,7 @@ impl MemberMigrationInputs<'_> {
             }
             for flow in report.drops.iter().filter(|_| is_own) {
                 if let Some(kind) = find_outbound_fault(flow) {
-                    let pods = format!("{} {} ({})", name(), describe_peer(flow), kind.summary);
+                    let pods = format!("{} {} ({})", name(), flow.describe_peer(), kind.summary);
                     record(self.namespace(), pods, Problem::Dropping);
                 }
             }
