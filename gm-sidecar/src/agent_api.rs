@@ -60,7 +60,7 @@ pub(crate) enum Request {
     /// Keeps a running pod's Service connections open when it joins a group. `pod` is its UID.
     ///
     /// The node cannot apply DNAT to encrypted packets, so the agent moves the conntrack entries
-    /// into the pod's network namespace. See [`crate::open_connections::take_over_node_nat`] for
+    /// into the pod's network namespace. See [`crate::kernel::open_connections::take_over_node_nat`] for
     /// the response.
     AdoptConnections {
         pod: String,
@@ -68,7 +68,7 @@ pub(crate) enum Request {
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         hosts: BTreeSet<std::net::IpAddr>,
     },
-    /// The same for UDP flows. See [`crate::open_connections::udp_flows::take_over`].
+    /// The same for UDP flows. See [`crate::kernel::open_connections::udp_flows::take_over`].
     AdoptUdpFlows {
         pod: String,
         services: BTreeSet<SocketAddr>,

@@ -25,7 +25,7 @@ pub use fallback_rules::FallbackRules;
 pub(crate) use flow_selectors::build_selectors;
 
 use crate::datapath::MulticastReplication;
-use crate::netfilter::layout::Mark;
+use crate::kernel::netfilter::layout::Mark;
 
 /// Validated member configuration.
 #[derive(Clone, Debug)]

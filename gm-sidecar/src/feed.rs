@@ -34,7 +34,7 @@ use crate::await_or_pending;
 use crate::config::Config;
 use crate::datapath::{Handle, PeerHandle, TunWriter};
 use crate::kernel::Kernel;
-use crate::nftables::{Elements, PodRules};
+use crate::kernel::nftables::{Elements, PodRules};
 use connections::OpenConnections;
 pub(crate) use journal::Journal;
 use monitor::FlowMonitor;

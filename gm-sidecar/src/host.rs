@@ -19,10 +19,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::{FailureMode, NetworkConfig, build_selectors};
 use crate::control::client;
+use crate::kernel::netfilter::layout::Mark;
+use crate::kernel::network::remove_stale_routing;
+use crate::kernel::nftables::{Firewall, Rules};
 use crate::kernel::{FirewallState, read_firewall_state, remove_kernel_state};
-use crate::netfilter::layout::Mark;
-use crate::network::remove_stale_routing;
-use crate::nftables::{Firewall, Rules};
 use crate::pod::operator::OperatorError;
 use crate::pod::{self, OperatorTrust, PodEnvironment, PodError};
 use crate::runner::{self, RunError};

@@ -6,8 +6,8 @@ use crds::member_config::HostPreset;
 use gm_core::member::host_presets::allows_routing_protocol;
 
 use crate::config::{Config, FailureMode};
-use crate::network;
-use crate::nftables::Rules;
+use crate::kernel::network;
+use crate::kernel::nftables::Rules;
 
 /// Warns if the member would not register after a boot, because it blocks the routing protocol
 /// that finds its key servers. Requires a tokio runtime.

@@ -9,6 +9,11 @@ mod cleanup;
 mod conntrack;
 mod cut_off;
 mod events;
+pub(crate) mod netfilter;
+pub(crate) mod netlink;
+pub mod network;
+pub(crate) mod nftables;
+pub(crate) mod open_connections;
 mod plan;
 mod reconciler;
 mod statistics;
@@ -21,14 +26,14 @@ use std::sync::Arc;
 use runtime::health::Health;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::config::NetworkConfig;
-use crate::netfilter::has_table;
-use crate::netfilter::layout::TableId;
-use crate::netfilter::nft::{FirewallError, replace_table, run_nft_list};
-use crate::network::{NetworkError, RoutingIdsInUse};
-use crate::nftables::firewall::INBOUND_ONLY_CHAIN;
-use crate::nftables::{Elements, Firewall, PodRules, Rules, Ruleset};
+use crate::kernel::netfilter::has_table;
+use crate::kernel::netfilter::layout::TableId;
+use crate::kernel::netfilter::nft::{FirewallError, replace_table, run_nft_list};
+use crate::kernel::network::{NetworkError, RoutingIdsInUse};
+use crate::kernel::nftables::firewall::INBOUND_ONLY_CHAIN;
+use crate::kernel::nftables::{Elements, Firewall, PodRules, Rules, Ruleset};
 pub(crate) use cleanup::remove_kernel_state;
+use crds::member_config::NetworkConfig;
 pub(crate) use statistics::Statistics;
 
 /// Handle to the desired state, and to what the reconciler has made of it.
@@ -72,7 +77,7 @@ pub(crate) struct ReconcilerOptions {
     pub(crate) redirect: Redirect,
 }
 
-/// How far the interface may stand in for the TUN device. See [`crate::nftables::redirect`].
+/// How far the interface may stand in for the TUN device. See [`crate::kernel::nftables::redirect`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Redirect {
     Off,

@@ -1,6 +1,6 @@
 //! The group member process, which performs the I/O for the state machines in `gm-core`.
 //!
-//! `nftables` describes the rules that keep protected traffic from passing unencrypted, [`network`]
+//! `nftables` describes the rules that keep protected traffic from passing unencrypted, [`kernel::network`]
 //! the routes that lead it into the [`datapath`], and `kernel` keeps both installed. [`ike`] sends
 //! and receives registrations and rekeys. [`feed`] follows the operator. [`runner`] is the event
 //! loop. [`control`] and [`metrics`] expose the member's state.
@@ -22,16 +22,11 @@ pub mod feed;
 mod host;
 mod host_warnings;
 pub mod ike;
-mod kernel;
+pub mod kernel;
 mod key_server_names;
 pub mod messages;
 pub mod metrics;
-mod netfilter;
-mod netlink;
-pub mod network;
-mod nftables;
 pub mod node;
-mod open_connections;
 pub mod pod;
 pub mod privileges;
 pub mod reachability;

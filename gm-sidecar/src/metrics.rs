@@ -117,7 +117,7 @@ fn encode_packet_metrics(scrape: &mut ScrapeEncoder<'_>, report: &Report) -> fmt
     // first drop, and `rate()` would miss that drop.
     let reasons = DropReason::ALL.iter().map(|reason| reason.label());
     let drops = reasons
-        .chain(crate::nftables::drops::NETWORK_POLICY_REASONS)
+        .chain(crate::kernel::nftables::drops::NETWORK_POLICY_REASONS)
         .map(|reason| {
             let count = report.drops.get(reason).copied().unwrap_or(0);
             (vec![("reason", reason.to_owned())], count_to_f64(count))

@@ -16,8 +16,8 @@ use nix::net::if_::if_nametoindex;
 use serde::Serialize;
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use crate::netfilter::layout::Mark;
-use crate::netfilter::nft::FirewallError;
+use crate::kernel::netfilter::layout::Mark;
+use crate::kernel::netfilter::nft::FirewallError;
 use plaintext_counter::PlaintextCounter;
 
 /// Payload that identifies our probe datagrams.

@@ -13,11 +13,11 @@ use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 use nix::sched::{CloneFlags, unshare};
 
-use crate::netfilter::layout::{Mark, TableFamily, TableId};
-use crate::netfilter::nft::{FirewallError, check_nft_script, read_nft_version};
-use crate::netfilter::{self, conntrack};
-use crate::nftables::{Firewall, Rules};
-use crate::open_connections::TcpSockets;
+use crate::kernel::netfilter::layout::{Mark, TableFamily, TableId};
+use crate::kernel::netfilter::nft::{FirewallError, check_nft_script, read_nft_version};
+use crate::kernel::netfilter::{self, conntrack};
+use crate::kernel::nftables::{Firewall, Rules};
+use crate::kernel::open_connections::TcpSockets;
 
 const TUN_DEVICE_PATH: &str = "/dev/net/tun";
 

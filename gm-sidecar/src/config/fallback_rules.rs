@@ -13,8 +13,8 @@ use crds::member_config::{
 };
 
 use super::{ExplicitNetwork, build_selectors};
-use crate::netfilter::layout::Mark;
-use crate::nftables::Firewall;
+use crate::kernel::netfilter::layout::Mark;
+use crate::kernel::nftables::Firewall;
 
 /// Firewall rules for a member whose configuration is invalid.
 #[derive(Debug)]

@@ -252,7 +252,9 @@ impl Handle {
     }
 
     /// Returns the raw ESP flows that nftables should divert from the IP stack.
-    pub(crate) fn fast_path_flows(&self) -> std::collections::BTreeSet<crate::nftables::EspFlow> {
+    pub(crate) fn fast_path_flows(
+        &self,
+    ) -> std::collections::BTreeSet<crate::kernel::nftables::EspFlow> {
         self.fast_path.flows(runtime::clock::now())
     }
 

@@ -252,7 +252,7 @@ mod tests {
     use super::*;
     use crate::datapath::Config;
     use crate::datapath::sockets::Sockets as EspSockets;
-    use crate::netfilter::nft::apply_nft_script;
+    use crate::kernel::netfilter::nft::apply_nft_script;
     use crate::test_support::test_netns::{in_new_netns, ip};
 
     const ROUTE: Route = Route {

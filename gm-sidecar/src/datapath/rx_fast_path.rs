@@ -17,7 +17,7 @@ use gm_core::ip::header::Header;
 use runtime::lock;
 
 use super::sockets::Sockets;
-use crate::nftables::EspFlow;
+use crate::kernel::nftables::EspFlow;
 
 const FLOW_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_FLOWS: usize = 65_536;
@@ -124,9 +124,9 @@ mod tests {
     use super::*;
     use crate::datapath::{Config, sys};
     use crate::kernel::install_table;
-    use crate::netfilter::layout::TableId;
-    use crate::netfilter::set_elements::SetElementClient;
-    use crate::nftables::FAST_PATH_MAX_PACKET_LEN;
+    use crate::kernel::netfilter::layout::TableId;
+    use crate::kernel::netfilter::set_elements::SetElementClient;
+    use crate::kernel::nftables::FAST_PATH_MAX_PACKET_LEN;
     use crate::test_support::rules::ruleset;
     use crate::test_support::test_netns::{in_new_netns, ip};
 

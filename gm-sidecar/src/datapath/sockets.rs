@@ -15,7 +15,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::config::{Config, StartError};
 use super::steering::RxSocket;
 use super::{steering, sys};
-use crate::netfilter::layout::Mark;
+use crate::kernel::netfilter::layout::Mark;
 
 /// Socket receive buffer size in bytes, large enough to avoid drops while the receive thread
 /// sleeps.

@@ -9,7 +9,7 @@ use rtnetlink::LinkUnspec;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{AfSpecInet6, AfSpecUnspec, In6AddrGenMode, LinkAttribute};
 
-use crate::netlink;
+use crate::kernel::netlink;
 
 /// Stops the kernel from generating an IPv6 link-local address for a device. The device must still
 /// be down.

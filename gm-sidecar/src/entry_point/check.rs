@@ -9,7 +9,7 @@ use runtime::{clock, key_file};
 
 use crate::config::Config;
 use crate::control::client;
-use crate::network::{NetworkError, check_interfaces};
+use crate::kernel::network::{NetworkError, check_interfaces};
 use crate::{credentials, privileges};
 
 /// UDP port for ESP and for registration with NAT traversal.

@@ -12,9 +12,9 @@ use gm_core::ip::{Family, protocol};
 
 use super::State;
 use crate::agent_api::{self, ADOPTION_TIMEOUT, Request};
-use crate::netfilter::conntrack_table::SocketPair;
-use crate::netfilter::layout::{ENCRYPTED_FLOW, NEW_OWNER_FLOW};
-use crate::open_connections::{self, TcpSockets};
+use crate::kernel::netfilter::conntrack_table::SocketPair;
+use crate::kernel::netfilter::layout::{ENCRYPTED_FLOW, NEW_OWNER_FLOW};
+use crate::kernel::open_connections::{self, TcpSockets};
 
 /// Number of TCP keepalives to send, one per tick, after connections switch to plaintext. Conntrack
 /// expires an entry quickly unless it has seen several packets in both directions.
@@ -243,7 +243,8 @@ impl State {
 
     fn trigger_acks(&self, is_selected: impl Fn(SocketPair) -> bool) {
         if let Some(running) = &self.running
-            && let Err(error) = open_connections::trigger_acks(&running.tun, is_selected)
+            && let Err(error) =
+                open_connections::trigger_acks(|packet| running.tun.write(packet), is_selected)
         {
             tracing::debug!(%error, "cannot send keepalives on the pod's open connections");
         }

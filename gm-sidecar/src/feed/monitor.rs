@@ -17,8 +17,8 @@ use super::probes::ProbeSocket;
 use super::roster_reader::select_exposed;
 use super::{Feed, State};
 use crate::await_or_pending;
-use crate::nftables::flow_sets::FlowSet;
-use crate::open_connections::TcpSockets;
+use crate::kernel::nftables::flow_sets::FlowSet;
+use crate::kernel::open_connections::TcpSockets;
 
 /// Interval for probing other members during a migration to encryption. The report to the operator
 /// is refreshed at the same rate.

@@ -14,8 +14,8 @@ use gm_core::sad::PeerTable;
 use super::{Feed, State};
 use crate::datapath::Handle;
 use crate::kernel::Kernel;
-use crate::netfilter::conntrack;
-use crate::netfilter::layout::ENCRYPTED_FLOW;
+use crate::kernel::netfilter::conntrack;
+use crate::kernel::netfilter::layout::ENCRYPTED_FLOW;
 
 impl Feed {
     /// Call this before the member starts.

@@ -8,12 +8,12 @@ use std::time::Duration;
 use crds::feed::{CountedFlow, ExposureReason, Flow, FlowDirection, Treatment};
 use gm_core::feed::{CounterKind, FlowCounter};
 
-use crate::netfilter::conntrack_table::SocketPair;
-use crate::netfilter::layout::TableId;
-use crate::netfilter::messages::ListedElement;
-use crate::netfilter::set_elements::{SetElementClient, encode_fields};
-use crate::nftables::flow_sets::FlowSet;
-use crate::open_connections;
+use crate::kernel::netfilter::conntrack_table::SocketPair;
+use crate::kernel::netfilter::layout::TableId;
+use crate::kernel::netfilter::messages::ListedElement;
+use crate::kernel::netfilter::set_elements::{SetElementClient, encode_fields};
+use crate::kernel::nftables::flow_sets::FlowSet;
+use crate::kernel::open_connections;
 
 const FAMILIES: [&str; 2] = ["ipv4", "ipv6"];
 

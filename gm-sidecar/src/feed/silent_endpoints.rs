@@ -18,8 +18,8 @@ use super::Feed;
 use super::stuck_attempts::{
     abort_attempts_to_unreachable_hosts, abort_exhausted_attempts, keep_if_accepting,
 };
+use crate::kernel::netfilter::conntrack::{self, ConntrackEntry};
 use crate::messages;
-use crate::netfilter::conntrack::{self, ConntrackEntry};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval for testing whether a skipped endpoint accepts connections again, and for finding

@@ -16,10 +16,10 @@ use tokio::io::Interest;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use crate::netfilter::conntrack::{self, ConntrackEntry};
-use crate::netfilter::conntrack_table::SocketPair;
-use crate::netfilter::layout::{ENCRYPTED_FLOW, Mark};
-use crate::open_connections::{abort_attempts, list_exhausted_attempts};
+use crate::kernel::netfilter::conntrack::{self, ConntrackEntry};
+use crate::kernel::netfilter::conntrack_table::SocketPair;
+use crate::kernel::netfilter::layout::{ENCRYPTED_FLOW, Mark};
+use crate::kernel::open_connections::{abort_attempts, list_exhausted_attempts};
 
 /// Linux gives up resolving a neighbour after three seconds.
 const ERROR_TIMEOUT: Duration = Duration::from_secs(4);

@@ -16,9 +16,9 @@ use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabiliti
 use test_support::wait_until;
 
 use super::*;
-use crate::netfilter::layout::TableId;
-use crate::netfilter::{conntrack, has_table};
-use crate::open_connections::udp_flows::has_untranslated;
+use crate::kernel::netfilter::layout::TableId;
+use crate::kernel::netfilter::{conntrack, has_table};
+use crate::kernel::open_connections::udp_flows::has_untranslated;
 use crate::test_support::rules::{GROUP, between_members, protect};
 use crate::test_support::test_netns::{in_new_netns, ip, nft, runtime};
 use crate::test_support::test_pod::Fate::{Encrypted, Plaintext};

@@ -14,8 +14,8 @@ use runtime::clock;
 
 use super::{Feed, State};
 use crate::config::{Config, build_selectors};
-use crate::nftables::drops::Reason;
-use crate::nftables::flow_sets::FlowSet;
+use crate::kernel::nftables::drops::Reason;
+use crate::kernel::nftables::flow_sets::FlowSet;
 
 /// Time after a migration or an outage in which every reading is sent, to fill a new period.
 const HURRY_TIME: Duration = Duration::from_secs(15);

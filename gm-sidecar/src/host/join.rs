@@ -16,8 +16,8 @@ use super::{
 };
 use crate::cli::JoinArguments;
 use crate::control::client;
-use crate::netfilter::layout::Mark;
-use crate::network::check_interfaces;
+use crate::kernel::netfilter::layout::Mark;
+use crate::kernel::network::check_interfaces;
 use crate::pod::OperatorTrust;
 use crate::pod::host_mode::{JOINING_FILE, resolve_interfaces};
 use crate::pod::operator::{OperatorClient, OperatorError};

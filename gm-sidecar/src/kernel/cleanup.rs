@@ -2,10 +2,11 @@
 //! member protected is then sent unencrypted.
 
 use super::KernelError;
-use crate::config::NetworkConfig;
-use crate::netfilter::layout::{FIREWALL_CHECK_TABLE, TableFamily, TableId, TableName};
-use crate::netfilter::nft::{FirewallError, remove_table};
-use crate::{network, open_connections};
+use crate::kernel::netfilter::layout::{FIREWALL_CHECK_TABLE, TableFamily, TableId, TableName};
+use crate::kernel::netfilter::nft::{FirewallError, remove_table};
+use crate::kernel::network;
+use crate::kernel::open_connections;
+use crds::member_config::NetworkConfig;
 
 /// Requires a tokio runtime.
 pub(crate) async fn remove_kernel_state(

@@ -12,10 +12,10 @@ use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
 use crate::agent_api::{self, ADOPTION_TIMEOUT, Request};
-use crate::netfilter::conntrack::{self, ConntrackEntry, ConntrackTuple};
-use crate::netfilter::layout::{CHAINED_FLOW, ENCRYPTED_FLOW, TableId};
-use crate::nftables::Ruleset;
-use crate::open_connections::udp_flows;
+use crate::kernel::netfilter::conntrack::{self, ConntrackEntry, ConntrackTuple};
+use crate::kernel::netfilter::layout::{CHAINED_FLOW, ENCRYPTED_FLOW, TableId};
+use crate::kernel::nftables::Ruleset;
+use crate::kernel::open_connections::udp_flows;
 
 /// kube-proxy's timeout for half-closed connections. With the kernel's 60 s, a later response would
 /// no longer be translated.

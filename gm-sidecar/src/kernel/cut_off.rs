@@ -10,12 +10,12 @@ use std::net::IpAddr;
 use gm_core::feed::Peer;
 use netlink_sys::Socket;
 
-use crate::netfilter::has_legacy_table;
-use crate::netfilter::layout::{FIREWALL_CHECK_TABLE, Hook, TABLE_PREFIX, TableName};
-use crate::netfilter::messages::{list_chains, list_tables, read_packet_counts};
-use crate::netfilter::nft::{FirewallError, replace_table, run_nft_list};
-use crate::network::RoutingManager;
-use crate::nftables::{Firewall, Ruleset};
+use crate::kernel::netfilter::has_legacy_table;
+use crate::kernel::netfilter::layout::{FIREWALL_CHECK_TABLE, Hook, TABLE_PREFIX, TableName};
+use crate::kernel::netfilter::messages::{list_chains, list_tables, read_packet_counts};
+use crate::kernel::netfilter::nft::{FirewallError, replace_table, run_nft_list};
+use crate::kernel::network::RoutingManager;
+use crate::kernel::nftables::{Firewall, Ruleset};
 
 /// Number of checks in which packets are dropped, with none passing, before the pod is cut off.
 const MIN_FAILED_CHECKS: u32 = 2;

@@ -12,9 +12,9 @@ use netlink_sys::{
 };
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::netfilter::layout::TableId;
-use crate::netfilter::messages::Message;
-use crate::netlink;
+use crate::kernel::netfilter::layout::TableId;
+use crate::kernel::netfilter::messages::Message;
+use crate::kernel::netlink;
 
 /// Netlink multicast group for nftables events, from `linux/netfilter/nfnetlink.h`.
 const NFNLGRP_NFTABLES: u32 = 7;
@@ -138,7 +138,7 @@ impl RulesetWatcher {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netfilter::nft::apply_nft_script;
+    use crate::kernel::netfilter::nft::apply_nft_script;
     use crate::test_support::test_netns::{in_new_netns, runtime};
 
     #[test]

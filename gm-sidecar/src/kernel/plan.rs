@@ -7,12 +7,12 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::netfilter::layout::TableFamily;
-use crate::netfilter::layout::TableId::{
+use crate::kernel::netfilter::layout::TableFamily;
+use crate::kernel::netfilter::layout::TableId::{
     self, Connections, Firewall, InterfaceFrames, Redirect, Roster, Services,
 };
-use crate::netfilter::set_elements::SetElementBatch;
-use crate::nftables::{Elements, Rules, Ruleset, sets_to_flush};
+use crate::kernel::netfilter::set_elements::SetElementBatch;
+use crate::kernel::nftables::{Elements, Rules, Ruleset, sets_to_flush};
 
 /// What the member knows about the kernel.
 #[derive(Clone, Debug, Default)]

@@ -15,14 +15,15 @@ use super::events::RulesetWatcher;
 use super::plan::{Backend, Installed, TableState};
 use super::writer::Writer;
 use super::{Kernel, KernelError, ReconcilerOptions, Redirect, Request, conntrack};
-use crate::netfilter::has_legacy_table;
-use crate::netfilter::layout::{TABLE_PREFIX, TableId};
-use crate::netfilter::messages::list_chains;
-use crate::netfilter::nft::{FirewallError, check_nft_script};
-use crate::network::{NetworkError, NetworkEvents, RoutingIdsInUse, RoutingManager};
-use crate::nftables::masqueraded_connections::{self, PausedConnections};
-use crate::nftables::{Ruleset, redirect};
-use crate::{messages, netfilter};
+use crate::kernel::netfilter;
+use crate::kernel::netfilter::has_legacy_table;
+use crate::kernel::netfilter::layout::{TABLE_PREFIX, TableId};
+use crate::kernel::netfilter::messages::list_chains;
+use crate::kernel::netfilter::nft::{FirewallError, check_nft_script};
+use crate::kernel::network::{NetworkError, NetworkEvents, RoutingIdsInUse, RoutingManager};
+use crate::kernel::nftables::masqueraded_connections::{self, PausedConnections};
+use crate::kernel::nftables::{Ruleset, redirect};
+use crate::messages;
 
 /// Interval for reading the counters and retrying failed writes.
 const TICK_INTERVAL: Duration = Duration::from_secs(5);

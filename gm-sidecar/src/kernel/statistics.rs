@@ -8,12 +8,12 @@ use gm_core::recent_drops::RecentDrops;
 use netlink_sys::Socket;
 use runtime::{clock, log_event};
 
+use crate::kernel::netfilter::layout::TableId;
+use crate::kernel::netfilter::messages::list_counters;
+use crate::kernel::netfilter::nft::{FirewallError, run_nft_list};
+use crate::kernel::nftables::drops::{self, Reason};
+use crate::kernel::nftables::firewall::{is_unmatched_source_counter, parse_unmatched_sources};
 use crate::messages;
-use crate::netfilter::layout::TableId;
-use crate::netfilter::messages::list_counters;
-use crate::netfilter::nft::{FirewallError, run_nft_list};
-use crate::nftables::drops::{self, Reason};
-use crate::nftables::firewall::{is_unmatched_source_counter, parse_unmatched_sources};
 
 const MAX_UNMATCHED_FLOW_SAMPLES: usize = 64;
 

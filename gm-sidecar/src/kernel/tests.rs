@@ -9,8 +9,8 @@ use gm_core::member::TrafficPlan;
 use test_support::wait_until;
 
 use super::*;
-use crate::netfilter::messages::{read_generation, read_packet_counts};
-use crate::nftables::EspFlow;
+use crate::kernel::netfilter::messages::{read_generation, read_packet_counts};
+use crate::kernel::nftables::EspFlow;
 use crate::test_support::test_netns::{in_new_netns, ip, nft, nft_list, runtime};
 use crate::test_support::test_pod::Fate::{Dropped, Encrypted, Plaintext};
 use crate::test_support::test_pod::{OWN, TestPod, address, socket};
@@ -338,12 +338,12 @@ fn a_macvlan_device_inherits_the_protection_of_its_parent() {
 fn an_update_beyond_the_netlink_buffers_is_not_mistaken_for_damage() {
     in_new_netns(|| {
         let mut pod = start_with_service();
-        let socket_for_queries = crate::netfilter::connect().expect("a socket");
+        let socket_for_queries = crate::kernel::netfilter::connect().expect("a socket");
         let generation = || read_generation(&socket_for_queries).expect("a generation");
         // The observer counts as the pod's own firewall, for which a timer adds one more table.
         wait_until("the firewall check", || {
             let tables = run_nft_list("tables").expect("nft");
-            tables.contains(crate::netfilter::layout::FIREWALL_CHECK_TABLE)
+            tables.contains(crate::kernel::netfilter::layout::FIREWALL_CHECK_TABLE)
         });
         let before = generation();
         let many = (0..50_000).map(|it| IpAddr::V4((0x0a02_0000 + it).into()));
@@ -380,8 +380,8 @@ fn the_firewall_keeps_its_counters_when_its_rules_change() {
                     .update_rules(|it| it.firewall.ike_ports = vec![port]);
                 pod.flush();
             }
-            let in_kernel =
-                crate::netfilter::connect().and_then(|it| read_packet_counts(&it, "getvpn_pod"));
+            let in_kernel = crate::kernel::netfilter::connect()
+                .and_then(|it| read_packet_counts(&it, "getvpn_pod"));
             assert_eq!(in_kernel.expect("counters")["closed_outbound"], drops);
             pod.read_statistics();
             assert_eq!(
@@ -422,7 +422,7 @@ mod beside_newer_nft {
             let firewall = &pod.kernel.desired_rules().firewall;
             assert!(is_firewall_active(firewall).expect("listed"));
             for table in TableId::ALL {
-                crate::netfilter::nft::remove_table(&table.name("pod")).expect("removed");
+                crate::kernel::netfilter::nft::remove_table(&table.name("pod")).expect("removed");
             }
         });
     }

@@ -8,13 +8,16 @@ use runtime::log_event;
 use super::Kernel;
 use super::events::RulesetWatcher;
 use super::plan::{Action, Backend, Change};
-use crate::netfilter::layout::{TableId, TableName};
-use crate::netfilter::messages::{list_chains, list_sets, read_generation};
-use crate::netfilter::nft::{FirewallError, apply_nft_script, format_addition, format_deletion};
-use crate::netfilter::set_elements::SetElementClient;
-use crate::network::{NetworkError, RoutingManager};
-use crate::nftables::{Rules, Ruleset, drops};
-use crate::{messages, open_connections};
+use crate::kernel::netfilter::layout::{TableId, TableName};
+use crate::kernel::netfilter::messages::{list_chains, list_sets, read_generation};
+use crate::kernel::netfilter::nft::{
+    FirewallError, apply_nft_script, format_addition, format_deletion,
+};
+use crate::kernel::netfilter::set_elements::SetElementClient;
+use crate::kernel::network::{NetworkError, RoutingManager};
+use crate::kernel::nftables::{Rules, Ruleset, drops};
+use crate::kernel::open_connections;
+use crate::messages;
 
 pub(super) struct Writer {
     pub(super) kernel: Kernel,

@@ -25,9 +25,10 @@ use super::takeover::Takeover;
 use super::{client_tags, feed_relay, member, released_namespaces, running_pods, state, uninstall};
 use crate::agent_api::{self, Request, Response, Sandbox};
 use crate::cli::NodeAgentArguments;
+use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair};
+use crate::kernel::open_connections;
 use crate::messages;
-use crate::netfilter::conntrack_table::{ConntrackTable, SocketPair};
-use crate::{open_connections, requirements};
+use crate::requirements;
 
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// Timeout for reading a request, and for the response to [`Request::HandOver`].

@@ -14,12 +14,12 @@ use gm_core::ip::Family;
 use runtime::{lock, log_event};
 
 use super::state;
+use crate::kernel::netfilter::layout::{Hook, NODE_CLIENTS_TABLE, NOT_KUBELET, TableName};
+use crate::kernel::netfilter::nft::{remove_table, replace_table};
+use crate::kernel::netfilter::set_elements::{SetElementBatch, SetElementClient};
+use crate::kernel::netfilter::{has_table, messages::ListedElement};
+use crate::kernel::nftables::family_keywords;
 use crate::messages;
-use crate::netfilter::layout::{Hook, NODE_CLIENTS_TABLE, NOT_KUBELET, TableName};
-use crate::netfilter::nft::{remove_table, replace_table};
-use crate::netfilter::set_elements::{SetElementBatch, SetElementClient};
-use crate::netfilter::{has_table, messages::ListedElement};
-use crate::nftables::family_keywords;
 
 /// Keeps a thread from writing an older list of pods over a newer one.
 static WRITING: Mutex<()> = Mutex::new(());

@@ -14,11 +14,11 @@ use crds::feed::FeedState;
 use gm_core::ip::Family;
 use ipnet::IpNet;
 
-use crate::netfilter::layout::{HOST_EXEMPTION_TABLE_PREFIX, Hook, TableName};
-use crate::netfilter::nft::{remove_table, replace_table, run_nft_list};
-use crate::netfilter::set_elements::{SetElementBatch, SetElementClient};
-use crate::netfilter::{conntrack, has_table};
-use crate::nftables::family_keywords;
+use crate::kernel::netfilter::layout::{HOST_EXEMPTION_TABLE_PREFIX, Hook, TableName};
+use crate::kernel::netfilter::nft::{remove_table, replace_table, run_nft_list};
+use crate::kernel::netfilter::set_elements::{SetElementBatch, SetElementClient};
+use crate::kernel::netfilter::{conntrack, has_table};
+use crate::kernel::nftables::family_keywords;
 
 /// The node's table for one group.
 pub(super) struct HostExemption {

@@ -16,8 +16,8 @@ use super::member::{Member, Supervisor};
 use super::{netns, state};
 use crate::agent_api::Sandbox;
 use crate::config::NetworkConfig;
-use crate::netfilter::conntrack_table::ConntrackTable;
-use crate::open_connections::udp_flows;
+use crate::kernel::netfilter::conntrack_table::ConntrackTable;
+use crate::kernel::open_connections::udp_flows;
 
 /// The members that this agent runs.
 #[derive(Default)]

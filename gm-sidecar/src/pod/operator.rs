@@ -31,8 +31,8 @@ use zeroize::Zeroizing;
 
 use super::NodeModePod;
 use super::trust::OperatorTrust;
-use crate::network;
-use crate::nftables::firewall::OPERATOR_SOURCE_PORTS;
+use crate::kernel::network;
+use crate::kernel::nftables::firewall::OPERATOR_SOURCE_PORTS;
 
 /// Timeout for the TCP connection and the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

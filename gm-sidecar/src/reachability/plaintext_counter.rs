@@ -9,9 +9,9 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use super::{ProbeKind, ReachabilityProbe};
-use crate::netfilter::layout::{Hook, PROBE_TABLE_PREFIX, TableName, Tag};
-use crate::netfilter::nft::{FirewallError, remove_table, replace_table};
-use crate::netfilter::{connect, messages};
+use crate::kernel::netfilter::layout::{Hook, PROBE_TABLE_PREFIX, TableName, Tag};
+use crate::kernel::netfilter::nft::{FirewallError, remove_table, replace_table};
+use crate::kernel::netfilter::{connect, messages};
 
 /// Temporary nftables table that counts a probe's plaintext packets. The table is removed on drop.
 pub(super) struct PlaintextCounter {
@@ -100,7 +100,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::netfilter::nft::{apply_nft_script, run_nft_list};
+    use crate::kernel::netfilter::nft::{apply_nft_script, run_nft_list};
     use crate::test_support::test_netns::{in_new_netns, ip};
 
     fn test_probe(target: &str, kind: ProbeKind) -> ReachabilityProbe {

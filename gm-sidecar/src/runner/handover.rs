@@ -23,7 +23,7 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::{Runner, sleep_until};
 use crate::datapath::{DatapathFds, Handle};
-use crate::network::RoutingIdsInUse;
+use crate::kernel::network::RoutingIdsInUse;
 
 /// Timeout for a new member process to register during a handover. After the timeout, the new
 /// process takes over even if it has no keys.

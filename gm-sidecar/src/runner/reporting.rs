@@ -14,8 +14,8 @@ use crate::control::report::{
     copy_sa_counters_to_reports,
 };
 use crate::kernel::Status;
-use crate::nftables::drops::{NETWORK_POLICY_REASONS, Reason};
-use crate::nftables::firewall::{
+use crate::kernel::nftables::drops::{NETWORK_POLICY_REASONS, Reason};
+use crate::kernel::nftables::firewall::{
     is_bypass_counter, is_fail_open_counter, is_unmatched_source_counter,
 };
 

@@ -18,17 +18,17 @@ use super::{Handover, RunOptions, Runner, RunnerInputs, handover};
 use crate::config::{Config, ConfigError, FailureMode, FallbackRules};
 use crate::datapath::{self, DatapathFds, Handle, StartError};
 use crate::ike::{IkeError, IkeSockets};
+use crate::kernel::netfilter::layout::TableId;
+use crate::kernel::netfilter::nft::FirewallError;
+use crate::kernel::network::{
+    MulticastMirror, NetworkError, RoutingIdsInUse, RoutingManager, check_interfaces,
+    list_other_tunnels,
+};
+use crate::kernel::nftables::{Firewall, Rules};
 use crate::kernel::{
     Kernel, KernelError, ReconcilerHandle, ReconcilerOptions, Redirect, install_table,
     is_firewall_active,
 };
-use crate::netfilter::layout::TableId;
-use crate::netfilter::nft::FirewallError;
-use crate::network::{
-    MulticastMirror, NetworkError, RoutingIdsInUse, RoutingManager, check_interfaces,
-    list_other_tunnels,
-};
-use crate::nftables::{Firewall, Rules};
 use crate::{control, credentials, messages, metrics, privileges};
 
 /// Capacity of the control socket's command channel.

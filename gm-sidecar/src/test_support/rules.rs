@@ -5,8 +5,8 @@ use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, T
 use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 
-use crate::netfilter::layout::Mark;
-use crate::nftables::{Firewall, Rules, Ruleset};
+use crate::kernel::netfilter::layout::Mark;
+use crate::kernel::nftables::{Firewall, Rules, Ruleset};
 
 pub(crate) const GROUP: u32 = 7;
 

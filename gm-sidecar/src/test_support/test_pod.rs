@@ -17,9 +17,9 @@ use super::test_netns::{Namespace, ip, nft, runtime};
 use crate::config::Config;
 use crate::datapath;
 use crate::feed::Feed;
+use crate::kernel::netfilter::{connect, messages};
+use crate::kernel::nftables::Rules;
 use crate::kernel::{Kernel, ReconcilerHandle, ReconcilerOptions, Redirect};
-use crate::netfilter::{connect, messages};
-use crate::nftables::Rules;
 
 pub(crate) const OWN: &str = "10.1.0.9";
 

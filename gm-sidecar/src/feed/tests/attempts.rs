@@ -7,7 +7,7 @@ use socket2::{SockAddr, Socket, Type};
 
 use super::*;
 use crate::feed::stuck_attempts::{abort_attempts_to_unreachable_hosts, abort_exhausted_attempts};
-use crate::open_connections::list_exhausted_attempts;
+use crate::kernel::open_connections::list_exhausted_attempts;
 use crate::test_support::test_netns::ip;
 
 const ABORTED: Option<ErrorKind> = Some(ErrorKind::ConnectionAborted);

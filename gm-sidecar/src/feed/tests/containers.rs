@@ -4,8 +4,8 @@ use std::io::Read;
 use std::net::{Shutdown, SocketAddr};
 
 use super::*;
-use crate::netfilter::conntrack_table::{ConntrackTable, SocketPair};
-use crate::netfilter::layout::TUN_FLOW;
+use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair};
+use crate::kernel::netfilter::layout::TUN_FLOW;
 use crate::test_support::test_netns::Namespace;
 
 fn add_container(pod: &TestPod, masqueraded: &str) -> Namespace {

@@ -6,7 +6,7 @@ use crds::feed::MigrationStep::InboundOnly;
 use test_support::wait_until;
 
 use super::*;
-use crate::netfilter::{connect, has_table};
+use crate::kernel::netfilter::{connect, has_table};
 use crate::test_support::test_netns::{in_new_netns, ip, nft};
 use crate::test_support::test_pod::{OWN, TestPod, address};
 

@@ -1,0 +1,246 @@
+//! Bulk changes to conntrack entries, and their timeouts.
+
+use std::io;
+use std::net::IpAddr;
+
+use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, Nla};
+use netlink_packet_netfilter::conntrack::{
+    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
+};
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
+use netlink_sys::Socket;
+
+use super::{connect, send};
+use crate::kernel::netlink::receive;
+
+/// Conntrack tuple for one direction of a connection. Fields that the kernel omits are `None`.
+#[derive(Default)]
+pub(crate) struct ConntrackTuple {
+    pub(crate) protocol: Option<Protocol>,
+    pub(crate) source: Option<IpAddr>,
+    pub(crate) destination: Option<IpAddr>,
+    pub(crate) source_port: Option<u16>,
+    pub(crate) destination_port: Option<u16>,
+}
+
+#[derive(Default)]
+pub(crate) struct ConntrackEntry {
+    pub(crate) original: ConntrackTuple,
+    pub(crate) reply: ConntrackTuple,
+    pub(crate) has_seen_reply: bool,
+    pub(crate) mark: u32,
+    pub(crate) zone: u16,
+    /// The original tuple as the kernel sent it, which identifies the entry in its zone.
+    key: Vec<Tuple>,
+}
+
+/// From `linux/netfilter/nfnetlink_conntrack.h`.
+const CTA_MARK_MASK: u16 = 21;
+const CTA_ZONE: u16 = 18;
+
+/// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
+const ESP_IN_UDP_PORT: u16 = 4500;
+
+impl ConntrackEntry {
+    pub(crate) fn is_masqueraded_esp(&self) -> bool {
+        self.original.destination_port == Some(ESP_IN_UDP_PORT)
+            && self.original.source != self.reply.destination
+    }
+}
+
+impl ConntrackTuple {
+    pub(crate) fn reversed(&self) -> Self {
+        Self {
+            protocol: self.protocol,
+            source: self.destination,
+            destination: self.source,
+            source_port: self.destination_port,
+            destination_port: self.source_port,
+        }
+    }
+
+    pub(super) fn parse(tuples: &[Tuple]) -> Self {
+        let mut parsed = Self::default();
+        for tuple in tuples {
+            match tuple {
+                Tuple::Ip(parts) => parts.iter().for_each(|part| match *part {
+                    IPTuple::SourceAddress(address) => parsed.source = Some(address),
+                    IPTuple::DestinationAddress(address) => parsed.destination = Some(address),
+                    _ => {}
+                }),
+                Tuple::Proto(parts) => parts.iter().for_each(|part| match *part {
+                    ProtoTuple::Protocol(number) => parsed.protocol = Some(number),
+                    ProtoTuple::SourcePort(port) => parsed.source_port = Some(port),
+                    ProtoTuple::DestinationPort(port) => parsed.destination_port = Some(port),
+                    _ => {}
+                }),
+                _ => {}
+            }
+        }
+        parsed
+    }
+}
+
+/// Raises `nf_conntrack_tcp_timeout_close_wait` in this network namespace to at least `seconds`.
+pub(crate) fn raise_close_wait_timeout(seconds: u32) -> io::Result<()> {
+    const SYSCTL: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+    let current = std::fs::read_to_string(SYSCTL).unwrap_or_default();
+    if current
+        .trim()
+        .parse()
+        .is_ok_and(|current: u32| current >= seconds)
+    {
+        return Ok(());
+    }
+    // `/proc/sys` is read-only in most containers, and some kernels lack the netlink interface.
+    set_close_wait_timeout(seconds).or_else(|_| std::fs::write(SYSCTL, seconds.to_string()))
+}
+
+fn set_close_wait_timeout(seconds: u32) -> io::Result<()> {
+    // From `linux/netfilter/nfnetlink_cttimeout.h`.
+    const IPCTNL_MSG_TIMEOUT_DEFAULT_SET: u8 = 3;
+    const CTA_TIMEOUT_L3PROTO: u16 = 2;
+    const CTA_TIMEOUT_L4PROTO: u16 = 3;
+    const CTA_TIMEOUT_DATA: u16 = 4;
+    const CTA_TIMEOUT_TCP_CLOSE_WAIT: u16 = 5;
+
+    let timeout = DefaultNla::new(CTA_TIMEOUT_TCP_CLOSE_WAIT, seconds.to_be_bytes().into());
+    let mut timeouts = vec![0; timeout.buffer_len()];
+    timeout.emit(&mut timeouts);
+    let request = NetfilterMessageInner::Other {
+        subsys: (libc::NFNL_SUBSYS_CTNETLINK_TIMEOUT as u8).into(),
+        message_type: IPCTNL_MSG_TIMEOUT_DEFAULT_SET,
+        attributes: vec![
+            DefaultNla::new(
+                CTA_TIMEOUT_L3PROTO,
+                (libc::AF_INET as u16).to_be_bytes().into(),
+            ),
+            DefaultNla::new(CTA_TIMEOUT_L4PROTO, vec![libc::IPPROTO_TCP as u8]),
+            DefaultNla::new(CTA_TIMEOUT_DATA | NLA_F_NESTED, timeouts),
+        ],
+    };
+    let socket = connect()?;
+    send(&socket, NetfilterProtoFamily::Unspec, request, NLM_F_ACK)?;
+    receive::<NetfilterMessage>(&socket, drop)
+}
+
+/// Deletes the matching entries and returns their number.
+pub(crate) fn delete_matching(matches: impl Fn(&ConntrackEntry) -> bool) -> io::Result<usize> {
+    change_matching(matches, ConntrackMessage::Delete)
+}
+
+/// Clears `bits` in the mark of the matching entries and returns their number.
+pub(crate) fn clear_mark(
+    bits: u32,
+    matches: impl Fn(&ConntrackEntry) -> bool,
+) -> io::Result<usize> {
+    let clear = |mut key: Vec<_>| {
+        let mask = DefaultNla::new(CTA_MARK_MASK, bits.to_be_bytes().into());
+        key.extend([
+            ConntrackAttribute::CtaMark(0),
+            ConntrackAttribute::Other(mask),
+        ]);
+        ConntrackMessage::New(key)
+    };
+    change_matching(|entry| entry.mark & bits != 0 && matches(entry), clear)
+}
+
+pub(crate) fn for_each(visit: impl FnMut(ConntrackEntry)) -> io::Result<()> {
+    for_each_in(&connect()?, visit)
+}
+
+pub(super) fn for_each_in(
+    socket: &Socket,
+    mut visit: impl FnMut(ConntrackEntry),
+) -> io::Result<()> {
+    let dump = ConntrackMessage::Get(Vec::new());
+    send(socket, NetfilterProtoFamily::Unspec, dump, NLM_F_DUMP)?;
+    receive(socket, |message| {
+        parse_entry(message).into_iter().for_each(&mut visit)
+    })
+}
+
+fn change_matching(
+    matches: impl Fn(&ConntrackEntry) -> bool,
+    change: impl Fn(Vec<ConntrackAttribute>) -> ConntrackMessage,
+) -> io::Result<usize> {
+    let mut found = Vec::new();
+    for_each(|entry| {
+        if matches(&entry) {
+            found.extend(entry.original.source.map(|source| (source, entry)));
+        }
+    })?;
+    let socket = connect()?;
+    let count = found.len();
+    for (source, entry) in found {
+        let mut key = vec![ConntrackAttribute::CtaTupleOrig(entry.key)];
+        // A kernel without zones rejects the attribute.
+        if entry.zone != 0 {
+            let zone = DefaultNla::new(CTA_ZONE, entry.zone.to_be_bytes().into());
+            key.push(ConntrackAttribute::Other(zone));
+        }
+        let request = change(key);
+        send(&socket, to_netfilter_family(source), request, NLM_F_ACK)?;
+        match receive::<NetfilterMessage>(&socket, drop) {
+            // Ignore `NotFound`: the conntrack entry has expired since the dump.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            other => other?,
+        }
+    }
+    Ok(count)
+}
+
+fn parse_entry(message: NetfilterMessage) -> Option<ConntrackEntry> {
+    let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
+        return None;
+    };
+    let mut entry = ConntrackEntry::default();
+    for attribute in attributes {
+        match attribute {
+            ConntrackAttribute::CtaTupleOrig(tuples) => entry.key = tuples,
+            ConntrackAttribute::CtaTupleReply(it) => entry.reply = ConntrackTuple::parse(&it),
+            ConntrackAttribute::CtaStatus(it) => {
+                entry.has_seen_reply = it.contains(Status::SeenReply)
+            }
+            ConntrackAttribute::CtaMark(mark) => entry.mark = mark,
+            it if it.kind() == CTA_ZONE && it.value_len() == 2 => {
+                let mut zone = [0; 2];
+                it.emit_value(&mut zone);
+                entry.zone = u16::from_be_bytes(zone);
+            }
+            _ => {}
+        }
+    }
+    entry.original = ConntrackTuple::parse(&entry.key);
+    Some(entry)
+}
+
+pub(super) fn to_netfilter_family(address: IpAddr) -> NetfilterProtoFamily {
+    match address {
+        IpAddr::V4(_) => NetfilterProtoFamily::IPv4,
+        IpAddr::V6(_) => NetfilterProtoFamily::IPv6,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_support::test_netns::in_new_netns;
+    use crate::test_support::test_pod::TestPod;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_member_raises_the_timeout_of_half_closed_connections_but_never_lowers_it() {
+        in_new_netns(|| {
+            let read = || {
+                let path = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+                std::fs::read_to_string(path).expect("a sysctl")
+            };
+            let mut pod = TestPod::start(&[]);
+            assert_eq!(read(), "3600\n");
+            set_close_wait_timeout(7200).expect("set without /proc/sys");
+            pod.restart(|_| {});
+            assert_eq!(read(), "7200\n");
+        });
+    }
+}

@@ -1,0 +1,129 @@
+//! Lists and aborts the TCP sockets of this thread's network namespace.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::{fs, io};
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
+use netlink_packet_sock_diag::constants::{
+    AF_INET, AF_INET6, IPPROTO_TCP, TCP_CLOSING, TCP_LAST_ACK, TCP_LISTEN,
+};
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags, Timer,
+};
+use netlink_packet_sock_diag::{SockDiagDestroy, SockDiagMessage};
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+
+use crate::kernel::netfilter::conntrack_table::SocketPair;
+use crate::kernel::netlink;
+
+/// The TCP sockets of a pod.
+#[derive(Default)]
+pub(crate) struct TcpSockets {
+    /// Established or half-closed connections with other hosts. In each tuple, `source` is the
+    /// pod's end.
+    pub(crate) open: BTreeSet<SocketPair>,
+    /// Connections that both ends have closed, which may still retransmit data.
+    pub(super) closing: Vec<SocketPair>,
+    /// The ports on which the pod listens.
+    pub(super) listening: BTreeSet<u16>,
+}
+
+impl TcpSockets {
+    pub(crate) fn list() -> io::Result<Self> {
+        let (socket, mut sockets) = (netlink::connect(NETLINK_SOCK_DIAG)?, Self::default());
+        let states = StateFlags::LISTEN
+            | StateFlags::ESTABLISHED
+            | StateFlags::LAST_ACK
+            | StateFlags::CLOSING
+            | StateFlags::FIN_WAIT1
+            | StateFlags::FIN_WAIT2
+            | StateFlags::CLOSE_WAIT;
+        for_each(&socket, states, |it| sockets.add_socket(&it))?;
+        Ok(sockets)
+    }
+
+    fn add_socket(&mut self, header: &InetResponseHeader) {
+        let pair = to_pair(&header.socket_id);
+        let (source, destination) = (pair.source.ip(), pair.destination.ip());
+        if header.state == TCP_LISTEN {
+            self.listening.insert(pair.source.port());
+        } else if matches!(header.state, TCP_LAST_ACK | TCP_CLOSING) {
+            self.closing.push(pair);
+        } else if !source.is_loopback() && source != destination {
+            self.open.insert(pair);
+        }
+    }
+}
+
+/// Lists the connection attempts that have sent their last SYN, and only wait for their timeout.
+pub(crate) fn list_exhausted_attempts() -> io::Result<BTreeSet<SocketPair>> {
+    let read = |name| {
+        let text = fs::read_to_string(format!("/proc/sys/net/ipv4/{name}")).ok()?;
+        text.trim().parse::<u16>().ok()
+    };
+    // Kernels before 6.5 have no linear timeouts.
+    let limit = read("tcp_syn_retries").unwrap_or(u16::MAX);
+    let limit = limit.saturating_add(read("tcp_syn_linear_timeouts").unwrap_or(0));
+    let (socket, mut attempts) = (netlink::connect(NETLINK_SOCK_DIAG)?, BTreeSet::new());
+    for_each(&socket, StateFlags::SYN_SENT, |it| {
+        if matches!(it.timer, Some(Timer::Retransmit(_, count)) if u16::from(count) >= limit) {
+            attempts.insert(to_pair(&it.socket_id));
+        }
+    })?;
+    Ok(attempts)
+}
+
+/// Fails the selected connection attempts with `ECONNABORTED`. Needs `CONFIG_INET_DIAG_DESTROY`.
+pub(crate) fn abort_attempts(is_selected: impl Fn(SocketPair) -> bool) -> io::Result<()> {
+    let (socket, mut attempts) = (netlink::connect(NETLINK_SOCK_DIAG)?, Vec::new());
+    for_each(&socket, StateFlags::SYN_SENT, |it| attempts.push(it))?;
+    attempts.retain(|it| is_selected(to_pair(&it.socket_id)));
+    for attempt in attempts {
+        let request = build_request(attempt.family, StateFlags::SYN_SENT, attempt.socket_id);
+        netlink::send(&socket, SockDiagDestroy::new(request), NLM_F_ACK)?;
+        match netlink::receive(&socket, |_: SockDiagMessage| {}) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
+fn for_each(
+    socket: &Socket,
+    states: StateFlags,
+    mut on_socket: impl FnMut(InetResponseHeader),
+) -> io::Result<()> {
+    for (family, any) in [
+        (AF_INET, SocketId::new_v4()),
+        (AF_INET6, SocketId::new_v6()),
+    ] {
+        let states = StateFlags::from_bits_retain(states.bits());
+        netlink::send(socket, build_request(family, states, any), NLM_F_DUMP)?;
+        netlink::receive(socket, |message| {
+            if let SockDiagMessage::InetResponse(response) = message {
+                on_socket(response.header);
+            }
+        })?;
+    }
+    Ok(())
+}
+
+fn build_request(family: u8, states: StateFlags, socket_id: SocketId) -> SockDiagMessage {
+    SockDiagMessage::InetRequest(InetRequest {
+        family,
+        protocol: IPPROTO_TCP,
+        extensions: ExtensionFlags::empty(),
+        states,
+        socket_id,
+    })
+}
+
+fn to_pair(id: &SocketId) -> SocketPair {
+    SocketPair {
+        source: SocketAddr::new(id.source_address.to_canonical(), id.source_port),
+        destination: SocketAddr::new(id.destination_address.to_canonical(), id.destination_port),
+    }
+}

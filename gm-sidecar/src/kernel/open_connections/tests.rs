@@ -1,0 +1,177 @@
+//! Tests with a client, a node and a server, each in its own network namespace.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use nix::poll::{PollFd, PollFlags, poll};
+
+use super::*;
+use crate::kernel::install_table;
+use crate::kernel::netfilter::nft::apply_nft_script;
+use crate::test_support::rules::ruleset;
+use crate::test_support::test_netns::{Namespace, in_new_netns, ip};
+
+/// Test addresses for one IP version: client prefix, server prefix, prefix length and Service IP.
+type Addresses = (&'static str, &'static str, &'static str, &'static str);
+
+impl Namespace {
+    fn connect_to(&self, node: &Self, link: &str, prefix: &str, length: &str) {
+        node.enter();
+        let path = self.path();
+        ip(&format!(
+            "link add {link} up type veth peer eth0 netns {path}"
+        ));
+        ip(&format!("address add {prefix}1/{length} dev {link}"));
+        self.enter();
+        ip("link set eth0 up");
+        for last in [2, 3] {
+            ip(&format!("address add {prefix}{last}/{length} dev eth0"));
+        }
+        ip(&format!("route add default via {prefix}1"));
+    }
+}
+
+/// Sends bytes both ways on each connection. The server sends first.
+fn exchange(connections: &[(TcpStream, TcpStream)], bytes: usize) {
+    let mut buffer = vec![0; bytes];
+    for (client, server) in connections {
+        for (mut from, mut to) in [(server, client), (client, server)] {
+            to.set_read_timeout(Some(Duration::from_secs(30)))
+                .expect("set");
+            from.write_all(&buffer).expect("the connection is open");
+            to.read_exact(&mut buffer).expect("the connection is open");
+        }
+    }
+}
+
+/// Sends a datagram to `service` and back. Returns the server that got it, and the source it saw.
+fn echo(client: &UdpSocket, service: SocketAddr, servers: &[UdpSocket; 2]) -> (usize, SocketAddr) {
+    client.send_to(b"?", service).expect("sent");
+    let mut ready = servers
+        .each_ref()
+        .map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN));
+    assert_eq!(poll(&mut ready, 30_000_u16), Ok(1));
+    let index = usize::from(ready[1].any() == Some(true));
+    let (_, source) = servers[index].recv_from(&mut [0]).expect("received");
+    servers[index].send_to(b"!", source).expect("sent");
+    client
+        .set_read_timeout(Some(Duration::from_secs(30)))
+        .expect("set");
+    assert_eq!(client.recv_from(&mut [0]).expect("an echo").1, service);
+    (index, source)
+}
+
+fn join_and_leave((clients, servers, length, service): Addresses) {
+    let [client, node, server] = [(); 3].map(|()| Namespace::new());
+    let service = SocketAddr::new(service.parse().expect("an address"), 80);
+    let address = |prefix: &str, last: u8| {
+        format!("{prefix}{last}")
+            .parse::<IpAddr>()
+            .expect("an address")
+    };
+    let header = family_keywords(Family::from_address(service.ip())).0;
+    let translate = |hook: &str| {
+        let rule = format!(
+            "{header} daddr {} dnat to numgen random mod 2 map {{ 0: {servers}2, 1: {servers}3 }}",
+            service.ip()
+        );
+        apply_nft_script(&format!(
+            "table {header} proxy {{ chain c {{ type nat hook {hook} priority -100; {rule}; }}; }}"
+        ))
+        .expect("committed");
+    };
+    let filter = |name: &str, hook: &str, rule: &str| {
+        apply_nft_script(&format!(
+            "table inet {name} {{ chain c {{ type filter hook {hook} priority raw; {rule}; }}; }}"
+        ))
+        .expect("committed");
+    };
+    node.enter();
+    translate("prerouting");
+    filter("invalid", "forward", "ct state invalid drop");
+    let node_conntrack = ConntrackTable::tcp().expect("opened");
+    let node_udp = ConntrackTable::udp().expect("opened");
+    server.connect_to(&node, "server", servers, length);
+    let listener = TcpListener::bind("[::]:80").expect("a server");
+    let echoes =
+        [2, 3].map(|last| UdpSocket::bind((address(servers, last), 80)).expect("a server"));
+    let unrelated = ConntrackTable::tcp().expect("opened");
+    client.connect_to(&node, "client", clients, length);
+    let connect = |to| {
+        (
+            TcpStream::connect(to).expect("connected"),
+            listener.accept().expect("accepted").0,
+        )
+    };
+    let targets = [service, (address(servers, 2), 80).into()];
+    let connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
+    let flows = [(); 32].map(|()| UdpSocket::bind((address(clients, 2), 0)).expect("a client"));
+    let left_behind =
+        [(); 32].map(|()| UdpSocket::bind((address(clients, 2), 0)).expect("a client"));
+    for flow in &left_behind {
+        echo(flow, service, &echoes);
+    }
+    let paths = flows.each_ref().map(|it| echo(it, service, &echoes));
+
+    let rules = ruleset(Default::default()).rules;
+    start_connection_tracking(|| install_table(&rules, TableId::Connections)).expect("tracked");
+    translate("output");
+    filter("no_new", "input", "meta l4proto tcp ct state new drop");
+    exchange(&connections, 1);
+    let (own, services) = ([2, 3].map(|last| address(clients, last)), [service].into());
+    // While the node's entry exists, it changes the source port of a flow to the same endpoint.
+    let keeps_port = |it| Some(echo(it, service, &echoes).1) == it.local_addr().ok();
+    assert!(left_behind.each_ref().map(keeps_port).contains(&false));
+    udp_flows::remove_stale_node_entries(&node_udp, &own).expect("removed");
+    assert!(left_behind.iter().all(keeps_port));
+    // Half of the flows send before they are taken over.
+    for flow in flows.iter().step_by(2) {
+        echo(flow, service, &echoes);
+    }
+    udp_flows::take_over(&node_udp, &own, &services).expect("adopted");
+    assert_eq!(flows.each_ref().map(|it| echo(it, service, &echoes)), paths);
+    assert_eq!(
+        take_over_node_nat(&unrelated, &own, &services, &BTreeSet::new())
+            .expect("listed")
+            .len(),
+        200
+    );
+    std::thread::scope(|scope| {
+        let adopting =
+            scope.spawn(|| take_over_node_nat(&node_conntrack, &own, &services, &BTreeSet::new()));
+        while !adopting.is_finished() {
+            exchange(&connections, 1);
+        }
+        assert_eq!(adopting.join().expect("no panic").expect("adopted"), []);
+    });
+
+    // Simulate encryption, during which the node can neither track nor NAT the inner packets.
+    node.enter();
+    filter("encrypted", "prerouting", "notrack");
+    (0..16).for_each(|_| exchange(&connections, 16 << 10));
+    apply_nft_script("delete table inet encrypted").expect("committed");
+
+    client.enter();
+    apply_nft_script(&format!(
+        "delete table {header} proxy; delete table inet no_new"
+    ))
+    .expect("committed");
+    stop_connection_tracking("pod").expect("released");
+    exchange(&connections, 1);
+    for (client, _) in connections {
+        socket2::SockRef::from(&client)
+            .set_linger(Some(Duration::ZERO))
+            .expect("set");
+    }
+    stop_connection_tracking("pod").expect("released");
+    assert!(!has_table(&TableId::Connections.name("pod")));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_survive_joining_and_leaving_on_a_node_that_drops_invalid_packets() {
+    in_new_netns(|| join_and_leave(("10.1.0.", "10.2.0.", "24", "10.96.0.7")));
+    in_new_netns(|| join_and_leave(("fd01::", "fd02::", "64", "fd96::7")));
+}
