@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use crds::pod as pod_layout;
+use gm_sidecar_agent::agent::NodeAgentArguments;
+use gm_sidecar_member::host::JoinArguments;
+use gm_sidecar_member::pod::probe::Probe;
+use gm_sidecar_member::reachability::ProbeKind;
 use runtime::logging::LogArguments;
-
-use crate::pod::probe::Probe;
-use crate::reachability::ProbeKind;
 
 /// Group member: encrypts the traffic of a pod, gateway or VM.
 #[derive(Debug, Parser)]
@@ -69,20 +70,6 @@ pub enum Command {
     Reach(ReachabilityArguments),
 }
 
-/// Arguments of `join`.
-#[derive(Args, Clone, Debug)]
-pub struct JoinArguments {
-    /// Read the token from this file instead of standard input
-    #[arg(long, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
-    /// Do not install and start the systemd units gm-host.service and gm-host-wait-online.service
-    #[arg(long)]
-    pub no_service: bool,
-    /// Time to wait until the host's traffic is encrypted
-    #[arg(long, default_value_t = 300, value_name = "SECONDS")]
-    pub timeout: u32,
-}
-
 /// Arguments of the `reach` subcommand, which tests connectivity to a host.
 #[derive(Args, Clone, Debug)]
 pub struct ReachabilityArguments {
@@ -109,39 +96,6 @@ pub struct ReachabilityArguments {
     /// Time to wait for a response, in seconds
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=60))]
     pub wait: u64,
-}
-
-/// Arguments of `node-agent`.
-#[derive(Args, Clone, Debug)]
-pub struct NodeAgentArguments {
-    /// CNI configuration directory of the node
-    #[arg(long, value_name = "DIRECTORY", default_value = "/etc/cni/net.d")]
-    pub network_configurations: PathBuf,
-    /// CNI plugin binary directory of the node
-    #[arg(long, value_name = "DIRECTORY", default_value = "/opt/cni/bin")]
-    pub network_plugins: PathBuf,
-    /// Mount point of the node's /sys/fs/cgroup. If set, each member gets the CPU weight of its pod
-    #[arg(
-        long,
-        env = "GETVPN_CGROUPS",
-        value_name = "DIRECTORY",
-        requires = "agent_uid"
-    )]
-    pub cgroups: Option<PathBuf>,
-    /// `metadata.uid` of the agent's own pod
-    #[arg(long, env = "GETVPN_AGENT_UID", value_name = "UID")]
-    pub agent_uid: Option<String>,
-    /// CPU request of the agent's own pod
-    #[arg(
-        long,
-        env = "GETVPN_AGENT_CPU",
-        value_name = "MILLICORES",
-        default_value_t = 200
-    )]
-    pub agent_cpu: u32,
-    /// Check whether the running node agent is ready for new pods, then exit
-    #[arg(long)]
-    pub check: bool,
 }
 
 /// Arguments of the `inside` subcommand, which runs a command for one pod's member.

@@ -13,6 +13,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use gm_sidecar_agent::{agent, plugin, readiness, run_in_pod, wait_for_member};
+use gm_sidecar_member::config::{Config, FailureMode};
+use gm_sidecar_member::control::{client, status_text};
+use gm_sidecar_member::credential_reload::CredentialWatcher;
+use gm_sidecar_member::host_warnings::check_route_dependency;
+use gm_sidecar_member::kernel::KernelError;
+use gm_sidecar_member::kernel::netfilter::nft::FirewallError;
+use gm_sidecar_member::kernel::network::{NetworkError, list_other_tunnels};
+use gm_sidecar_member::kernel::nftables::Rules;
+use gm_sidecar_member::metrics::LatestReport;
+use gm_sidecar_member::pod::{self, PodEnvironment, PodError, heartbeat, probe, release};
+use gm_sidecar_member::requirements::{self, Missing, Role};
+use gm_sidecar_member::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
+use gm_sidecar_member::{host, privileges, reachability};
 use nix::sys::signal::SigSet;
 use runtime::shutdown::Shutdown;
 use runtime::{exit, hardening, logging, standard_output, traces};
@@ -22,20 +36,6 @@ use crate::cli::{
     Cli, Command, MemberArgs, OutputFormat, ProbeArguments, ReachabilityArguments,
     ReregisterArguments, RunArguments, StatusArguments, default_socket,
 };
-use crate::config::{Config, FailureMode};
-use crate::control::{client, status_text};
-use crate::credential_reload::CredentialWatcher;
-use crate::host_warnings::check_route_dependency;
-use crate::kernel::KernelError;
-use crate::kernel::netfilter::nft::FirewallError;
-use crate::kernel::network::{NetworkError, list_other_tunnels};
-use crate::kernel::nftables::Rules;
-use crate::metrics::LatestReport;
-use crate::node::{agent, plugin, readiness, run_in_pod, wait_for_member};
-use crate::pod::{self, PodEnvironment, PodError, heartbeat, probe, release};
-use crate::requirements::{self, Missing, Role};
-use crate::runner::{self, Handover, RunError, RunOptions, RunnerInputs};
-use crate::{host, privileges, reachability};
 
 /// An exit code and the error message to print.
 struct ExitError(u8, String);
@@ -165,7 +165,7 @@ fn run(arguments: RunArguments) -> Result<(), ExitError> {
         let watch_task = tokio::spawn(credential_watcher.run(sender));
         let inputs = RunnerInputs {
             updates,
-            feed: crate::feed::Feed::default(),
+            feed: gm_sidecar_member::feed::Feed::default(),
             latest: LatestReport::default(),
             operator: None,
         };
@@ -351,8 +351,11 @@ fn run_cleanup(path: &Path) -> Result<(), ExitError> {
             socket.display()
         )));
     }
-    let removed =
-        crate::kernel::remove_kernel_state(&config.name, &config.network, &config.tun_device);
+    let removed = gm_sidecar_member::kernel::remove_kernel_state(
+        &config.name,
+        &config.network,
+        &config.tun_device,
+    );
     build_tokio_runtime()?
         .block_on(removed)
         .map_err(|error| match error {
@@ -424,5 +427,5 @@ fn print_output(text: std::fmt::Arguments<'_>) -> Result<(), ExitError> {
 }
 
 fn build_tokio_runtime() -> Result<tokio::runtime::Runtime, ExitError> {
-    crate::build_runtime().map_err(ExitError::runtime_error)
+    gm_sidecar_member::build_runtime().map_err(ExitError::runtime_error)
 }

@@ -1,87 +1,8 @@
-//! The group member process, which performs the I/O for the state machines in `gm-core`.
-//!
-//! `nftables` describes the rules that keep protected traffic from passing unencrypted, [`kernel::network`]
-//! the routes that lead it into the [`datapath`], and `kernel` keeps both installed. [`ike`] sends
-//! and receives registrations and rekeys. [`feed`] follows the operator. [`runner`] is the event
-//! loop. [`control`] and [`metrics`] expose the member's state.
+//! The command line of `gm-sidecar`, which runs a member, the node agent or the CNI plugin.
 
 // Deny `println!`, because it panics if stdout is a closed pipe. Use `runtime::standard_output`
 // instead.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
-mod agent_api;
 pub mod cli;
-pub mod clone_detection;
-pub mod config;
-pub mod control;
-pub mod credential_reload;
-pub mod credentials;
-pub mod datapath;
 pub mod entry_point;
-pub mod feed;
-mod host;
-mod host_warnings;
-pub mod ike;
-pub mod kernel;
-mod key_server_names;
-pub mod messages;
-pub mod metrics;
-pub mod node;
-pub mod pod;
-pub mod privileges;
-pub mod reachability;
-mod requirements;
-pub mod runner;
-#[cfg(test)]
-mod test_support;
-
-use std::fs::{self, DirBuilder, File};
-use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
-
-/// Host directory that holds the node agent's sockets and its members' files.
-const NODE_DIRECTORY: &str = "/run/getvpn/node";
-
-/// Builds a single-threaded tokio runtime. One thread is enough for the control plane and makes the
-/// order of events easier to reason about.
-fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-}
-
-/// Awaits `future`, or stays pending forever if it is `None`.
-async fn await_or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
-    match future {
-        Some(future) => future.await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Creates a directory and its missing parents with mode 0700.
-fn create_private_dir(path: &Path) -> std::io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
-/// Replaces a file atomically by one with mode 0600, and returns it open for further writes.
-fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<File> {
-    // During a handover, two processes may write the same file.
-    let mut random = [0; 4];
-    runtime::entropy::fill(&mut random);
-    let new = path.with_extension(hex::encode(random));
-    let mut options = File::options();
-    let mut file = options
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&new)?;
-    let result = file
-        .write_all(content)
-        .and_then(|()| file.sync_data())
-        .and_then(|()| fs::rename(&new, path));
-    if result.is_err() {
-        let _ = fs::remove_file(&new);
-    }
-    result.map(|()| file)
-}

@@ -40,7 +40,7 @@ pub(crate) fn page() -> String {
     );
     for (title, messages) in [
         ("Key server", keyserver::messages::ALL),
-        ("Group member", gm_sidecar::messages::ALL),
+        ("Group member", gm_sidecar_member::messages::ALL),
         ("Operator", operator::messages::ALL),
     ] {
         let _ = write!(

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use gm_sidecar::control::report::{GroupReport, PacketTotals, Report, TrafficKeyReport};
-use gm_sidecar::metrics::LatestReport;
+use gm_sidecar_member::control::report::{GroupReport, PacketTotals, Report, TrafficKeyReport};
+use gm_sidecar_member::metrics::LatestReport;
 use keyserver::metrics::{CertificateLabel, GroupInfoLabel, GroupLabel};
 use keyserver::raft::transport::TrafficStats;
 use operator::metrics::{EnrolmentLabel, ResourceKindLabel};
@@ -94,7 +94,7 @@ fn member_registry() -> Registry {
     });
     let latest = LatestReport::default();
     latest.set(report);
-    gm_sidecar::metrics::build_registry(latest)
+    gm_sidecar_member::metrics::build_registry(latest)
 }
 
 /// Returns the metrics that the operator exports.

@@ -28,7 +28,7 @@ use gm_core::sad::{
     PacketSink, PeerTable, QueueCount, Route, SendOutcome,
 };
 use gm_core::spd::Selector;
-use gm_sidecar::datapath::CipherProvider;
+use gm_sidecar_member::datapath::CipherProvider;
 
 use super::clock::Clock;
 use super::credentials::{WildcardPsk, issue_certificate};

@@ -3,6 +3,7 @@
 pub mod collector;
 mod entropy;
 pub mod gdoi;
+pub mod sandboxes;
 mod wait;
 
 pub use entropy::{SeededEntropy, constant_entropy};

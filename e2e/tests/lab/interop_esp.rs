@@ -20,7 +20,7 @@ use gm_core::sad::{
     PacketSink, Route, SendOutcome,
 };
 use gm_core::spd::{Action, AddressRange, Rule, Selector};
-use gm_sidecar::datapath::CipherProvider;
+use gm_sidecar_member::datapath::CipherProvider;
 
 const PYTHON: &str = "/usr/bin/python3";
 const SPI: Spi = Spi(0xc0ff_ee01);

@@ -318,7 +318,7 @@ fn messages_page_lists_every_message_code_and_cisco_event() {
     let page = fs::read_to_string(page).expect("the page of events");
     for messages in [
         keyserver::messages::ALL,
-        gm_sidecar::messages::ALL,
+        gm_sidecar_member::messages::ALL,
         operator::messages::ALL,
     ] {
         let codes: BTreeSet<&str> = messages.iter().map(|message| message.code).collect();
@@ -356,7 +356,7 @@ fn messages_reference_only_existing_events_and_conditions() {
     known.extend(operator::messages::ALL.iter().map(|event| event.code));
     let all = keyserver::messages::ALL
         .iter()
-        .chain(gm_sidecar::messages::ALL)
+        .chain(gm_sidecar_member::messages::ALL)
         .chain(operator::messages::ALL);
     for message in all {
         for word in message.kubernetes.split('`').skip(1).step_by(2) {

@@ -86,9 +86,9 @@ fn load_key_server_config(configuration: &Path) -> Result<String, String> {
 }
 
 fn load_member_config(configuration: &Path) -> Result<String, String> {
-    let config = gm_sidecar::config::Config::load(configuration);
+    let config = gm_sidecar_member::config::Config::load(configuration);
     let config = config.map_err(|error| error.to_string())?;
-    let groups = gm_sidecar::credentials::load_group_settings(&config);
+    let groups = gm_sidecar_member::credentials::load_group_settings(&config);
     groups.map_err(|error| error.to_string())?;
     Ok(format!("{config:?}"))
 }

@@ -5,12 +5,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use gikev2::crypto::CertificateError;
+use gm_sidecar_member::config::Config;
+use gm_sidecar_member::control::client;
+use gm_sidecar_member::kernel::network::{NetworkError, check_interfaces};
+use gm_sidecar_member::{credentials, privileges};
 use runtime::{clock, key_file};
-
-use crate::config::Config;
-use crate::control::client;
-use crate::kernel::network::{NetworkError, check_interfaces};
-use crate::{credentials, privileges};
 
 /// UDP port for ESP and for registration with NAT traversal.
 const NAT_T_PORT: u16 = 4500;

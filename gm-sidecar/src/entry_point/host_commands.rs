@@ -3,15 +3,15 @@
 use std::io::{IsTerminal, stdin};
 
 use crds::enrolment::NodeLimitation;
+use gm_sidecar_member::host::JoinArguments;
+use gm_sidecar_member::host::{self, HostError};
+use gm_sidecar_member::requirements::{self, Role};
 use runtime::{exit, systemd_notify, text};
 
 use super::{
     ExitError, build_tokio_runtime, check, classify_error, enrol_and_run, print_output,
     to_preflight_error,
 };
-use crate::cli::JoinArguments;
-use crate::host::{self, HostError};
-use crate::requirements::{self, Role};
 
 impl From<HostError> for ExitError {
     fn from(error: HostError) -> Self {

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Stdio};
 
-use gm_sidecar::ike::{IkeSockets, RekeyMulticastGroup};
+use gm_sidecar_member::ike::{IkeSockets, RekeyMulticastGroup};
 use test_support::wait_until;
 
 use super::namespace::{ChildGuard, Namespace};

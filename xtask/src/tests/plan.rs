@@ -118,7 +118,8 @@ const TOOLS_ONLY: &str = "package(xtask) | binary_id(gdoi::all) \
 const WIRE_FORMATS: &str = "test(/^interop_(esp|ike_tshark|inband_rekey|openssl)::/)";
 /// `cargo xtask test-kernel` runs these lab tests.
 const STOCK_KERNEL: &str = "test(/^stock_kernel::/)";
-pub(super) const BESIDE_NEWER_NFT: &str = "binary_id(gm-sidecar) & test(/::beside_newer_nft::/)";
+pub(super) const BESIDE_NEWER_NFT: &str =
+    "binary_id(gm-sidecar-member) & test(/::beside_newer_nft::/)";
 /// Unit tests of the CEL rules, which run again to show that a real API server agrees.
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.

@@ -11,7 +11,7 @@ use crate::nextest::{Ignored, Stage};
 use crate::{debian, images, release};
 
 /// The tests of a host's rules, which must pass with the `nft` that the host has.
-const HOST_RULES: &str = "binary_id(gm-sidecar) & test(/^(requirements|kernel::nftables::(.*::)?hosts)::/) \
+const HOST_RULES: &str = "binary_id(gm-sidecar-member) & test(/^(requirements|kernel::nftables::(.*::)?hosts)::/) \
     | binary_id(e2e::lab) & test(/^(netns_(directions|fail_close|gateway|nat|policy|sites)|generated_hosts)::/)";
 
 impl Runner<'_> {

@@ -14,7 +14,7 @@ use crds::feed::{
 use crds::node_member::{CHANGES, Changes, RunningPods};
 use crds::v1alpha1::{ExposureReason, FlowDirection};
 use e2e::cluster::{Cluster, NODES, OPERATOR_NAMESPACE};
-use gm_sidecar::pod::operator::OperatorClient;
+use gm_sidecar_member::pod::operator::OperatorClient;
 use runtime::json_lines::{self, SendQueueReceiver, Sender};
 use tempfile::TempDir;
 use testbed::namespace::run_in;

@@ -1,0 +1,251 @@
+//! Relays updates from the operator to the members on this node. The updates describe member
+//! addresses and Services. The node agent holds one subscription per group.
+//!
+//! While the operator is unreachable, the relay serves the last state, which it saves for the next
+//! agent, and takes the Services from the API server.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+use std::sync::{Arc, Mutex, Weak};
+
+use crds::feed::{
+    HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, Response, encode,
+};
+use crds::pod::ENROLMENT_DIRECTORY;
+use gm_core::feed::{Relay, RelayOutput};
+use gm_sidecar_member::feed::Journal;
+use gm_sidecar_member::kernel::host_exemption::HostExemption;
+use gm_sidecar_member::pod::feed::reconnect_forever;
+use gm_sidecar_member::pod::operator::OperatorClient;
+use runtime::{json_lines, lock};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::service_watch::{self, Catalogs};
+
+/// State for relaying one group's updates from the operator to the members. Includes each
+/// connection's send queue.
+struct RelayState {
+    relay: Relay,
+    journal: Journal,
+    exemption: HostExemption,
+    operator: Option<json_lines::Sender>,
+    members: BTreeMap<u64, json_lines::Sender>,
+    is_stale: watch::Sender<bool>,
+}
+
+/// The tasks that relay one group's updates from the operator. All connected members share this
+/// value. The tasks stop when the last member disconnects.
+struct GroupRelay {
+    streams: Arc<Mutex<RelayState>>,
+    _tasks: JoinSet<()>,
+}
+
+/// Applies `change` to the relay state and queues the resulting messages. If a send queue is full,
+/// closes that connection so that the peer reconnects.
+fn update_relay_and_send_outputs(
+    streams: &Mutex<RelayState>,
+    change: impl FnOnce(&mut RelayState),
+) {
+    let mut streams = lock(streams);
+    change(&mut streams);
+    for output in streams.relay.take_outputs() {
+        match output {
+            RelayOutput::Operator(request) => {
+                streams
+                    .operator
+                    .take_if(|sender| sender.try_send(encode(&request)).is_err());
+            }
+            RelayOutput::Member(id, line) => {
+                if streams
+                    .members
+                    .get(&id)
+                    .is_some_and(|sender| sender.try_send(line).is_err())
+                {
+                    streams.members.remove(&id);
+                }
+            }
+        }
+    }
+}
+
+/// Serves the members that connect to `listener`.
+pub(crate) fn serve_members(listener: UnixListener) -> io::Result<()> {
+    listener.set_nonblocking(true)?;
+    gm_sidecar_member::build_runtime()?.block_on(async {
+        let listener = tokio::net::UnixListener::from_std(listener)?;
+        let groups = Arc::<Mutex<BTreeMap<String, Weak<GroupRelay>>>>::default();
+        let catalogs = Catalogs::default();
+        tokio::spawn(service_watch::run_while_subscribed(catalogs.clone()));
+        for id in 0.. {
+            let (stream, _) = listener.accept().await?;
+            let (groups, catalogs) = (Arc::clone(&groups), catalogs.clone());
+            tokio::spawn(async move {
+                if let Err(error) = serve_member(id, stream, &groups, catalogs).await {
+                    tracing::debug!(%error, "a member's feed was closed");
+                }
+            });
+        }
+        Ok(())
+    })
+}
+
+async fn serve_member(
+    id: u64,
+    stream: UnixStream,
+    groups: &Mutex<BTreeMap<String, Weak<GroupRelay>>>,
+    catalogs: Catalogs,
+) -> io::Result<()> {
+    let (mut stream, mut name) = (BufReader::new(stream), String::new());
+    (&mut stream)
+        .take(MAX_REQUEST_BYTES)
+        .read_line(&mut name)
+        .await?;
+    let name = name.strip_suffix('\n').ok_or(io::ErrorKind::InvalidData)?;
+    let group = {
+        let mut groups = lock(groups);
+        groups.retain(|_, group| group.strong_count() > 0);
+        let running = groups.get(name).and_then(Weak::upgrade);
+        let group =
+            running.unwrap_or_else(|| Arc::new(GroupRelay::start(name.to_owned(), catalogs)));
+        groups.insert(name.to_owned(), Arc::downgrade(&group));
+        group
+    };
+    let (sender, outgoing) = json_lines::channel();
+    update_relay_and_send_outputs(&group.streams, |streams| {
+        streams.members.insert(id, sender);
+        streams.relay.subscribe(id);
+    });
+    let result = json_lines::run_stream(
+        stream,
+        outgoing,
+        MAX_REQUEST_BYTES,
+        IDLE_TIMEOUT,
+        |request| {
+            update_relay_and_send_outputs(&group.streams, |streams| {
+                streams.relay.handle_request(id, request)
+            });
+            Ok(())
+        },
+    )
+    .await;
+    update_relay_and_send_outputs(&group.streams, |streams| {
+        streams.members.remove(&id);
+        streams.relay.unsubscribe(id);
+    });
+    result
+}
+
+impl GroupRelay {
+    fn start(name: String, catalogs: Catalogs) -> Self {
+        let directory = Path::new(gm_sidecar_member::NODE_DIRECTORY);
+        let mut state = RelayState {
+            relay: Relay::default(),
+            journal: Journal::new(directory, &name, 3 * MAX_RESPONSE_BYTES),
+            exemption: HostExemption::new(&name),
+            operator: None,
+            members: BTreeMap::new(),
+            is_stale: watch::Sender::new(true),
+        };
+        if let Some(saved) = state.journal.load() {
+            state.exemption.update(Some(&saved));
+            state.relay.restore(saved);
+        }
+        let is_stale = state.is_stale.subscribe();
+        let (streams, mut tasks) = (Arc::new(Mutex::new(state)), JoinSet::new());
+        tasks.spawn(refresh_services(Arc::clone(&streams), is_stale, catalogs));
+        let shared = Arc::clone(&streams);
+        tasks.spawn(async move {
+            let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
+            reconnect_forever(&name, || async {
+                let result = relay_subscription(&operator, &name, &shared).await;
+                update_relay_and_send_outputs(&shared, |streams| {
+                    streams.relay.handle_disconnect();
+                    streams.is_stale.send_replace(true);
+                });
+                result
+            })
+            .await;
+        });
+        let shared = Arc::clone(&streams);
+        tasks.spawn(async move {
+            loop {
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+                update_relay_and_send_outputs(&shared, |streams| {
+                    streams.exemption.update(streams.relay.state());
+                    streams.relay.send_heartbeat_if_idle()
+                });
+            }
+        });
+        Self {
+            streams,
+            _tasks: tasks,
+        }
+    }
+}
+
+/// Takes the Services from the API server whenever the feed is stale.
+async fn refresh_services(
+    streams: Arc<Mutex<RelayState>>,
+    mut is_stale: watch::Receiver<bool>,
+    catalogs: Catalogs,
+) {
+    while is_stale.wait_for(|it| *it).await.is_ok() {
+        let mut catalogs = catalogs.subscribe();
+        catalogs.mark_changed();
+        let refresh = async {
+            while catalogs.changed().await.is_ok() {
+                let catalog = catalogs.borrow_and_update().clone();
+                update_relay_and_send_outputs(&streams, |streams| {
+                    let stale = streams.relay.state().filter(|it| it.is_stale);
+                    let update = catalog.zip(stale).map(|(it, stale)| it.refresh(stale));
+                    if let Some(update) = update.filter(|it| !it.is_empty()) {
+                        let response = Response::Update(update.clone());
+                        streams.journal.record(&response, stale);
+                        streams.relay.publish_local_update(update);
+                    }
+                });
+            }
+        };
+        tokio::select! {
+            () = refresh => return,
+            _ = is_stale.wait_for(|it| !*it) => {}
+        }
+    }
+}
+
+async fn relay_subscription(
+    operator: &OperatorClient,
+    group: &str,
+    streams: &Mutex<RelayState>,
+) -> io::Result<()> {
+    let stream = operator.subscribe(group).await.map_err(io::Error::other)?;
+    let (sender, outgoing) = json_lines::channel();
+    update_relay_and_send_outputs(streams, |streams| {
+        streams.operator = Some(sender);
+        streams.relay.handle_connect();
+    });
+    json_lines::run_stream(
+        stream,
+        outgoing,
+        MAX_RESPONSE_BYTES,
+        IDLE_TIMEOUT,
+        |response| {
+            update_relay_and_send_outputs(streams, |streams| {
+                if matches!(response, Response::Snapshot(_)) {
+                    streams.is_stale.send_replace(false);
+                }
+                let response = response.with_known_keys(streams.relay.state());
+                streams.journal.record(&response, streams.relay.state());
+                streams.relay.handle_response(response);
+                streams.exemption.update(streams.relay.state());
+            });
+            Ok(())
+        },
+    )
+    .await
+}

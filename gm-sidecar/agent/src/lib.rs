@@ -1,0 +1,36 @@
+//! Node mode: an agent on each node runs one member process in each pod's network namespace.
+//!
+//! ```text
+//! kubelet ─▶ container runtime ─▶ CNI plugins ─▶ getvpn plugin ─ socket ─▶ agent ─▶ member
+//! ```
+//!
+//! A pod's containers start only after the member has keys. To ensure this, the CNI plugin waits
+//! for the agent's response, and fails if no agent is running. The agent's state directory survives
+//! an agent restart but not a reboot. The operator decides which running pods join or leave a
+//! group.
+
+// Deny `println!`, because it panics if stdout is a closed pipe. Use `runtime::standard_output`
+// instead.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
+
+pub mod agent;
+mod api_server;
+mod client_tags;
+mod cni;
+mod cpu_weight;
+mod error;
+mod feed_relay;
+mod installer;
+mod member;
+mod members;
+mod netns;
+pub mod plugin;
+pub mod readiness;
+mod released_namespaces;
+pub mod run_in_pod;
+mod running_pods;
+mod service_watch;
+mod state;
+mod takeover;
+mod uninstall;
+pub mod wait_for_member;

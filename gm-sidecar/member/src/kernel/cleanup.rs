@@ -1,0 +1,31 @@
+//! Removes the tables, routes and TUN device that remain after a member exits. Traffic that the
+//! member protected is then sent unencrypted.
+
+use super::KernelError;
+use crate::kernel::netfilter::layout::{FIREWALL_CHECK_TABLE, TableFamily, TableId, TableName};
+use crate::kernel::netfilter::nft::{FirewallError, remove_table};
+use crate::kernel::network;
+use crate::kernel::open_connections;
+use crds::member_config::NetworkConfig;
+
+/// Requires a tokio runtime.
+pub async fn remove_kernel_state(
+    member: &str,
+    routing: &NetworkConfig,
+    device: &str,
+) -> Result<(), KernelError> {
+    network::remove_stale_routing(routing).await?;
+    network::remove_stale_tun_device(device).await?;
+    for table in TableId::ALL
+        .into_iter()
+        .filter(|it| *it != TableId::Connections)
+    {
+        match remove_table(&table.name(member)) {
+            // A kernel without this family rejects the request, and has no such table.
+            Err(FirewallError::Netlink(_)) if table.family() == TableFamily::Netdev => {}
+            result => result?,
+        }
+    }
+    remove_table(&TableName::inet(FIREWALL_CHECK_TABLE))?;
+    Ok(open_connections::stop_connection_tracking(member)?)
+}

@@ -1,0 +1,114 @@
+//! Lets members tell the kubelet's probes from other connections with the node's address.
+//!
+//! kube-proxy gives that address to the clients of node ports and load balancers. Only the node can
+//! see the difference, so it tags every such SYN that no socket of root has sent. The probes carry
+//! no tag, and so pass whether or not this table exists. It stays while the agent is down.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use gm_core::ip::Family;
+
+use crate::kernel::netfilter::layout::{Hook, NODE_CLIENTS_TABLE, NOT_KUBELET, TableName};
+use crate::kernel::netfilter::nft::{remove_table, replace_table};
+use crate::kernel::netfilter::set_elements::{SetElementBatch, SetElementClient};
+use crate::kernel::netfilter::{has_table, messages::ListedElement};
+use crate::kernel::nftables::family_keywords;
+
+pub fn write(pods: &Arc<BTreeSet<IpAddr>>) -> io::Result<()> {
+    let table = TableName::inet(NODE_CLIENTS_TABLE);
+    if pods.is_empty() {
+        return remove_table(&table).map_err(io::Error::other);
+    }
+    if !has_table(&table) {
+        replace_table(&table, &render()).map_err(io::Error::other)?;
+    }
+    let (mut client, mut listed) = (SetElementClient::default(), BTreeSet::new());
+    for set in ["pods_ipv4", "pods_ipv6"] {
+        let elements = client.list_elements(&table, set.to_owned())?;
+        listed.extend(elements.iter().filter_map(ListedElement::address));
+    }
+    let mut batch = SetElementBatch::default();
+    batch.diff_addresses("pods", &Arc::new(listed), pods);
+    client.commit(&[(&table, &batch)])
+}
+
+fn render() -> String {
+    let (mut sets, mut rules) = (String::new(), String::new());
+    for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
+        let _ = writeln!(sets, "set pods_{version} {{ type {version}_addr; }}");
+        let _ = writeln!(
+            rules,
+            "tcp flags & (syn | ack) == syn {ip} daddr @pods_{version} goto tag"
+        );
+    }
+    // `skuid` matches no forwarded packet.
+    format!(
+        "{sets}chain tag {{\nmeta skuid 0 accept\nfib saddr type local tcp urgptr set {NOT_KUBELET:#x}\n}}\n\
+         chain to_pods {{ {}\n{rules}}}\n",
+        Hook::TAG_CLIENTS_ON_NODE
+    )
+}
+
+#[cfg(test)]
+pub mod tests {
+    use std::net::{TcpListener, TcpStream};
+    use std::time::Duration;
+
+    use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin};
+    use gm_core::spd::{AddressRange, Selector};
+
+    use super::*;
+    use crate::test_support::rules::between_members;
+    use crate::test_support::test_netns::{Namespace, in_new_netns, ip, nft};
+    use crate::test_support::test_pod::{OWN, TestPod, address};
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_client_that_the_node_masquerades_does_not_pass_as_a_probe() {
+        in_new_netns(|| {
+            let client = Namespace::new();
+            let pod = TestPod::start(&[]);
+            let _server = TcpListener::bind((OWN, 8080)).expect("a socket");
+            let node = AddressRange::from_network(address("10.1.0.1").into());
+            let probes = Selector {
+                protocol: Some(6),
+                source_ports: 8080..=8080,
+                ..Selector::from_address_ranges(Family::V4.address_range(), node)
+            };
+            let mut plan = between_members();
+            let entry = KernelPolicyEntry {
+                origin: RuleOrigin::Local,
+                treatment: FlowAction::Plaintext,
+                selector: probes.clone(),
+            };
+            plan.entries.insert(0, entry);
+            pod.set_policy(&plan);
+            pod.feed.set_kubelet_probes(vec![probes]);
+            pod.deny_outsiders();
+            pod.far_away(|| {
+                ip(&format!("link add outside up type veth peer uplink netns {}", client.path()));
+                ip("address add 192.0.2.1/24 dev outside");
+                nft("table ip proxy { chain c { type nat hook postrouting priority srcnat; iifname outside masquerade; }; }");
+                client.enter();
+                ip("link set uplink up");
+                ip("address add 192.0.2.2/24 dev uplink");
+                ip("route add default via 192.0.2.1");
+            });
+            let connects = || {
+                TcpStream::connect_timeout(&(address(OWN), 8080).into(), Duration::from_secs(10))
+                    .is_ok()
+            };
+            for (pods, passes) in [(vec![address(OWN)], false), (Vec::new(), true)] {
+                pod.far_away(|| write(&Arc::new(pods.into_iter().collect())))
+                    .expect("written");
+                assert!(pod.far_away(connects), "the kubelet passes");
+                client.enter();
+                assert_eq!(connects(), passes);
+            }
+        });
+    }
+}

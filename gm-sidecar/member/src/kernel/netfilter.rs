@@ -1,0 +1,64 @@
+//! Access to nftables and conntrack.
+
+pub(crate) mod conntrack;
+pub mod conntrack_table;
+pub(crate) mod layout;
+pub mod messages;
+pub mod nft;
+pub(crate) mod set_elements;
+
+use std::io;
+
+use netlink_packet_core::NLM_F_ACK;
+use netlink_packet_netfilter::nftables::{NfTablesMessage, TableAttribute, TableMessage};
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+};
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+
+use crate::kernel::netlink;
+use layout::{TableFamily, TableName};
+
+impl From<TableFamily> for NetfilterProtoFamily {
+    fn from(family: TableFamily) -> Self {
+        match family {
+            TableFamily::Inet => Self::Inet,
+            TableFamily::Netdev => Self::NetDev,
+        }
+    }
+}
+
+pub fn send(
+    socket: &Socket,
+    family: NetfilterProtoFamily,
+    message: impl Into<NetfilterMessageInner>,
+    flags: u16,
+) -> io::Result<()> {
+    let header = NetfilterHeader::new(family, 0, 0);
+    netlink::send(socket, NetfilterMessage::new(header, message), flags)
+}
+
+/// Opens a netfilter netlink socket for requests.
+pub fn connect() -> io::Result<Socket> {
+    netlink::connect(NETLINK_NETFILTER)
+}
+
+/// Returns whether the table exists. Also returns true if the query fails.
+pub(crate) fn has_table(table: &TableName) -> bool {
+    let result = connect().and_then(|socket| {
+        let attributes = vec![TableAttribute::Name(table.name.clone())];
+        let request = NfTablesMessage::GetTable(TableMessage { attributes });
+        send(&socket, table.family.into(), request, NLM_F_ACK)?;
+        netlink::receive::<NetfilterMessage>(&socket, drop)
+    });
+    !result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+/// Returns whether iptables-legacy has the table. The kernel sends no event when one appears.
+pub(crate) fn has_legacy_table(table: &str) -> bool {
+    ["ip_tables_names", "ip6_tables_names"].iter().any(|file| {
+        let names = std::fs::read_to_string(format!("/proc/thread-self/net/{file}"));
+        names.is_ok_and(|it| it.contains(table))
+    })
+}

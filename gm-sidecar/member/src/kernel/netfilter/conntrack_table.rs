@@ -1,0 +1,303 @@
+//! Reads and writes individual TCP or UDP entries in the conntrack table.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE};
+use netlink_packet_netfilter::conntrack::{
+    ConntrackAttribute as Attribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP,
+    ProtoTuple, Protocol, Status, Tuple,
+};
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
+use netlink_sys::Socket;
+use serde::{Deserialize, Serialize};
+
+use super::conntrack::{ConntrackEntry, ConntrackTuple, for_each_in, to_netfilter_family};
+use super::set_elements::ElementField;
+use crate::kernel::netlink::receive;
+
+// Conntrack constants from `linux/netfilter/nfnetlink_conntrack.h` and `nf_conntrack_tcp.h`.
+const CTA_NAT_SRC: u16 = 6;
+const CTA_NAT_DST: u16 = 13;
+const CTA_NAT_V4_MINIP: u16 = 1;
+const CTA_NAT_PROTO: u16 = 3;
+const CTA_NAT_V6_MINIP: u16 = 4;
+const CTA_PROTONAT_PORT_MIN: u16 = 1;
+const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
+const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
+const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
+const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
+
+// The kernel's default timeouts.
+const ESTABLISHED_TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
+/// For UDP streams and closing TCP connections.
+const SHORT_TIMEOUT_SECONDS: u32 = 120;
+
+/// Source and destination socket addresses for one direction of a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SocketPair {
+    pub(crate) source: SocketAddr,
+    pub(crate) destination: SocketAddr,
+}
+
+impl SocketPair {
+    pub(crate) fn reversed(self) -> Self {
+        Self {
+            source: self.destination,
+            destination: self.source,
+        }
+    }
+
+    /// Returns the key of an outgoing connection in a set of `daddr . dport . sport`.
+    pub(crate) fn to_set_key(self) -> Vec<ElementField> {
+        vec![
+            ElementField::Address(self.destination.ip()),
+            ElementField::Port(self.destination.port()),
+            ElementField::Port(self.source.port()),
+        ]
+    }
+
+    fn encode(self, protocol: Protocol) -> Vec<Tuple> {
+        vec![
+            Tuple::Ip(vec![
+                IPTuple::SourceAddress(self.source.ip()),
+                IPTuple::DestinationAddress(self.destination.ip()),
+            ]),
+            Tuple::Proto(vec![
+                ProtoTuple::Protocol(protocol),
+                ProtoTuple::SourcePort(self.source.port()),
+                ProtoTuple::DestinationPort(self.destination.port()),
+            ]),
+        ]
+    }
+
+    fn decode(tuples: &[Tuple]) -> Option<Self> {
+        Self::from_tuple(&ConntrackTuple::parse(tuples))
+    }
+
+    pub(crate) fn from_tuple(tuple: &ConntrackTuple) -> Option<Self> {
+        Some(Self {
+            source: (tuple.source?, tuple.source_port?).into(),
+            destination: (tuple.destination?, tuple.destination_port?).into(),
+        })
+    }
+}
+
+/// A conntrack entry for a TCP connection or a UDP flow.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TrackedFlow {
+    /// Client-to-server addresses before NAT.
+    pub(crate) original: SocketPair,
+    /// Client-to-server addresses after NAT.
+    pub(crate) translated: SocketPair,
+    pub(crate) mark: u32,
+    status: Status,
+    tcp_state: Option<u8>,
+}
+
+impl TrackedFlow {
+    /// Returns whether netfilter NAT applies to the connection. Does not detect address translation
+    /// by IPVS, which does not set conntrack's NAT status bits.
+    pub(crate) fn has_nat(&self) -> bool {
+        self.status.intersects(Status::NatMask)
+    }
+
+    /// Returns the addresses with which the packets of a local socket leave, after NAT.
+    pub(crate) fn on_wire(&self, socket: SocketPair) -> SocketPair {
+        match self.original == socket {
+            true => self.translated,
+            false => self.original.reversed(),
+        }
+    }
+
+    pub(crate) fn has_seen_reply(&self) -> bool {
+        self.status.contains(Status::SeenReply)
+    }
+
+    /// Returns whether the TCP connection is established or half-closed.
+    pub(crate) fn is_open(&self) -> bool {
+        (Some(TCP_CONNTRACK_ESTABLISHED)..=Some(TCP_CONNTRACK_CLOSE_WAIT)).contains(&self.tcp_state)
+    }
+
+    fn decode(attributes: Vec<Attribute>) -> Option<Self> {
+        let (mut original, mut reply, mut status, mut state) = (None, None, None, None);
+        let mut mark = 0;
+        for attribute in attributes {
+            match attribute {
+                Attribute::CtaTupleOrig(tuples) => original = SocketPair::decode(&tuples),
+                Attribute::CtaTupleReply(tuples) => reply = SocketPair::decode(&tuples),
+                Attribute::CtaStatus(bits) => status = Some(bits),
+                Attribute::CtaMark(bits) => mark = bits,
+                Attribute::CtaProtoInfo(info) => {
+                    if let [ProtoInfo::TCP(fields)] = &info[..]
+                        && let Some(ProtoInfoTCP::State(number)) = fields.first()
+                    {
+                        state = Some(*number);
+                    }
+                }
+                _ => {}
+            }
+        }
+        Some(Self {
+            original: original?,
+            translated: reply?.reversed(),
+            mark,
+            status: status?,
+            tcp_state: state,
+        })
+    }
+}
+
+/// Handle to the conntrack table of the network namespace in which it was opened. Lookups match
+/// either direction of a connection.
+pub struct ConntrackTable {
+    socket: Socket,
+    protocol: Protocol,
+}
+
+impl ConntrackTable {
+    pub fn tcp() -> io::Result<Self> {
+        let (socket, protocol) = (super::connect()?, Protocol::Tcp);
+        Ok(Self { socket, protocol })
+    }
+
+    pub fn udp() -> io::Result<Self> {
+        let (socket, protocol) = (super::connect()?, Protocol::Udp);
+        Ok(Self { socket, protocol })
+    }
+
+    /// Reads the whole table, and returns the original tuples of the entries that `matches` selects.
+    pub(crate) fn find(
+        &self,
+        matches: impl Fn(&ConntrackEntry) -> bool,
+    ) -> io::Result<Vec<SocketPair>> {
+        let mut found = Vec::new();
+        for_each_in(&self.socket, |entry| {
+            if entry.original.protocol == Some(self.protocol) && matches(&entry) {
+                found.extend(SocketPair::from_tuple(&entry.original));
+            }
+        })?;
+        Ok(found)
+    }
+
+    pub(crate) fn get(&self, connection: SocketPair) -> io::Result<Option<TrackedFlow>> {
+        self.request(ConntrackMessage::Get, connection, Vec::new(), 0)
+    }
+
+    pub(crate) fn remove(&self, connection: SocketPair) -> io::Result<()> {
+        self.request(ConntrackMessage::Delete, connection, Vec::new(), 0)
+            .map(drop)
+    }
+
+    /// Disables conntrack's TCP sequence number checks for `connection`, if it is tracked.
+    pub(crate) fn disable_window_check(&self, connection: SocketPair) -> io::Result<()> {
+        self.request(
+            ConntrackMessage::New,
+            connection,
+            vec![build_tcp_be_liberal_attribute(None)],
+            0,
+        )
+        .map(drop)
+    }
+
+    /// Inserts a conntrack entry for an established flow.
+    ///
+    /// `original` is the tuple before NAT, and `translated` is the tuple after NAT. An entry with
+    /// NAT can be inserted only if the connection is not tracked yet.
+    pub(crate) fn insert(&self, original: SocketPair, translated: SocketPair) -> io::Result<()> {
+        let tcp_state = (self.protocol == Protocol::Tcp).then_some(TCP_CONNTRACK_ESTABLISHED);
+        self.create(original, translated, tcp_state, None)
+    }
+
+    /// Replaces an entry by one with the same addresses, mark and TCP state.
+    pub(crate) fn recreate(&self, entry: &TrackedFlow) -> io::Result<()> {
+        self.remove(entry.original)?;
+        self.create(
+            entry.original,
+            entry.translated,
+            entry.tcp_state,
+            Some(entry.mark),
+        )
+    }
+
+    fn create(
+        &self,
+        original: SocketPair,
+        translated: SocketPair,
+        tcp_state: Option<u8>,
+        mark: Option<u32>,
+    ) -> io::Result<()> {
+        let mut attributes = vec![
+            Attribute::CtaTupleReply(original.reversed().encode(self.protocol)),
+            Attribute::CtaStatus(Status::Confirmed | Status::SeenReply | Status::Assured),
+            Attribute::CtaTimeout(match tcp_state {
+                Some(TCP_CONNTRACK_ESTABLISHED) => ESTABLISHED_TIMEOUT_SECONDS,
+                _ => SHORT_TIMEOUT_SECONDS,
+            }),
+        ];
+        attributes.extend(mark.map(Attribute::CtaMark));
+        attributes.extend(tcp_state.map(|it| build_tcp_be_liberal_attribute(Some(it))));
+        if translated != original {
+            attributes.push(build_nat_attribute(CTA_NAT_SRC, translated.source));
+            attributes.push(build_nat_attribute(CTA_NAT_DST, translated.destination));
+        }
+        self.request(ConntrackMessage::New, original, attributes, NLM_F_CREATE)
+            .map(drop)
+    }
+
+    fn request(
+        &self,
+        message: fn(Vec<Attribute>) -> ConntrackMessage,
+        connection: SocketPair,
+        mut attributes: Vec<Attribute>,
+        flags: u16,
+    ) -> io::Result<Option<TrackedFlow>> {
+        attributes.push(Attribute::CtaTupleOrig(connection.encode(self.protocol)));
+        super::send(
+            &self.socket,
+            to_netfilter_family(connection.source.ip()),
+            message(attributes),
+            NLM_F_ACK | flags,
+        )?;
+        let mut entry = None;
+        let result = receive(&self.socket, |response: NetfilterMessage| {
+            if let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) =
+                response.inner
+            {
+                entry = TrackedFlow::decode(attributes);
+            }
+        });
+        match result {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(entry),
+        }
+    }
+}
+
+fn build_tcp_be_liberal_attribute(state: Option<u8>) -> Attribute {
+    // Enable `BE_LIBERAL`, which makes conntrack accept out-of-window segments. The attribute is a
+    // flags byte followed by a mask byte, so the bit is set in both.
+    let flags =
+        |kind| ProtoInfoTCP::Other(DefaultNla::new(kind, vec![IP_CT_TCP_FLAG_BE_LIBERAL; 2]));
+    let mut fields = vec![
+        flags(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL),
+        flags(CTA_PROTOINFO_TCP_FLAGS_REPLY),
+    ];
+    fields.extend(state.map(ProtoInfoTCP::State));
+    Attribute::CtaProtoInfo(vec![ProtoInfo::TCP(fields)])
+}
+
+fn build_nat_attribute(kind: u16, to: SocketAddr) -> Attribute {
+    let nested = |kind: u16, parts: &[DefaultNla]| {
+        let mut bytes = vec![0; parts.buffer_len()];
+        parts.emit(&mut bytes);
+        DefaultNla::new(kind | NLA_F_NESTED, bytes)
+    };
+    let address = match to.ip() {
+        IpAddr::V4(address) => DefaultNla::new(CTA_NAT_V4_MINIP, address.octets().into()),
+        IpAddr::V6(address) => DefaultNla::new(CTA_NAT_V6_MINIP, address.octets().into()),
+    };
+    let port = DefaultNla::new(CTA_PROTONAT_PORT_MIN, to.port().to_be_bytes().into());
+    Attribute::Other(nested(kind, &[address, nested(CTA_NAT_PROTO, &[port])]))
+}

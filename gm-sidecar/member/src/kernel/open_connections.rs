@@ -1,0 +1,255 @@
+//! Keeps a running pod's connections open while the pod joins or leaves a group (ADR 19).
+//!
+//! The node normally applies DNAT to Service connections, but it cannot translate encrypted
+//! packets. A member pod therefore applies DNAT itself, before encryption.
+//!
+//! When a pod joins, [`start_connection_tracking`] pins open connections to their current
+//! endpoints. [`take_over_node_nat`] then moves their conntrack entries from the node into the pod.
+//! When the pod leaves, [`stop_connection_tracking`] keeps those entries.
+
+mod keepalive;
+mod sockets;
+#[cfg(test)]
+pub mod tests;
+pub mod udp_flows;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use gm_core::ip::Family;
+
+use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow};
+use crate::kernel::netfilter::has_table;
+use crate::kernel::netfilter::layout::{Hook, PAUSED_CONNECTIONS_TABLE, TableId, TableName};
+use crate::kernel::netfilter::nft::{FirewallError, remove_table, replace_table};
+use crate::kernel::netfilter::set_elements::{SetElementBatch, SetElementClient, set_for_address};
+use crate::kernel::nftables::drops::{self, Reason};
+use crate::kernel::nftables::{chained_dnat, family_keywords};
+pub(crate) use keepalive::trigger_acks;
+pub(crate) use sockets::{TcpSockets, abort_attempts, list_exhausted_attempts};
+
+/// Batch size for moving conntrack entries from the node into the pod. The connections in a batch
+/// are paused during the move.
+const MAX_PAUSED_CONNECTIONS: usize = 16;
+
+/// Adds the pod's open connections to its conntrack table, before and after `enable` installs a
+/// rule that enables conntrack.
+///
+/// Without these entries, the kernel would treat the connections as new and apply Service DNAT and
+/// NetworkPolicies to them.
+pub(crate) fn start_connection_tracking<T>(enable: impl FnOnce() -> T) -> T {
+    let mut added = BTreeSet::new();
+    let before = track_open_connections(&mut added);
+    let enabled = enable();
+    if let Err(error) = before.and_then(|()| track_open_connections(&mut added)) {
+        tracing::warn!(%error, "cannot track the connections that are already open; they may be reset");
+    }
+    enabled
+}
+
+fn track_open_connections(added: &mut BTreeSet<SocketPair>) -> io::Result<()> {
+    let (conntrack, sockets) = (ConntrackTable::tcp()?, TcpSockets::list()?);
+    for outgoing in sockets.open {
+        if conntrack
+            .get(outgoing)?
+            .is_none_or(|it| !it.has_seen_reply())
+        {
+            let is_server = sockets.listening.contains(&outgoing.source.port());
+            let original = if is_server {
+                outgoing.reversed()
+            } else {
+                outgoing
+            };
+            conntrack.insert(original, original)?;
+            added.insert(outgoing);
+        }
+    }
+    // Remove the new conntrack entry of any socket that has closed in the meantime. Conntrack may
+    // not have seen the connection close.
+    for closed in added.difference(&TcpSockets::list()?.open) {
+        if conntrack.get(*closed)?.is_some_and(|it| it.is_open()) {
+            conntrack.remove(*closed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the addresses after NAT and the conntrack mark of each connection that can send data.
+pub(crate) fn list_on_wire() -> io::Result<BTreeMap<SocketPair, u32>> {
+    let (conntrack, sockets) = (ConntrackTable::tcp()?, TcpSockets::list()?);
+    let describe = |socket| {
+        let entry = conntrack.get(socket)?;
+        Ok(entry.map_or((socket, 0), |it| (it.on_wire(socket), it.mark)))
+    };
+    sockets
+        .open
+        .into_iter()
+        .chain(sockets.closing)
+        .map(describe)
+        .collect()
+}
+
+/// Undoes [`start_connection_tracking`] when the pod leaves its groups.
+///
+/// A member pod applies Service DNAT in its own network namespace. Conntrack stays enabled there if
+/// an open TCP connection still relies on that DNAT.
+pub(crate) fn stop_connection_tracking(member: &str) -> Result<(), FirewallError> {
+    let name = TableId::Connections.name(member);
+    let is_needed = || {
+        udp_flows::hand_back(|_| true)?;
+        let open = TcpSockets::list()?.open;
+        let has_nat = !select_tracked(open.into_iter(), TrackedFlow::has_nat)?.is_empty();
+        io::Result::Ok(has_nat || chained_dnat::has_flows(&name)?)
+    };
+    if has_table(&name) && !is_needed().unwrap_or(true) {
+        remove_table(&name)?;
+    }
+    Ok(())
+}
+
+/// Returns the `connections` that have a matching entry in the pod's conntrack table.
+pub(crate) fn select_tracked(
+    connections: impl Iterator<Item = SocketPair>,
+    matches: fn(&TrackedFlow) -> bool,
+) -> io::Result<Vec<SocketPair>> {
+    let (conntrack, mut found) = (ConntrackTable::tcp()?, Vec::new());
+    for connection in connections {
+        if conntrack.get(connection)?.as_ref().is_some_and(matches) {
+            found.push(connection);
+        }
+    }
+    Ok(found)
+}
+
+/// Moves the DNAT entries of open Service connections from the node's conntrack table to the pod's.
+///
+/// The node cannot translate encrypted packets, so the pod must apply DNAT itself. Call this in the
+/// pod's network namespace. Returns the Service connections that could not be moved, and the
+/// connections to `hosts` that the node masquerades.
+///
+/// Also disables the node's TCP window checks for all of the pod's connections. Encryption hides
+/// the TCP sequence numbers from the node. If a connection later returned to plaintext, its packets
+/// would fail those checks.
+pub fn take_over_node_nat(
+    node: &ConntrackTable,
+    addresses: &[IpAddr],
+    services: &BTreeSet<SocketAddr>,
+    hosts: &BTreeSet<IpAddr>,
+) -> io::Result<Vec<SocketPair>> {
+    let pod = ConntrackTable::tcp()?;
+    let (mut movable, mut unknown) = (Vec::new(), Vec::new());
+    // Skip sockets that are not bound to one of the pod's addresses. A privileged pod can bind to
+    // another host's address.
+    for outgoing in TcpSockets::list()?
+        .open
+        .into_iter()
+        .filter(|it| addresses.contains(&it.source.ip()))
+    {
+        let in_pod = pod.get(outgoing)?.filter(|it| it.original == outgoing);
+        let after_pod_nat = in_pod.map_or(outgoing, |it| it.translated);
+        let is_service = services.contains(&after_pod_nat.destination);
+        let on_node = node.get(after_pod_nat)?;
+        match on_node {
+            // Remove the node's conntrack entry, which is stuck half-open. Encryption began during
+            // the TCP handshake, so the node never saw the handshake complete.
+            Some(entry) if !entry.is_open() && !entry.has_nat() => node.remove(after_pod_nat)?,
+            _ => node.disable_window_check(after_pod_nat)?,
+        }
+        match on_node.filter(|it| it.original == after_pod_nat && it.has_nat()) {
+            // The node masquerades this connection, which the pod cannot imitate. If it leads back
+            // into this pod, it reaches no other host and can stay.
+            Some(entry) if entry.translated.source.ip() != outgoing.source.ip() => {
+                let is_hairpin = addresses.contains(&entry.translated.destination.ip());
+                let is_to_host = hosts.contains(&outgoing.destination.ip());
+                unknown.extend((is_to_host || (is_service && !is_hairpin)).then_some(outgoing));
+            }
+            // Move the NAT entries of both Service and direct pod-to-pod connections. A direct
+            // connection has a NAT entry if the node changed its source port to avoid a collision.
+            Some(entry)
+                if is_service || entry.translated.destination == after_pod_nat.destination =>
+            {
+                movable.push((outgoing, after_pod_nat))
+            }
+            None if is_service => unknown.push(outgoing),
+            _ => {}
+        }
+    }
+    if !movable.is_empty() {
+        let table = TableName::inet(PAUSED_CONNECTIONS_TABLE);
+        replace_table(&table, &render_connection_pause_rules()).map_err(io::Error::other)?;
+        let moved = move_nat_entries(node, &pod, &table, &movable);
+        remove_table(&table).map_err(io::Error::other)?;
+        moved?;
+        tracing::info!(
+            ?addresses,
+            count = movable.len(),
+            "moved the NAT entries of open connections from the node into a pod"
+        );
+    }
+    Ok(unknown)
+}
+
+/// Moves NAT entries from the node's conntrack table to the pod's table. Pauses each connection
+/// during the move.
+///
+/// Each item of `connections` is `(original tuple, tuple after the pod's own NAT)`.
+fn move_nat_entries(
+    node: &ConntrackTable,
+    pod: &ConntrackTable,
+    table: &TableName,
+    connections: &[(SocketPair, SocketPair)],
+) -> io::Result<()> {
+    let mut writer = SetElementClient::default();
+    for chunk in connections.chunks(MAX_PAUSED_CONNECTIONS) {
+        let (mut pause, mut resume) = (SetElementBatch::default(), SetElementBatch::default());
+        for (outgoing, _) in chunk {
+            let set = set_for_address("paused", outgoing.source.ip());
+            pause.add_or_remove(set.clone(), outgoing.to_set_key(), true);
+            resume.add_or_remove(set, outgoing.to_set_key(), false);
+        }
+        writer.commit(&[(table, &pause)])?;
+        for &(outgoing, after_pod_nat) in chunk {
+            if let Some(TrackedFlow { translated, .. }) =
+                node.get(after_pod_nat)?.filter(TrackedFlow::is_open)
+            {
+                pod.remove(outgoing)?;
+                pod.insert(outgoing, translated)?;
+                node.remove(after_pod_nat)?;
+                // Recreate the node's conntrack entry without NAT. The insert fails if an incoming
+                // packet already recreated the entry. In that case, keep that entry and disable its
+                // TCP window checks.
+                node.insert(translated, translated)
+                    .or_else(|_| node.disable_window_check(translated))?;
+            }
+        }
+        writer.commit(&[(table, &resume)])?;
+    }
+    Ok(())
+}
+
+/// Renders the nftables rules that pause connections while their NAT entries move into the pod.
+///
+/// Outbound packets of a paused connection are dropped. Inbound packets bypass the pod's conntrack,
+/// because the node has already applied NAT. Each pause has a timeout, so connections resume even
+/// if the node agent dies.
+pub(crate) fn render_connection_pause_rules() -> String {
+    let (mut text, output, input) = (
+        String::new(),
+        Hook::BEFORE_CONNTRACK_OUT,
+        Hook::BEFORE_CONNTRACK_IN,
+    );
+    let paused = Reason::ConnectionPaused.drop();
+    for (ip, version) in [Family::V4, Family::V6].map(family_keywords) {
+        let _ = writeln!(
+            text,
+            "set paused_{version} {{ type {version}_addr . inet_service . inet_service; timeout 10s; }}\n\
+             chain output_{version} {{ {output} \
+             {ip} daddr . tcp dport . tcp sport @paused_{version} {paused}; }}\n\
+             chain input_{version} {{ {input} \
+             {ip} saddr . tcp sport . tcp dport @paused_{version} notrack; }}"
+        );
+    }
+    drops::add_chains(&text)
+}
