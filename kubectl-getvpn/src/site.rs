@@ -27,7 +27,7 @@ use runtime::tls::{self, TlsFiles};
 use rustls::{ClientConfig, ClientConnection};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use testbed::ca::Certificate;
+use sites::ca::Certificate;
 
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::KeyServerClients;

@@ -87,7 +87,7 @@ pub enum LabError {
     #[error("cannot create {what}: {message}")]
     Provision { what: String, message: String },
     #[error(transparent)]
-    Ca(#[from] crate::ca::CaError),
+    Ca(#[from] sites::ca::CaError),
     /// Standard output could not be written to.
     #[error("cannot write to standard output: {0}")]
     Output(#[source] std::io::Error),

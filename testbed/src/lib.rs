@@ -5,9 +5,7 @@
 //! lab's name, so [`down::tear_down`] can find them even after a crash.
 
 pub mod address;
-pub mod ca;
 pub mod error;
-pub mod key_server_config;
 pub mod manifests;
 pub mod name;
 pub mod plan;

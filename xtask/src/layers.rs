@@ -57,11 +57,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("operator", &["crds", "operator-core", "runtime"]),
     (
         "testbed",
-        &["crds", "gikev2", "operator-core", "processes", "runtime"],
+        &["crds", "operator-core", "processes", "runtime", "sites"],
     ),
+    ("sites", &["crds", "gikev2", "operator-core", "runtime"]),
     (
         "kubectl-getvpn",
-        &["crds", "gikev2", "operator-core", "runtime", "testbed"],
+        &[
+            "crds",
+            "gikev2",
+            "operator-core",
+            "runtime",
+            "sites",
+            "testbed",
+        ],
     ),
     (
         "instructions",
@@ -90,6 +98,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "processes",
             "runtime",
             "simulation",
+            "sites",
             "test-support",
             "testbed",
         ],
@@ -106,6 +115,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "operator-core",
             "processes",
             "runtime",
+            "sites",
             "testbed",
         ],
     ),

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use e2e::cluster::{Cluster, Namespace, OPERATOR_NAMESPACE, group_manifest, member_pod};
 use serde_json::{Value, json};
-use testbed::ca::{Ca, Subject};
+use sites::ca::{Ca, Subject};
+use testbed::provision::CaFiles as _;
 
 use crate::NODES;
 use crate::node_members::add_node_group_member;

@@ -19,10 +19,11 @@ use runtime::tls::TlsFiles;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
+use sites::ca::{Ca, Subject};
 use testbed::admin::{admin_tls_paths, read_only_tls_paths};
-use testbed::ca::{Ca, Subject};
 use testbed::error::LabError;
 use testbed::namespace;
+use testbed::provision::CaFiles as _;
 use testbed::state::Node;
 
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use e2e::rig::{Rig, example_path};
-use testbed::ca::{Ca, LAB_ORGANIZATION};
+use sites::ca::{Ca, LAB_ORGANIZATION};
 
 use super::support::binaries::{binary_path, run};
 

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use kubectl_getvpn::import::cisco_ios;
 use serde_json::{Value, json};
-use testbed::ca::{Ca, Subject};
+use sites::ca::{Ca, Subject};
+use testbed::provision::CaFiles as _;
 use testbed::resources::ValidatedManifests;
 
 /// Returns `text` in each encoding that editors commonly use, with the encoding's name.

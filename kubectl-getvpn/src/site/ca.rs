@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::jiff::Timestamp;
 use rcgen::KeyPair;
-use testbed::ca::{Ca, CaError, Subject, load_key};
+use sites::ca::{Ca, CaError, Subject, load_key};
 
 use super::files::{Files, error_with_path};
 use crate::cluster::error::ClusterError;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crds::pod::{CHAIN_FILE, GROUP_TRUST_FILE, KEY_FILE};
-use testbed::ca::{Ca, Certificate, Subject};
+use sites::ca::{Ca, Certificate, Subject};
 use testbed::resources::ValidatedManifests;
 
 use super::Site;

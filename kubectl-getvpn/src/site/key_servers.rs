@@ -10,7 +10,7 @@ use crds::member_config::IdentityConfig;
 use crds::pod::{CHAIN_FILE, GROUP_TRUST_FILE, KEY_FILE};
 use operator_core::key_server::build::RAFT_PORT;
 use operator_core::pods::member_configuration;
-use testbed::key_server_config;
+use sites::key_server_config;
 
 use super::Site;
 use super::files::read_yaml;

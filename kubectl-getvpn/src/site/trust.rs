@@ -10,7 +10,7 @@ use crds::pod::{CHAIN_FILE, GROUP_TRUST_FILE};
 use gikev2::crypto::TrustAnchors;
 use runtime::pem;
 use runtime::tls::fingerprint;
-use testbed::ca::{Ca, Certificate, encode_pem};
+use sites::ca::{Ca, Certificate, encode_pem};
 
 use super::files::error_with_path;
 use crate::cluster::error::ClusterError;

@@ -20,7 +20,9 @@ use crds::member_config::{IdentityConfig, IdentityKind};
 use crds::policy::Rule;
 use crds::v1alpha1::{AuthenticationMode, Identity as IdentityMode};
 use serde::Serialize;
+use sites::ca::{Ca, Subject};
 
+pub use self::certificates::CaFiles;
 use self::certificates::distinguished_name;
 use super::address::NodeAddresses;
 use super::admin;
@@ -29,7 +31,6 @@ use super::name::LabName;
 use super::plan::{LabPlan, MemberPlan};
 use super::preflight::LabBinaries;
 use super::state::{Group, Node, NodeRole, write_owner_only_file};
-use crate::ca::{Ca, Subject};
 
 /// Domain of key servers' host names.
 const KEY_SERVER_DOMAIN: &str = "keyserver.getvpn";

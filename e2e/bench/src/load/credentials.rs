@@ -7,7 +7,7 @@ use gikev2::Secret;
 use gikev2::crypto::TrustAnchors;
 use gikev2::crypto::signature::PrivateKey;
 use gikev2::exchange::authentication::{CertificateCredentials, Credentials};
-use testbed::ca::{Ca, Subject};
+use sites::ca::{Ca, Subject};
 
 /// The authentication method of simulated members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::proposal::KeyExchangeChoice;
-use testbed::ca::Ca;
+use sites::ca::Ca;
 
 use super::credentials::{self, MemberAuthMethod};
 use super::fleet::{Fleet, FleetConfig, RegistrationStats};

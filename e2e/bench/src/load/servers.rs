@@ -17,8 +17,9 @@ use crds::policy::{GroupPolicy, SignatureAlgorithm};
 use processes::Daemon;
 use runtime::tls::TlsFiles;
 use serde_json::json;
-use testbed::ca::{Ca, Subject};
-use testbed::key_server_config;
+use sites::ca::{Ca, Subject};
+use sites::key_server_config;
+use testbed::provision::CaFiles as _;
 
 use super::credentials::member_name;
 use super::ports::PortReservations;

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use rcgen::KeyPair;
+use sites::ca::{Ca, Certificate, LAB_ORGANIZATION, Subject};
 use zeroize::Zeroizing;
 
-use crate::ca::{Ca, Certificate, LAB_ORGANIZATION, Subject};
 use crate::error::LabError;
 use crate::state::write_owner_only_file;
 
@@ -14,8 +14,26 @@ pub(super) fn distinguished_name(common_name: &str) -> String {
     format!("CN={common_name},O={LAB_ORGANIZATION}")
 }
 
-impl Ca {
-    pub(super) fn save(&self, stem: &Path) -> Result<(), LabError> {
+/// Writes the certificates of a [`Ca`] to files.
+pub trait CaFiles {
+    fn save(&self, stem: &Path) -> Result<(), LabError>;
+    fn issue_to_files(
+        &self,
+        subject: &Subject<'_>,
+        chain: &Path,
+        key: &Path,
+    ) -> Result<(), LabError>;
+    /// Writes `<name>.pem`, `<name>.key` and the CA certificate `<name>-ca.pem`.
+    fn write_credentials(
+        &self,
+        subject: &Subject<'_>,
+        directory: &Path,
+        name: &str,
+    ) -> Result<(), LabError>;
+}
+
+impl CaFiles for Ca {
+    fn save(&self, stem: &Path) -> Result<(), LabError> {
         write_pair(
             &self.certificate,
             self.issuer().key(),
@@ -24,7 +42,7 @@ impl Ca {
         )
     }
 
-    pub fn issue_to_files(
+    fn issue_to_files(
         &self,
         subject: &Subject<'_>,
         chain: &Path,
@@ -34,8 +52,7 @@ impl Ca {
         write_pair(&certificate, &pair, chain, key)
     }
 
-    /// Writes `<name>.pem`, `<name>.key` and the CA certificate `<name>-ca.pem`.
-    pub(super) fn write_credentials(
+    fn write_credentials(
         &self,
         subject: &Subject<'_>,
         directory: &Path,

@@ -7,12 +7,12 @@ use std::path::Path;
 use crds::key_server_config::{Authentication, MemberConfig};
 pub(super) use operator_core::key_server::build::{ADMIN_PORT, RAFT_PORT};
 use serde_json::{Value, json};
+use sites::ca::Subject;
+use sites::key_server_config;
 
-use super::certificates::distinguished_name;
+use super::certificates::{CaFiles as _, distinguished_name};
 use super::{MEMBER_DOMAIN, NodeIkeIdentity, Provisioner, READER_COMMON_NAME};
-use crate::ca::Subject;
 use crate::error::LabError;
-use crate::key_server_config;
 use crate::plan::{ClusterPlan, KeyServerPlan};
 use crate::state::write_owner_only_file;
 
