@@ -1,21 +1,19 @@
 //! State shared by all components of the operator.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
 use kube::Client;
+use operator_core::cluster::feeds::Feeds;
 use operator_core::feed::MembershipTopic;
+use operator_core::resources::group_sharing::GroupKey;
 use runtime::health::Health;
 use tokio::task::JoinSet;
 
 use crate::ca::CaStore;
 use crate::cache::cluster_cache::ClusterCache;
-use crate::cache::reports::MemberReports;
-use crate::cache::unwatched_pods::UnwatchedPods;
-use crate::cache::validation_cache::ValidationCache;
 use crate::cli::Arguments;
-use crate::k8s::cluster_addresses::ClusterAddresses;
 use crate::k8s::events::EventPublisher;
 use crate::metrics::Metrics;
 
@@ -39,15 +37,8 @@ pub struct ContextInner {
     pub arguments: Arguments,
     /// Watch caches of cluster objects.
     pub cache: ClusterCache,
-    /// Cached validation results for each namespace.
-    pub validations: ValidationCache,
-    /// A short-lived cache of non-member pods, which the watch caches do not hold.
-    pub unwatched_pods: UnwatchedPods,
-    /// Status reports received from members.
-    pub reports: MemberReports,
-    /// One publish/subscribe topic per group, keyed by `NAMESPACE/NAME`. The operator's leader
-    /// replica uses it to send pod and Service updates to the group's members.
-    pub topics: Arc<Mutex<BTreeMap<String, MembershipTopic>>>,
+    /// Only the leader has feeds. Lock the index first, then these, then `traffic`.
+    pub feeds: Mutex<Option<Feeds>>,
     pub(crate) traffic: Mutex<crate::traffic::Traffic>,
     /// UIDs of the GroupMembers for which this operator replica has issued a gateway certificate.
     /// The GroupMember controller reads this set to add the `Gateway` condition to their status.
@@ -58,11 +49,22 @@ pub struct ContextInner {
     /// Readiness of this process.
     pub health: Health,
     pub metrics: Metrics,
-    /// The cluster's DNS and API server addresses.
-    pub cluster_addresses: ClusterAddresses,
 }
 
 impl Context {
+    /// Calls `read` with the topic of a group, if this replica serves its feed.
+    pub(crate) fn with_topic<T>(
+        &self,
+        group: GroupKey<'_>,
+        read: impl FnOnce(Option<&MembershipTopic>) -> T,
+    ) -> T {
+        read(
+            runtime::lock(&self.feeds)
+                .as_ref()
+                .and_then(|feeds| feeds.topic(group)),
+        )
+    }
+
     /// Creates the context and spawns all watches on `tasks`.
     pub fn start(
         client: Client,
@@ -73,10 +75,7 @@ impl Context {
     ) -> Self {
         Self(Arc::new(ContextInner {
             cache: ClusterCache::start(&client, &arguments, tasks),
-            validations: ValidationCache::default(),
-            unwatched_pods: UnwatchedPods::default(),
-            reports: MemberReports::default(),
-            topics: Arc::default(),
+            feeds: Mutex::default(),
             traffic: Mutex::default(),
             certified_gateways: Arc::default(),
             ca_store: CaStore::new(client.clone(), &arguments.namespace),
@@ -85,7 +84,6 @@ impl Context {
             arguments,
             health,
             metrics,
-            cluster_addresses: ClusterAddresses::from_env(),
         }))
     }
 }

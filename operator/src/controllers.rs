@@ -16,12 +16,13 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use kube::runtime::controller::{Action, Config, applier};
-use kube::runtime::reflector::Store;
+use kube::runtime::reflector::{ObjectRef, Store};
 use runtime::shutdown::Shutdown;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::backoff::with_jitter;
+use crate::cache::shared_index::{DEBOUNCE_INTERVAL, Reader};
 use crate::cli::FeatureToggle;
 use crate::context::Context;
 use crate::error::Error;
@@ -32,12 +33,8 @@ use crate::node_agents;
 use crate::pki::ca_bundle;
 use crate::pki::certificate_requests;
 use crate::pki::serving_certificates::ServingTls;
-use queue::WorkQueues;
+use queue::{QueueReceiver, WorkQueue, WorkQueues};
 use shared_state::ControllerState;
-
-/// Debounce period for reconciles. Triggers for the same object within this period cause a single
-/// reconcile.
-const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The tasks that run while this replica is the leader.
 pub struct LeaderTasks {
@@ -99,12 +96,8 @@ pub fn start_controllers(
         state.applier.clone(),
     ));
     if context.arguments.node_agents == FeatureToggle::Enabled {
-        triggers.spawn(node_agents::run_controller(context.clone()));
-        let queues = queues.clone();
-        triggers.spawn(node_agents::running_pods::watch_non_member_pods(
-            context.clone(),
-            move |namespace, name| queues.members.push(namespace, name),
-        ));
+        triggers.spawn(node_agents::label_nodes(context.clone()));
+        triggers.spawn(node_agents::update_pods(context.clone()));
     }
     let members = queues.clone();
     triggers.spawn(certificate_requests::run_signer(
@@ -113,36 +106,36 @@ pub fn start_controllers(
     ));
     let cache = &context.cache;
     for store in cache.groups.stores() {
-        let receiver = queues.groups.subscribe();
+        let queue = Arc::clone(&queues.groups);
         let state = state.clone();
         tasks.spawn(run_controller(
             "GetVpnGroup",
             store.clone(),
-            receiver,
+            (queue.subscribe(), queue),
             state,
             shutdown.clone(),
             group::reconcile,
         ));
     }
     for store in cache.associations.stores() {
-        let receiver = queues.associations.subscribe();
+        let queue = Arc::clone(&queues.associations);
         let state = state.clone();
         tasks.spawn(run_controller(
             "SecurityAssociation",
             store.clone(),
-            receiver,
+            (queue.subscribe(), queue),
             state,
             shutdown.clone(),
             association::reconcile,
         ));
     }
     for store in cache.members.stores() {
-        let receiver = queues.members.subscribe();
+        let queue = Arc::clone(&queues.members);
         let state = state.clone();
         tasks.spawn(run_controller(
             "GroupMember",
             store.clone(),
-            receiver,
+            (queue.subscribe(), queue),
             state,
             shutdown.clone(),
             member::reconcile,
@@ -159,10 +152,10 @@ pub fn start_controllers(
 async fn run_controller<K: StaticResource, F>(
     kind: &'static str,
     store: Store<K>,
-    receiver: queue::QueueReceiver<K>,
+    (receiver, work_queue): (QueueReceiver<K>, Arc<WorkQueue<K>>),
     state: Arc<ControllerState>,
     mut shutdown: Shutdown,
-    reconcile: fn(Arc<K>, Arc<ControllerState>) -> F,
+    reconcile: fn(Arc<K>, Arc<ControllerState>, Arc<Reader>) -> F,
 ) where
     F: Future<Output = Result<Action, Error>> + Send + 'static,
 {
@@ -176,6 +169,7 @@ async fn run_controller<K: StaticResource, F>(
         .debounce(DEBOUNCE_INTERVAL)
         .concurrency(state.context.arguments.max_concurrent_reconciles);
     let reconciler = move |object: Arc<K>, state: Arc<ControllerState>| {
+        let work_queue = Arc::clone(&work_queue);
         Box::pin(async move {
             let started = runtime::clock::now();
             let meta = object.meta();
@@ -185,7 +179,12 @@ async fn run_controller<K: StaticResource, F>(
             // run.
             let known = state.context.cache.is_namespace_synced(&namespace);
             let result = if known || meta.deletion_timestamp.is_some() {
-                reconcile(object.clone(), state.clone()).await
+                let index = &state.context.cache.index;
+                let reader = Arc::new(Reader::new(index));
+                let result = reconcile(object.clone(), state.clone(), reader.clone()).await;
+                work_queue.follow(ObjectRef::from_obj(&*object), reader.take_reads());
+                state.queues.wake();
+                result
             } else {
                 Err(Error::Forbidden(namespace.clone()))
             };

@@ -4,17 +4,12 @@
 //! Every operator replica serves the endpoint. Only the leader serves the feed.
 //! If no replica is reachable, a member keeps its current certificates and configuration.
 
-mod bypass_pods;
 mod caller;
-mod change_notifier;
 mod configuration_watches;
 mod host_caller;
-mod host_config;
 mod host_endpoint;
 mod member_config;
-mod network_policies;
 mod node_agent_poll;
-mod pod_environment;
 mod pod_events;
 mod subscriptions;
 mod tokens;
@@ -28,31 +23,28 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
 use crds::enrolment::{
-    ENROL, EnrolRequest, EnrolResponse, GroupCertificate, MAX_WAIT_SECONDS, MemberReport,
-    RejectionBody, WATCH, WatchRequest, WatchResponse,
+    ENROL, EnrolRequest, EnrolResponse, GroupCertificate, MAX_WAIT_SECONDS, RejectionBody, WATCH,
+    WatchRequest,
 };
 use crds::v1alpha1::GroupMember;
 use crds::{node_member, pod};
-use k8s_openapi::api::core::v1::Pod;
+use operator_core::cluster::ReportSource;
+use operator_core::cluster::configuration::Configuration;
 use operator_core::pods::injection::OperatorIdentity;
-use operator_core::resources::group_member::pods::is_finished;
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::host;
 use operator_core::resources::pod_selection::is_gateway;
+use operator_core::workload::Identity;
 use runtime::log_limiter::LogRateLimiter;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::ca::CaError;
-use crate::cache::sharing::list_hosts;
 use crate::context::Context;
 use crate::feed::FeedHandle;
 use crate::metrics::EnrolmentLabel;
 use caller::AuthenticatedPod;
-use change_notifier::ChangeScope;
 
-pub use bypass_pods::BypassPodWatches;
-pub use change_notifier::{ChangeNotifier, start_change_notifier};
 pub use host_endpoint::host_router;
 pub use pod_events::PodEventPublisher;
 pub use tokens::{TokenReviewCache, TokenReviewLimiter};
@@ -75,11 +67,7 @@ pub struct EnrolmentState {
     pub context: Context,
     /// The TLS identity that members use to verify this endpoint.
     pub identity: watch::Receiver<Arc<OperatorIdentity>>,
-    /// Notifies waiting requests that their configuration may have changed.
-    pub changes: ChangeNotifier,
     pub feeds: FeedHandle,
-    /// Watches for the pods listed in `bypassPods`. Traffic with these pods is not encrypted.
-    pub bypass_pods: BypassPodWatches,
     /// Publisher of deduplicated Kubernetes Events for pods that have no keys yet.
     pub pod_events: PodEventPublisher,
     /// Limits the number of concurrent TokenReviews.
@@ -200,7 +188,7 @@ async fn issue_certificates(
     supports_hosts: bool,
 ) -> Result<EnrolResponse, EnrolmentError> {
     let context = &enrolment.context;
-    check_certificate_eligibility(&caller.pod, |name| {
+    check_certificate_eligibility(&caller.request.pod, |name| {
         context.cache.members.get(&caller.key.namespace, name)
     })?;
     let pod_member = member_config::build_for_pod(enrolment, caller, &request.group_ids)?;
@@ -208,7 +196,7 @@ async fn issue_certificates(
         let mut hosts = pod_member
             .certificate_groups
             .iter()
-            .flat_map(|it| list_hosts(&context.cache, it));
+            .flat_map(|it| context.cache.list_hosts(it));
         let is_gateway = |it: Arc<GroupMember>| {
             host::status(&it).is_some_and(|it| host::has_prefixes(&it.addresses))
         };
@@ -230,7 +218,7 @@ async fn issue_certificates(
 /// Issues the member `name` a certificate for each of its groups.
 async fn sign_requests(
     enrolment: &EnrolmentState,
-    pod_member: member_config::PodConfiguration,
+    pod_member: Configuration,
     request: &EnrolRequest,
     name: &str,
     namespace: &str,
@@ -266,14 +254,14 @@ async fn sign_requests(
 /// hours. Also fails if the pod has the same name as a gateway's GroupMember, because the two would
 /// share a certificate identity.
 fn check_certificate_eligibility(
-    pod: &Pod,
+    pod: &Identity,
     lookup_member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
 ) -> Result<(), EnrolmentError> {
-    if is_finished(pod) {
+    if pod.is_finished {
         let message = "the pod has terminated";
         return Err(EnrolmentError::forbidden("PodEnds", message));
     }
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    let name = pod.name.as_str();
     // The identity of a host that has joined continues after a dot.
     let (name, suffix) = name.split_once('.').unwrap_or((name, ""));
     if lookup_member(name)
@@ -301,49 +289,16 @@ async fn watch_config(
         wait = wait.min(FOLLOWER_POLL_TIMEOUT);
     }
     let report = request.report.within_limits();
-    (enrolment.context.reports).record(caller.key.clone(), report.clone());
-    let next = next_configuration(&enrolment, caller, &request.revision, &report);
+    member_config::record_report(
+        &enrolment.context,
+        &caller.key,
+        &report,
+        ReportSource::LongPoll,
+    );
+    let next = member_config::next_for_pod(&enrolment, caller, &request.revision, &report);
     match timeout(wait, next).await {
         Ok(response) => Ok(Json(response?).into_response()),
         Err(_) => Ok(StatusCode::NO_CONTENT.into_response()),
-    }
-}
-
-/// Waits until a member's configuration differs from `revision`.
-async fn next_configuration(
-    enrolment: &EnrolmentState,
-    mut caller: AuthenticatedPod,
-    revision: &str,
-    report: &MemberReport,
-) -> Result<WatchResponse, EnrolmentError> {
-    let context = &enrolment.context;
-    enrolment
-        .pod_events
-        .report_missing_keys(&context.events, &caller, report);
-    let group_ids = report.group_ids();
-    let mut subscription = enrolment.changes.new_subscription();
-    subscription.subscribe(ChangeScope::Pod(caller.key.uid.clone()));
-    loop {
-        caller.reload_pod(context);
-        match member_config::build_config_and_subscribe(
-            enrolment,
-            &caller,
-            &group_ids,
-            &mut subscription,
-        ) {
-            Ok(pod_member) if !pod_member.response.matches_revision(revision) => {
-                return Ok(pod_member.response);
-            }
-            Ok(_) => {}
-            // The new configuration is temporarily unavailable, so keep waiting. The pod continues
-            // with its current configuration.
-            Err(rejection) if rejection.status == StatusCode::SERVICE_UNAVAILABLE => {}
-            Err(rejection) => {
-                log_and_count_request(enrolment, "watch", Some(&caller.key), Some(&rejection));
-                return Err(rejection);
-            }
-        }
-        subscription.changed().await;
     }
 }
 
@@ -417,6 +372,7 @@ fn log_and_count_request(
 
 #[cfg(test)]
 mod tests {
+    use operator_core::workload::Workload;
     mod feed_watches;
     mod membership;
     mod threat_model;
@@ -430,7 +386,7 @@ mod tests {
     fn rejects_terminated_pod_and_gateway_name() {
         let check = |metadata: serde_json::Value, phase: &str, kind: &str| {
             let pod = json!({ "metadata": metadata, "status": { "phase": phase } });
-            let pod: Pod = serde_json::from_value(pod).expect("a pod");
+            let pod = Workload::from_pod(serde_json::from_value(pod).expect("a pod"));
             let member: GroupMember = serde_json::from_value(json!({
                 "apiVersion": "getvpn.dev/v1alpha1",
                 "kind": "GroupMember",

@@ -18,7 +18,6 @@ pub mod enrolment;
 pub mod entry_point;
 pub mod error;
 mod feed;
-mod group_pods;
 mod host_records;
 pub mod install_check;
 pub mod k8s;

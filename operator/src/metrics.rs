@@ -1,13 +1,10 @@
 //! Prometheus metrics of the operator. All label values but the names of workloads come from fixed
 //! sets.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crds::v1alpha1::ExposureReason::{Exception, Migrating, NoRule, Outsider, Refused};
 use crds::v1alpha1::{FlowDirection, GroupMember};
-use k8s_openapi::api::core::v1::Pod;
-use operator_core::resources::group_member::pods::{is_finished_or_terminating, uses_node_agent};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -243,14 +240,9 @@ impl Metrics {
     }
 
     /// Updates the gauge of nodes whose pods need an agent. `running` lists the nodes that have one.
-    pub(crate) fn update_missing_agent_gauge(&self, pods: &[Arc<Pod>], running: &BTreeSet<String>) {
-        let nodes: BTreeSet<_> = (pods.iter())
-            .filter(|pod| uses_node_agent(pod) && !is_finished_or_terminating(pod))
-            .filter_map(|pod| pod.spec.as_ref()?.node_name.as_ref())
-            .filter(|node| !running.contains(*node))
-            .collect();
+    pub(crate) fn update_missing_agent_gauge(&self, nodes: usize) {
         self.nodes_without_agent
-            .set(i64::try_from(nodes.len()).unwrap_or(i64::MAX));
+            .set(i64::try_from(nodes).unwrap_or(i64::MAX));
     }
 
     /// Initializes all known time series to zero. Otherwise Prometheus would miss each counter's
@@ -284,36 +276,5 @@ impl Metrics {
                     .get_or_create(&InjectionDecisionLabel { decision }),
             );
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn counts_each_node_whose_member_pods_have_no_agent() {
-        let member = crds::node_member::ANNOTATION;
-        let pods = [
-            (Some("served"), member, "Running"),
-            (Some("missing"), member, "Running"),
-            (Some("missing"), member, "Pending"),
-            (Some("finished"), member, "Succeeded"),
-            (Some("plain"), "other", "Running"),
-            (None, member, "Pending"),
-        ]
-        .map(|(node, annotation, phase)| {
-            let pod = json!({
-                "metadata": { "annotations": { annotation: "{}" } },
-                "spec": { "nodeName": node, "containers": [] },
-                "status": { "phase": phase },
-            });
-            Arc::new(serde_json::from_value(pod).expect("a pod"))
-        });
-        let (metrics, _) = Metrics::new(|_| ());
-        metrics.update_missing_agent_gauge(&pods, &["served".to_owned()].into());
-        assert_eq!(metrics.nodes_without_agent.get(), 1);
     }
 }

@@ -7,7 +7,6 @@ use crds::v1alpha1::MigrationStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
-use operator_core::objects::conditions::time_from_millis;
 use operator_core::objects::labels;
 use serde::Serialize;
 use serde_json::json;
@@ -93,6 +92,5 @@ pub(crate) fn migration_requeue_delay(
 
 /// Returns the current time in whole seconds, for status timestamps.
 pub(crate) fn now() -> Time {
-    let milliseconds = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(0);
-    time_from_millis(milliseconds).unwrap_or_else(|| Time(Default::default()))
+    crate::cache::shared_index::now().time()
 }

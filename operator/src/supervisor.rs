@@ -9,6 +9,7 @@ use http::header::{HeaderValue, USER_AGENT};
 use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
+use operator_core::cluster::node_agents::count_nodes_without_agent;
 use runtime::api_timeout::TimeoutLayer;
 use runtime::health::Health;
 use runtime::https::{self, DEFAULT_IDLE_TIMEOUT, EndpointLimits};
@@ -19,14 +20,13 @@ use tokio::task::{JoinError, JoinSet};
 use crate::cli::{Arguments, Command, FeatureToggle};
 use crate::context::Context;
 use crate::controllers;
-use crate::enrolment::ChangeNotifier;
 use crate::feed::FeedHandle;
 use crate::install_check;
 use crate::k8s::crd_discovery;
 use crate::lease::KubernetesLease;
 use crate::metrics::Metrics;
 use crate::pki::serving_certificates::{self, ServingTls};
-use crate::{enrolment, node_agents, uninstall_check, webhook};
+use crate::{enrolment, uninstall_check, webhook};
 
 /// Connection limits of the webhook.
 ///
@@ -112,7 +112,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         serving = serving_certificates::start(&context.client, &context.arguments, &mut tasks) => serving,
         () = async { shutdown.clone().wait().await } => return Ok(()),
     };
-    let feeds = start_endpoints(&context, &serving, &shutdown, &mut tasks, &mut servers).await?;
+    let feeds = start_endpoints(&context, &serving, &shutdown, &mut servers).await?;
     health.unblock_readiness("endpoints");
     let mut leader_task = tokio::spawn(run_leader_election(
         context.clone(),
@@ -185,23 +185,20 @@ async fn update_gauges(context: Context) {
             .metrics
             .update_unencrypted_flow_gauge(&context.cache.members.all());
         runtime::lock(&context.traffic).prune(&context.metrics);
-        context.metrics.update_missing_agent_gauge(
-            &context.cache.pods.all(),
-            &node_agents::nodes_with_running_agent(&context),
-        );
+        let nodes = context.cache.index.read(count_nodes_without_agent);
+        context.metrics.update_missing_agent_gauge(nodes);
     }
 }
 
 /// Starts the webhook and the enrolment endpoint. Both run on every replica.
 ///
-/// Returns the handles that the leader replica needs to stream updates to members.
+/// Returns the handle that the leader replica needs to stream updates to members.
 async fn start_endpoints(
     context: &Context,
     serving: &ServingTls,
     shutdown: &Shutdown,
-    tasks: &mut JoinSet<()>,
     servers: &mut JoinSet<()>,
-) -> anyhow::Result<Option<(FeedHandle, ChangeNotifier)>> {
+) -> anyhow::Result<Option<FeedHandle>> {
     let (arguments, mut feed_inputs) = (&context.arguments, None);
     if arguments.webhook == FeatureToggle::Enabled {
         let router = webhook::router(context.clone(), serving.identity.clone());
@@ -216,14 +213,11 @@ async fn start_endpoints(
         ));
     }
     if arguments.enrolment == FeatureToggle::Enabled {
-        let changes = enrolment::start_change_notifier(&context.cache, tasks);
         let feeds = FeedHandle::default();
-        feed_inputs = Some((feeds.clone(), changes.clone()));
+        feed_inputs = Some(feeds.clone());
         let state = enrolment::EnrolmentState {
             context: context.clone(),
             identity: serving.identity.clone(),
-            bypass_pods: enrolment::BypassPodWatches::start(context, &changes, tasks),
-            changes,
             feeds,
             pod_events: enrolment::PodEventPublisher::default(),
             review_limiter: enrolment::TokenReviewLimiter::default(),
@@ -261,7 +255,7 @@ async fn start_endpoints(
 async fn run_leader_election(
     context: Context,
     serving: ServingTls,
-    feeds: Option<(FeedHandle, ChangeNotifier)>,
+    feeds: Option<FeedHandle>,
     mut shutdown: Shutdown,
 ) -> anyhow::Result<()> {
     let arguments = &context.arguments;
@@ -299,8 +293,8 @@ async fn run_leader_election(
                 let started = leader_tasks.insert(controllers::start_controllers(
                     &context, &serving, &shutdown,
                 ));
-                if let Some((feeds, changes)) = feeds.clone() {
-                    started.spawn(feeds.serve(context.clone(), changes.subscribe()));
+                if let Some(feeds) = feeds.clone() {
+                    started.spawn(feeds.serve(context.clone()));
                 }
             }
             (false, Some(running)) => {

@@ -23,12 +23,11 @@ use runtime::message::Message;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
 
-use crate::cache::fetch::NamespaceResources;
-use crate::cache::validation_cache::ValidatedNamespace;
 use crate::cli::{Arguments, FeatureToggle};
 use crate::context::Context;
 use crate::messages::{NOT_INJECTED, POD_REFUSED};
 use crate::metrics::InjectionDecisionLabel;
+use operator_core::cluster::ValidatedNamespace;
 use uncached_reader::UncachedNamespaceReader;
 
 /// Size limit of an AdmissionReview. etcd limits a pod to about 1.5 MiB, and a review duplicates
@@ -104,7 +103,11 @@ async fn handle_admission_review(
         // Use the cache only if this namespace is synced. Otherwise a GroupMember that selects the
         // pod could be missing from the cache.
         let is_synced = cache.is_namespace_synced(namespace);
-        is_synced.then(|| context.validations.for_namespace(cache, namespace))
+        is_synced.then(|| {
+            cache
+                .index
+                .read(|view| Arc::clone(view.settings(namespace)))
+        })
     };
     let (review, decision, resources) = webhook.decide_injection(&body, &from_cache).await?;
     if !matches!(
@@ -139,8 +142,12 @@ async fn handle_admission_review(
     let (review, decision, resources) = if is_current {
         webhook.decide_injection(&body, from_cache).await?
     } else {
-        let add_shared =
-            |resources: NamespaceResources| resources.with_shared_groups(cache, &namespace);
+        let add_shared = |resources| {
+            cache
+                .index
+                .lock()
+                .add_other_namespaces(&namespace, resources)
+        };
         let resources = webhook
             .live_namespaces
             .fetch_resources(&namespace, add_shared)

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 use crds::feed::{EncodedMessage, JoinRequest, MigrationStep, Request, Response};
 use gm_core::feed::{GroupReplica, LEARNED_MEMBER_TIMEOUT, Peer, Relay, RelayOutput};
 use operator_core::feed::{
-    ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
+    AdmittedWorkload, ClusterState, MembershipTopic, NamespaceState, Subscriber,
 };
+use operator_core::workload::{Identity, Workload};
 
 use super::rng::Rng;
 
@@ -44,7 +45,7 @@ struct Stream {
 }
 
 struct Pod {
-    listed: PublishedMemberPod,
+    listed: Identity,
     address: IpAddr,
     /// The index of the relay on the pod's node, or `None` for a pod with a sidecar.
     relay: Option<usize>,
@@ -185,12 +186,11 @@ impl RosterSimulation {
     fn start_pod(&mut self) {
         let (node, number) = (self.rng.below(NODES), self.last_id.to_be_bytes());
         self.pods.push(Pod {
-            listed: PublishedMemberPod {
+            listed: Identity {
                 uid: self.last_id.to_string(),
                 namespace: NAMESPACE.to_owned(),
-                node: node.to_string(),
-                groups: vec![(GROUP.to_owned(), MigrationStep::Bidirectional)],
-                ..PublishedMemberPod::default()
+                node: Some(node.to_string()),
+                ..Identity::default()
             },
             address: [10, 0, number[6], number[7]].into(),
             relay: self.rng.chance_per_mille(600).then_some(node),
@@ -233,18 +233,28 @@ impl RosterSimulation {
     }
 
     fn run_operator(&mut self) {
-        let listed = self.pods.iter().map(|pod| PublishedMemberPod {
+        let listed = self.pods.iter().map(|pod| Identity {
             addresses: (pod.address_visible_at <= self.now)
                 .then_some(pod.address)
                 .into_iter()
                 .collect(),
             ..pod.listed.clone()
         });
-        let pods: Vec<PublishedMemberPod> = listed.collect();
+        let pods: Vec<Identity> = listed.collect();
         let content: Vec<_> = pods.iter().map(|it| (&it.uid, &it.addresses)).collect();
         let namespace = NamespaceState {
             revision: Some(operator_core::objects::fingerprint::hash_u64(&content)),
-            pods,
+            pods: Vec::from_iter(pods.into_iter().map(|identity| {
+                AdmittedWorkload {
+                    workload: Workload {
+                        identity,
+                        ..Workload::default()
+                    }
+                    .into(),
+                    groups: vec![(GROUP.to_owned(), MigrationStep::Bidirectional)],
+                    ..AdmittedWorkload::default()
+                }
+            })),
             ..NamespaceState::default()
         };
         let cluster = ClusterState {

@@ -10,9 +10,9 @@ use k8s_openapi::api::core::v1::{Event, Namespace, Node, PersistentVolumeClaim, 
 use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
+use operator_core::feed::is_node_ready;
 use operator_core::objects::{labels, names};
 use operator_core::rbac;
-use operator_core::resources::group_member::pods::is_node_unready;
 use operator_core::resources::group_member::selector::CONDITION_NO_MATCHING_PODS;
 
 use super::connection::{Connection, NamespacedResource, list_valid};
@@ -101,7 +101,7 @@ pub async fn list_unready_nodes(connection: &Connection) -> Result<BTreeSet<Stri
     let nodes = Api::<Node>::all(connection.client.clone());
     match nodes.list(&ListParams::default().match_any()).await {
         Ok(nodes) => {
-            let unready = nodes.iter().filter(|node| is_node_unready(node));
+            let unready = nodes.iter().filter(|node| !is_node_ready(node));
             Ok(unready.map(ResourceExt::name_any).collect())
         }
         Err(error) if is_forbidden(&error) => Ok(BTreeSet::new()),

@@ -22,14 +22,11 @@ use crate::pods::admissions::{NamespaceAdmissions, current_step};
 use crate::pods::services::{
     StreamedService, parse_protocol, port_number, with_optional_frontends,
 };
-use crate::resources::group_member::pods::{
-    all_containers, is_finished, is_finished_or_terminating, is_leaving, pod_ip_addresses,
-    runs_member,
-};
+use crate::resources::group_member::pods::{all_containers, pod_ip_addresses};
 use crate::resources::group_sharing::GroupKey;
-use crate::resources::host;
+use crate::workload::Workload;
 
-pub use former_members::{AddressOwner, VacantAddress, has_lost_sandbox};
+pub use former_members::VacantAddress;
 pub use topic::{MembershipTopic, POD_START_DELAY_AFTER_ELECTION, PodState, Subscriber};
 
 /// The pods, Services and nodes that the operator publishes to group members.
@@ -41,13 +38,11 @@ pub struct ClusterState {
     /// The cluster's Service CIDRs. Left empty if the operator cannot see every Service.
     pub service_networks: BTreeSet<IpNet>,
     /// The running pods that have no member.
-    pub outsiders: Vec<Arc<AddressOwner>>,
+    pub outsiders: Vec<Arc<Workload>>,
     /// Must be at least as recent as `outsiders`. Left empty if the operator cannot see every pod.
     pub vacant_addresses: Vec<VacantAddress>,
     /// Names of the nodes that are ready. The Pod objects of other nodes may be stale.
     pub ready_nodes: BTreeSet<String>,
-    /// Names of the nodes that are ready, or have [`remaining_node_grace`].
-    pub serving_nodes: BTreeSet<String>,
     /// Unix time, in seconds, at which this operator replica became the leader.
     pub elected_at: i64,
 }
@@ -55,8 +50,10 @@ pub struct ClusterState {
 /// One namespace's member pods and Services.
 #[derive(Debug, Default)]
 pub struct NamespaceState {
-    pub pods: Vec<PublishedMemberPod>,
+    pub pods: Vec<AdmittedWorkload>,
     pub services: Vec<StreamedService>,
+    /// Whether `unprotect --now` has released the namespace's pods.
+    pub is_released: bool,
     /// The `heldBack` entries of the namespace's GroupMembers, each with the group's
     /// `NAMESPACE/NAME`.
     pub held_back: Vec<(String, HeldBackNamespace)>,
@@ -65,84 +62,56 @@ pub struct NamespaceState {
     pub revision: Option<u64>,
 }
 
-/// A member pod that has not terminated, or a host.
+/// A member pod that has not terminated or a host that has joined, and the groups that admit it.
 #[derive(Clone, Debug, Default)]
-pub struct PublishedMemberPod {
-    pub uid: String,
-    pub namespace: String,
-    pub name: String,
-    pub is_terminating: bool,
-    pub node: String,
-    /// The pod IPs. Empty until the kubelet has reported them.
-    pub addresses: Vec<IpAddr>,
-    /// See [`AddressOwner::started_at`].
-    pub started_at: i64,
-    /// The pod as a new owner of its addresses, for the groups that it is not in.
-    pub owner: Option<AddressOwner>,
-    /// Whether the pod has opted out, and waits for its member to be removed.
-    pub is_leaving: bool,
-    /// Whether `unprotect --now` has released the pod's namespace.
-    pub is_released: bool,
-    /// The pod's groups as `NAMESPACE/NAME`, each with the pod's progress in the migration from
-    /// plaintext to encryption.
+pub struct AdmittedWorkload {
+    pub workload: Arc<Workload>,
+    /// Its groups as `NAMESPACE/NAME`, each with its progress in the migration from plaintext to
+    /// encryption.
     pub groups: Vec<(String, MigrationStep)>,
     /// The groups that admitted the pod through a GroupMember that is now deleted or refused. Their
     /// members keep encrypting what they send to the pod.
     pub withdrawn_groups: Vec<String>,
     pub host_ports: Vec<(String, PortMapping)>,
-    /// The addresses of a host and the networks behind it. Empty for a pod.
-    pub networks: Vec<IpNet>,
 }
 
-impl PublishedMemberPod {
-    /// Extracts the pod details that the operator publishes to other members. Returns `None` for
-    /// non-member, finished and `hostNetwork` pods.
-    pub fn new(pod: &Pod, admissions: &NamespaceAdmissions<'_>) -> Option<Self> {
-        let spec = pod.spec.as_ref()?;
-        if !runs_member(pod) || is_finished(pod) {
-            return None;
-        }
+impl AdmittedWorkload {
+    /// Returns `None` for an outsider and for a finished pod.
+    pub fn from_pod(
+        workload: &Arc<Workload>,
+        admissions: &NamespaceAdmissions<'_>,
+    ) -> Option<Self> {
+        let pod = workload.member_pod().filter(|_| !workload.is_finished)?;
         let admitted = admissions.for_pod(pod);
         Some(Self {
-            uid: pod.metadata.uid.clone()?,
-            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
-            name: pod.metadata.name.clone().unwrap_or_default(),
-            is_terminating: is_finished_or_terminating(pod),
-            node: spec.node_name.clone().unwrap_or_default(),
-            addresses: pod_ip_addresses(pod),
-            started_at: former_members::last_start_time(pod),
-            // A pod without a group may be in one whose GroupMember is not cached yet.
-            owner: AddressOwner::from_pod(pod).filter(|_| !admitted.accepted.is_empty()),
-            is_leaving: is_leaving(pod),
-            is_released: false,
-            groups: (admitted.accepted.iter())
-                .map(|it| (GroupKey::from_member(it).to_string(), current_step(it)))
+            workload: Arc::clone(workload),
+            groups: admitted
+                .accepted
+                .into_iter()
+                .map(to_group_and_step)
                 .collect(),
             withdrawn_groups: (admitted.withdrawn.iter())
                 .map(|(group, _)| GroupKey::from_group(group).to_string())
                 .collect(),
             host_ports: build_host_port_mappings(pod),
-            networks: Vec::new(),
         })
     }
 
-    /// Returns `None` unless the GroupMember has a host on the roster.
-    pub fn from_host(member: &GroupMember) -> Option<Self> {
-        let metadata = host::is_on_roster(member).then_some(&member.metadata)?;
-        Some(Self {
-            uid: metadata.uid.clone()?,
-            namespace: metadata.namespace.clone()?,
-            name: metadata.name.clone()?,
-            is_terminating: metadata.deletion_timestamp.is_some(),
-            addresses: host::addresses(member),
-            networks: host::networks(member),
-            groups: vec![(
-                GroupKey::from_member(member).to_string(),
-                current_step(member),
-            )],
+    /// Returns `None` if the host has not joined.
+    pub fn from_host((member, host): (&GroupMember, &Arc<Workload>)) -> Option<Self> {
+        host.is_running.then(|| Self {
+            workload: Arc::clone(host),
+            groups: vec![to_group_and_step(member)],
             ..Self::default()
         })
     }
+}
+
+fn to_group_and_step(member: &GroupMember) -> (String, MigrationStep) {
+    (
+        GroupKey::from_member(member).to_string(),
+        current_step(member),
+    )
 }
 
 /// Returns whether the node's `Ready` condition is true.
@@ -200,11 +169,18 @@ fn build_host_port_mappings(pod: &Pod) -> Vec<(String, PortMapping)> {
 
 impl ClusterState {
     /// Returns the pods that can be trusted to hold their addresses.
-    fn address_owners(&self) -> impl Iterator<Item = &AddressOwner> {
+    fn address_owners(&self) -> impl Iterator<Item = &Workload> {
         let members = self.namespaces.values().flat_map(|it| &it.pods);
-        (members.filter_map(|it| it.owner.as_ref()))
-            .chain(self.outsiders.iter().map(AsRef::as_ref))
-            .filter(|it| !it.is_terminating && self.ready_nodes.contains(&it.node))
+        // A pod without a group may be in one whose GroupMember is not indexed yet.
+        let members = members.filter(|member| !member.groups.is_empty());
+        let all = members
+            .map(|member| &member.workload)
+            .chain(&self.outsiders);
+        all.map(AsRef::as_ref).filter(|pod| {
+            pod.holds_addresses()
+                && !pod.is_terminating
+                && (pod.node.as_ref()).is_some_and(|node| self.ready_nodes.contains(node))
+        })
     }
 
     /// Adds the nodes and Service addresses to a group's `items`, which already list its pods.

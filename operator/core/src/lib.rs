@@ -1,8 +1,9 @@
 //! The operator's decisions, without any I/O.
 //!
-//! [`resources`] validates what users write. [`key_server`] and [`pods`] derive what runs. [`feed`]
-//! keeps the members up to date, [`migration`] switches them on and off, and [`traffic`] reports
-//! the result.
+//! [`cluster`] has the index of everything that the operator watches, and the decisions that follow
+//! from it. They build on the other modules: [`resources`] validates what users write.
+//! [`key_server`] and [`pods`] derive what runs. [`feed`] keeps the members up to date,
+//! [`migration`] switches them on and off, and [`traffic`] reports the result.
 
 // Forbid I/O and clock access in this crate. `clippy.toml` lists the disallowed APIs.
 #![cfg_attr(
@@ -14,6 +15,7 @@
     )
 )]
 
+pub mod cluster;
 pub mod feed;
 pub mod key_server;
 pub mod migration;
@@ -22,3 +24,4 @@ pub mod pods;
 pub mod rbac;
 pub mod resources;
 pub mod traffic;
+pub mod workload;

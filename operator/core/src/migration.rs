@@ -233,22 +233,6 @@ pub fn build_migration_conditions(status: &MigrationStatus) -> Vec<ConditionUpda
     updates
 }
 
-/// The parts of a GroupMember's migration status that reach its pods or their peers.
-pub type PublishedProgress = (
-    MigrationStep,
-    Option<MigrationStep>,
-    Vec<(String, MigrationStep)>,
-);
-
-pub fn published_progress(member: &GroupMember) -> Option<PublishedProgress> {
-    let status = member.migration()?;
-    let held_back = status
-        .held_back
-        .iter()
-        .map(|it| (it.namespace.clone(), it.step));
-    Some((status.step, status.from, held_back.collect()))
-}
-
 /// Builds a condition of type `kind` that is false because the namespace is released.
 pub fn build_released_condition(kind: &'static str) -> ConditionUpdate {
     let message = "`kubectl getvpn unprotect --now` has released the namespace, so its traffic is not encrypted; run `kubectl getvpn unprotect` to finish";

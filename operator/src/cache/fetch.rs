@@ -5,105 +5,54 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::ListParams;
-use kube::{Api, Client, ResourceExt};
+use kube::{Api, Client};
+use operator_core::cluster::{NamespaceResources, Selection};
 use operator_core::key_server::inputs::MAX_REPLICAS;
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::ownership::{self, ConflictingObject};
 use operator_core::key_server::storage::ObservedVolumeClaim;
 use operator_core::objects::{labels, names};
-use operator_core::resources::group_sharing::GroupKey;
 
 use crate::cache::cluster_cache::ClusterCache;
-use crate::cache::sharing;
 use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests::{self, NamespacedResource};
 
 /// The term that error messages use for a PersistentVolumeClaim.
 pub(crate) const PVC_DISPLAY_NAME: &str = "volume claim";
 
-/// The GetVpnGroups, SecurityAssociations and GroupMembers of one namespace. Objects that are being
-/// deleted no longer apply and are excluded.
-#[derive(Clone, Debug, Default)]
-pub struct NamespaceResources {
-    pub groups: Vec<Arc<GetVpnGroup>>,
-    pub associations: Vec<Arc<SecurityAssociation>>,
-    pub members: Vec<Arc<GroupMember>>,
-    /// Groups in other namespaces that this namespace's GroupMembers reference. A group is listed
-    /// only if its `allowedNamespaces` includes this namespace.
-    pub shared_groups: Vec<Arc<GetVpnGroup>>,
-    /// The SecurityAssociations of the referenced groups in other namespaces.
-    pub shared_associations: Vec<Arc<SecurityAssociation>>,
-}
-
-fn exclude_terminating_objects<K: kube::Resource>(mut objects: Vec<Arc<K>>) -> Vec<Arc<K>> {
-    objects.retain(|object| object.meta().deletion_timestamp.is_none());
-    objects
-}
-
-impl NamespaceResources {
-    pub fn from_cache(cache: &ClusterCache, namespace: &str) -> Self {
-        let local = Self {
-            groups: exclude_terminating_objects(cache.groups.in_namespace(namespace)),
-            associations: exclude_terminating_objects(cache.associations.in_namespace(namespace)),
-            members: exclude_terminating_objects(cache.members.in_namespace(namespace)),
-            ..Self::default()
-        };
-        local.with_shared_groups(cache, namespace)
+/// Lists the resources directly from the API server, for decisions that must not use a stale cache.
+pub async fn fetch_live_resources(
+    client: &Client,
+    namespace: &str,
+) -> Result<NamespaceResources, Error> {
+    async fn list_non_terminating<K: NamespacedResource>(
+        client: &Client,
+        namespace: &str,
+    ) -> Result<Vec<Arc<K>>, Error> {
+        let api: Api<K> = Api::namespaced(client.clone(), namespace);
+        let mut objects = api
+            .list(&ListParams::default())
+            .await
+            .api_context(|| format!("list {} in namespace {namespace}", K::plural(&())))?
+            .items;
+        objects.retain(|object| object.meta().deletion_timestamp.is_none());
+        Ok(objects.into_iter().map(Arc::new).collect())
     }
-
-    /// Adds each group from another namespace that a GroupMember in `namespace` references. Also
-    /// adds those groups' SecurityAssociations. Reads from the watch cache.
-    pub fn with_shared_groups(mut self, cache: &ClusterCache, namespace: &str) -> Self {
-        self.shared_groups =
-            sharing::resolve_cross_namespace_groups(cache, namespace, &self.members);
-        for group in &self.shared_groups {
-            let key = GroupKey::from_group(group);
-            let mut associations =
-                exclude_terminating_objects(cache.associations.in_namespace(key.namespace));
-            associations.retain(|it| GroupKey::from_association(it) == key);
-            self.shared_associations.append(&mut associations);
-        }
-        self
-    }
-
-    /// Lists the resources directly from the API server, for decisions that must not use a stale
-    /// cache.
-    pub async fn fetch_live(client: &Client, namespace: &str) -> Result<Self, Error> {
-        async fn list_non_terminating<K: NamespacedResource>(
-            client: &Client,
-            namespace: &str,
-        ) -> Result<Vec<Arc<K>>, Error> {
-            let api: Api<K> = Api::namespaced(client.clone(), namespace);
-            let mut objects = api
-                .list(&ListParams::default())
-                .await
-                .api_context(|| format!("list {} in namespace {namespace}", K::plural(&())))?
-                .items;
-            objects.retain(|object| object.meta().deletion_timestamp.is_none());
-            Ok(objects.into_iter().map(Arc::new).collect())
-        }
-        let (groups, associations, members) = tokio::try_join!(
-            list_non_terminating(client, namespace),
-            list_non_terminating(client, namespace),
-            list_non_terminating(client, namespace),
-        )?;
-        Ok(Self {
-            groups,
-            associations,
-            members,
-            ..Self::default()
-        })
-    }
-
-    /// Returns whether the namespace has no getvpn resources.
-    pub fn is_empty(&self) -> bool {
-        self.groups.is_empty() && self.associations.is_empty() && self.members.is_empty()
-    }
+    let (groups, associations, members) = tokio::try_join!(
+        list_non_terminating(client, namespace),
+        list_non_terminating(client, namespace),
+        list_non_terminating(client, namespace),
+    )?;
+    Ok(NamespaceResources {
+        groups,
+        associations,
+        members,
+        ..NamespaceResources::default()
+    })
 }
 
 /// Reads a group's key server StatefulSet and pods from the watch cache. Does not query the key
@@ -116,11 +65,19 @@ pub fn cached_key_servers(
     let set = cache
         .stateful_sets
         .get(namespace, &names::key_server_set_name(group));
-    let pods = cache.pods.in_namespace(namespace);
-    let pods = pods.iter().map(Arc::as_ref);
-    let key_server_pods =
-        pods.filter(|pod| labels::contains_all(pod.labels(), &labels::for_key_server_pods(group)));
-    ObservedKeyServers::new(group, set.as_deref(), key_server_pods, BTreeMap::new())
+    let selector = labels::for_key_server_pods(group);
+    cache.index.read(|view| {
+        let pods = view
+            .pods(Selection::Role(namespace, labels::ROLE_KEY_SERVER))
+            .into_iter();
+        let own = pods.filter(|pod| labels::contains_all(&pod.labels, &selector));
+        ObservedKeyServers::new(
+            group,
+            set.as_deref(),
+            own.filter_map(|pod| pod.pod.as_deref()),
+            BTreeMap::new(),
+        )
+    })
 }
 
 /// Fetches a group's key server StatefulSet and pods directly from the API server. Use this when

@@ -1,16 +1,13 @@
 //! A cache of each group's registered members. The group controller fills it from the key servers,
 //! and the GroupMember controller reads it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use crds::admin::status::MemberRow;
-
-/// Registered members, keyed by lowercase host name.
-pub type RegisteredMembersByName = BTreeMap<String, MemberRow>;
+use operator_core::cluster::groups::RegisteredMembers;
 
 /// Member lists, keyed by namespace and group name.
-type MemberListsByGroup = HashMap<(String, String), Arc<RegisteredMembersByName>>;
+type MemberListsByGroup = HashMap<(String, String), Arc<RegisteredMembers>>;
 
 /// The latest member list of each group. Clones share the same state.
 #[derive(Clone, Default)]
@@ -28,11 +25,11 @@ impl MemberLists {
         &self,
         namespace: &str,
         group: &str,
-        rows: Option<Arc<RegisteredMembersByName>>,
+        rows: Option<Arc<RegisteredMembers>>,
     ) -> bool {
         let key = (namespace.to_owned(), group.to_owned());
         let mut all = self.rows.write().unwrap_or_else(PoisonError::into_inner);
-        let digest = |rows: &RegisteredMembersByName| {
+        let digest = |rows: &RegisteredMembers| {
             rows.iter()
                 .map(|(name, row)| (name.clone(), row.missed_rekeys > 0))
                 .collect::<Vec<_>>()
@@ -45,7 +42,7 @@ impl MemberLists {
     }
 
     /// Returns a group's member list, or `None` if no key server could be queried.
-    pub fn get(&self, namespace: &str, group: &str) -> Option<Arc<RegisteredMembersByName>> {
+    pub fn get(&self, namespace: &str, group: &str) -> Option<Arc<RegisteredMembers>> {
         let key = (namespace.to_owned(), group.to_owned());
         let all = self.rows.read().unwrap_or_else(PoisonError::into_inner);
         all.get(&key).cloned()

@@ -7,31 +7,30 @@ use std::time::Duration;
 use crds::v1alpha1::SecurityAssociation;
 use kube::ResourceExt;
 use kube::runtime::controller::Action;
+use operator_core::cluster::groups::describe_outdated_pods;
 use operator_core::resources::association::{self, AssociationOutcome};
+use operator_core::resources::group_sharing::GroupKey;
 
 use super::shared_state::ControllerState;
 use crate::backoff::with_jitter;
+use crate::cache::shared_index::Reader;
 use crate::error::Error;
-use crate::group_pods;
 use crate::status::{self, now};
 
 /// Interval between periodic reconciles. A stale watch cache can cause a missed status update,
 /// which the next periodic reconcile repairs.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-/// Requeue interval while some pods run a getvpn version that does not support the
-/// SecurityAssociation's rules. Restarting those pods upgrades them.
-const POD_RESTART_POLL_INTERVAL: Duration = Duration::from_secs(5);
-
 pub(super) async fn reconcile(
     object: Arc<SecurityAssociation>,
     state: Arc<ControllerState>,
+    reader: Arc<Reader>,
 ) -> Result<Action, Error> {
     if object.metadata.deletion_timestamp.is_some() {
         return Ok(Action::await_change());
     }
     let (own, name) = (object.namespace().unwrap_or_default(), object.name_any());
     let context = &state.context;
-    let validation = context.validations.for_namespace(&context.cache, &own);
+    let validation = reader.read(|view| Arc::clone(view.settings(&own)));
     let results = validation.borrow_dependent();
     let namespace_validation = &results.validation;
     let own_rejection = namespace_validation.rejection("SecurityAssociation", &name);
@@ -48,8 +47,11 @@ pub(super) async fn reconcile(
                 .filter(|(object_name, _)| *object_name == name);
             let warnings = own.map(|(_, message)| message.clone()).collect();
             let needs_roster = object.spec.rules.iter().any(|rule| rule.between.is_some());
-            let too_old =
-                needs_roster.then(|| group_pods::describe_outdated_pods(context, validated.group));
+            let too_old = needs_roster.then(|| {
+                reader.read(|view| {
+                    describe_outdated_pods(view, GroupKey::from_group(validated.group))
+                })
+            });
             match too_old.flatten() {
                 Some(message) => AssociationOutcome::MembersTooOld(message),
                 None => AssociationOutcome::Accepted { policy, warnings },
@@ -73,10 +75,5 @@ pub(super) async fn reconcile(
         let notice = association::build_rejection_event(previous, &status);
         state.publish_events(&*object, notice).await;
     }
-    let awaits_restart = matches!(outcome, AssociationOutcome::MembersTooOld(_));
-    Ok(Action::requeue(with_jitter(if awaits_restart {
-        POD_RESTART_POLL_INTERVAL
-    } else {
-        RESYNC_INTERVAL
-    })))
+    Ok(Action::requeue(with_jitter(RESYNC_INTERVAL)))
 }

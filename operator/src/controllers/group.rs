@@ -5,8 +5,6 @@ mod admin_sync;
 mod admission;
 mod evictions;
 mod key_server_set;
-mod member_count;
-mod migration;
 mod namespace_evictions;
 mod orphans;
 #[cfg(test)]
@@ -23,6 +21,8 @@ use crds::v1alpha1::{GetVpnGroup, MemberSelector, MigrationStatus};
 use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{Api, ResourceExt};
+use operator_core::cluster::groups::{self, RegisteredMembers};
+use operator_core::cluster::{NamespaceResources, Selection, ValidationResults};
 use operator_core::key_server::events::build_status_change_events;
 use operator_core::key_server::inputs::find_groups_sharing_key_servers;
 use operator_core::key_server::ownership::ConflictingObject;
@@ -40,9 +40,7 @@ use operator_core::resources::policy;
 
 use super::shared_state::{CachedGroupState, ControllerState};
 use crate::backoff::with_jitter;
-use crate::cache::fetch::NamespaceResources;
-use crate::cache::sharing;
-use crate::cache::validation_cache::ValidationResults;
+use crate::cache::shared_index::Reader;
 use crate::error::Error;
 use crate::pki::ca_bundle;
 use crate::status::{self, now};
@@ -58,12 +56,13 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn reconcile(
     object: Arc<GetVpnGroup>,
     state: Arc<ControllerState>,
+    reader: Arc<Reader>,
 ) -> Result<Action, Error> {
     let namespace = object.namespace().unwrap_or_default();
     let api: Api<GetVpnGroup> = Api::namespaced(state.context.client.clone(), &namespace);
     Ok(finalizer(&api, labels::FINALIZER, object, |event| async {
         match event {
-            Event::Apply(group) => apply_group(&group, &state).await,
+            Event::Apply(group) => apply_group(&group, &state, &reader).await,
             Event::Cleanup(group) => clean_up_deleted_group(&group, &state).await,
         }
     })
@@ -92,7 +91,11 @@ async fn clean_up_deleted_group(
     Ok(Action::await_change())
 }
 
-async fn apply_group(group: &GetVpnGroup, state: &ControllerState) -> Result<Action, Error> {
+async fn apply_group(
+    group: &GetVpnGroup,
+    state: &ControllerState,
+    reader: &Reader,
+) -> Result<Action, Error> {
     let (namespace, name) = (group.namespace().unwrap_or_default(), group.name_any());
     let mut group_state = state.load_group_state(
         &namespace,
@@ -102,6 +105,7 @@ async fn apply_group(group: &GetVpnGroup, state: &ControllerState) -> Result<Act
     let reconciliation = Reconciliation {
         group,
         state,
+        reader,
         namespace: &namespace,
         name: &name,
         paused: labels::annotation(&group.metadata, labels::RECONCILE_ANNOTATION)
@@ -121,6 +125,7 @@ async fn apply_group(group: &GetVpnGroup, state: &ControllerState) -> Result<Act
 struct Reconciliation<'a> {
     group: &'a GetVpnGroup,
     state: &'a ControllerState,
+    reader: &'a Reader,
     namespace: &'a str,
     name: &'a str,
     paused: bool,
@@ -138,11 +143,11 @@ struct Reconciliation<'a> {
 impl Reconciliation<'_> {
     async fn run(mut self, group_state: &mut CachedGroupState) -> Result<Action, Error> {
         let cache = &self.state.context.cache;
-        let namespace = self
-            .state
-            .context
-            .validations
-            .for_namespace(cache, self.namespace);
+        let namespace = self.reader.read(|view| {
+            // The steps below read the key servers' pods again, after they have changed them.
+            view.pods(Selection::Role(self.namespace, labels::ROLE_KEY_SERVER));
+            Arc::clone(view.settings(self.namespace))
+        });
         let (objects, results) = (namespace.borrow_owner(), namespace.borrow_dependent());
         let Some(validation) = results.validation.find_group_validation(self.name) else {
             // Requeue, because the group is not in the watch cache yet. The group's watch event
@@ -154,9 +159,11 @@ impl Reconciliation<'_> {
             .reconcile_key_servers(validation, objects, group_state)
             .await;
         self.check_enrolment_config_map();
-        let admitted = sharing::authorized_namespaces(cache, self.group);
+        let admitted = self
+            .reader
+            .read(|view| groups::authorized_namespaces(view, self.group));
         let mut policy = self.resolve_desired_policy(results, admitted.as_ref());
-        self.migration = migration::current_migration_status(self.group, policy.as_deref());
+        self.migration = groups::current_migration_status(self.group, policy.as_deref(), &now());
         if let (Some(policy), Some(migration)) = (&mut policy, &self.migration) {
             networks::apply_step_to_policy(policy.to_mut(), migration.step);
             // Refetch the member list while the group migrates between plaintext and encryption.
@@ -174,13 +181,12 @@ impl Reconciliation<'_> {
             .push_policy(validation, desired, &mut set, group_state)
             .await;
         let rows = synced.rows.as_deref();
-        let members =
-            member_count::count_members(&self.state.context, self.group, rows, group_state);
+        let members = self.count_members(rows, group_state);
         let member_lists = &self.state.member_lists;
         if member_lists.update(self.namespace, self.name, synced.rows.clone()) {
-            let members = sharing::find_members_by_group_ref(cache, |group| {
-                group == GroupKey::from_group(self.group)
-            });
+            let members = cache
+                .members
+                .list(|member| GroupKey::from_member(member) == GroupKey::from_group(self.group));
             self.state.queues.members.push_all(members);
         }
         let selectors =
@@ -203,6 +209,34 @@ impl Reconciliation<'_> {
         } else {
             FAST_POLL_INTERVAL
         })))
+    }
+
+    /// `rows` is `None` if the key servers did not respond.
+    fn count_members(
+        &self,
+        rows: Option<&RegisteredMembers>,
+        group_state: &mut CachedGroupState,
+    ) -> MemberCounts {
+        let (mut counts, mut identities) = self
+            .reader
+            .read(|view| groups::count_members(view, self.group, rows));
+        if let Some(rows) = rows {
+            group_state.members_by_key_server.clear();
+            for row in rows.values() {
+                *group_state
+                    .members_by_key_server
+                    .entry(row.key_server.clone())
+                    .or_default() += 1;
+            }
+            group_state
+                .pod_identities
+                .retain(|identity| rows.contains_key(identity));
+        }
+        group_state.pod_identities.append(&mut identities);
+        counts
+            .by_key_server
+            .clone_from(&group_state.members_by_key_server);
+        counts
     }
 
     fn mark_stalled(&mut self, reason: &'static str, message: String) {
@@ -416,12 +450,17 @@ impl Reconciliation<'_> {
             handled_rekey_request: synced.handled_rekey_request.clone(),
         };
         let context = &self.state.context;
-        let status = migration::build_group_status(
-            context,
-            &inputs,
-            self.migration.as_ref(),
-            synced.rows.as_deref(),
-        );
+        let status = self.reader.read(|view| {
+            context.with_topic(GroupKey::from_group(group), |topic| {
+                groups::build_status(
+                    view,
+                    topic,
+                    &inputs,
+                    self.migration.as_ref(),
+                    synced.rows.as_deref(),
+                )
+            })
+        });
         let previous = group.status.as_ref();
         if status::write_if_changed(context, group, previous, &status, "GetVpnGroup").await? {
             let previous = previous.cloned().unwrap_or_default();

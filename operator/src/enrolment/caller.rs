@@ -9,15 +9,13 @@ use crds::feed::ConfigurationWatch;
 use crds::node_member::{self, FOR_POD, POD_ADDRESSES, PodName};
 use crds::pod::TOKEN_AUDIENCE;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
-use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
+use k8s_openapi::api::core::v1::Pod;
 use kube::api::PostParams;
 use kube::{Api, Client};
+use operator_core::cluster::configuration::Caller;
 use operator_core::pods::node_context::parse_next_hops;
-use operator_core::resources::group_member::pods::{
-    has_sidecar, pod_ip_addresses, uses_node_agent,
-};
+use operator_core::workload::{Identity, Kind, Workload};
 
-use super::change_notifier::ChangeScope;
 use super::host_caller::AuthenticatedHost;
 use super::tokens::{self, TokenReviewLimiter, invalid_token_error};
 use super::{EnrolmentError, EnrolmentState};
@@ -32,18 +30,7 @@ const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 /// An authenticated pod.
 pub(super) struct AuthenticatedPod {
     pub(super) key: PodName,
-    /// The latest known Pod object.
-    pub(super) pod: Arc<Pod>,
-    /// Whether a node agent authenticated for the pod. Unlike the pod's annotation, this cannot
-    /// change during a request.
-    pub(super) is_via_agent: bool,
-    /// The next-hop routers that the pod reported.
-    pub(super) next_hops: Vec<IpAddr>,
-    /// Whether the pod's sidecar or node agent can enforce NetworkPolicies.
-    pub(super) enforces_network_policies: bool,
-    /// Whether the pod receives Service updates through the feed.
-    pub(super) follows_feed: bool,
-    pub(super) supports_pair_keys: bool,
+    pub(super) request: Caller,
 }
 
 impl AuthenticatedPod {
@@ -69,10 +56,10 @@ impl AuthenticatedPod {
                 let pod = find_pod(context, &key).await?;
                 // Reject pods without a getvpn sidecar. Any pod can obtain a valid token, so a
                 // token alone must not give access to the group's keys.
-                if uses_node_agent(&pod) {
+                if pod.kind == Kind::OnNode {
                     return Err(not_node_agent_error());
                 }
-                if !has_sidecar(&pod) {
+                if pod.kind != Kind::Sidecar {
                     let message =
                         "the pod has no sidecar: no GroupMember selected it when it was created";
                     return Err(EnrolmentError::forbidden("NotSelected", message));
@@ -82,15 +69,15 @@ impl AuthenticatedPod {
         };
         let listed = headers.get(NEXT_HOPS).and_then(|it| it.to_str().ok());
         let next_hops = listed.map(parse_next_hops).unwrap_or_default();
-        Ok(Self {
-            key,
+        let request = Caller {
             pod,
             is_via_agent: headers.contains_key(FOR_POD),
             next_hops,
             enforces_network_policies: headers.contains_key(ENFORCES_NETWORK_POLICIES),
             supports_pair_keys: headers.contains_key(crds::pair_keys::SUPPORTS_PAIR_KEYS),
             follows_feed: headers.contains_key(crds::feed::UPGRADE_PROTOCOL),
-        })
+        };
+        Ok(Self { key, request })
     }
 
     /// Returns the pod for which `owner` sent `watch`. Only members that support the feed and
@@ -110,14 +97,17 @@ impl AuthenticatedPod {
             return Err(not_node_agent_error());
         }
         let join = |all: &[IpAddr]| Vec::from_iter(all.iter().map(IpAddr::to_string)).join(",");
-        Ok(Self {
-            key: key.clone(),
+        let request = Caller {
             pod: fill_missing_pod_ips(pod, &join(addresses)),
             is_via_agent: matches!(owner, StreamOwner::Agent { .. }),
             next_hops: parse_next_hops(&join(&watch.next_hops)),
             enforces_network_policies: true,
             supports_pair_keys: watch.supports_pair_keys,
             follows_feed: true,
+        };
+        Ok(Self {
+            key: key.clone(),
+            request,
         })
     }
 
@@ -126,22 +116,13 @@ impl AuthenticatedPod {
     /// The kubelet reports the address only after it has started the sidecar. Rejecting the
     /// sidecar's first requests would cost a TLS handshake and a TokenReview for each retry.
     pub(super) async fn wait_for_pod_ip(&mut self, enrolment: &EnrolmentState) {
-        let mut subscription = enrolment.changes.new_subscription();
-        subscription.subscribe(ChangeScope::Pod(self.key.uid.clone()));
+        let index = &enrolment.context.cache.index;
         loop {
-            self.reload_pod(&enrolment.context);
-            if !pod_ip_addresses(&self.pod).is_empty() {
+            let ((), reads) = index.track(|view| self.request.reload(view));
+            if !self.request.pod.addresses.is_empty() {
                 return;
             }
-            subscription.changed().await;
-        }
-    }
-
-    /// Reloads the pod from the watch cache, because its labels determine its groups and
-    /// NetworkPolicies.
-    pub(super) fn reload_pod(&mut self, context: &Context) {
-        if let Some(pod) = get_cached_pod(context, &self.key) {
-            self.pod = pod;
+            index.changed(reads).await;
         }
     }
 }
@@ -184,10 +165,10 @@ pub(super) enum StreamOwner {
 }
 
 impl StreamOwner {
-    pub(super) fn runs_member_of(&self, pod: &Pod) -> bool {
+    pub(super) fn runs_member_of(&self, pod: &Identity) -> bool {
         match self {
             Self::Agent { node } => is_run_by_agent(pod, node),
-            Self::Sidecar(key) => has_expected_uid(pod, key),
+            Self::Sidecar(key) => pod.uid == key.uid,
             Self::Host(_) => false,
         }
     }
@@ -207,9 +188,8 @@ impl From<&AuthenticatedSubscriber> for StreamOwner {
     }
 }
 
-fn is_run_by_agent(pod: &Pod, node: &str) -> bool {
-    let spec = pod.spec.as_ref();
-    uses_node_agent(pod) && spec.is_some_and(|it| it.node_name.as_deref() == Some(node))
+fn is_run_by_agent(pod: &Identity, node: &str) -> bool {
+    pod.kind == Kind::OnNode && pod.node.as_deref() == Some(node)
 }
 
 pub(super) async fn authenticate_subscriber(
@@ -251,7 +231,7 @@ async fn resolve_pod_for_agent(
     user: &UserInfo,
     pod_header: &HeaderValue,
     headers: &HeaderMap,
-) -> Result<(PodName, Arc<Pod>), EnrolmentError> {
+) -> Result<(PodName, Arc<Workload>), EnrolmentError> {
     let node = node_name_from_agent_token(user, &context.arguments.namespace)
         .ok_or_else(not_node_agent_error)?;
     let pod_header = pod_header.to_str().unwrap_or_default();
@@ -280,21 +260,14 @@ fn node_name_from_agent_token(user: &UserInfo, namespace: &str) -> Option<String
 /// Fills in missing pod IPs with the addresses that the node agent reported.
 ///
 /// The Pod status has no IPs until the containers start, but the pod must enrol earlier.
-fn fill_missing_pod_ips(pod: Arc<Pod>, addresses: &str) -> Arc<Pod> {
-    let status = pod.status.clone().unwrap_or_default();
-    if status.pod_ip.is_some() {
-        return pod;
+fn fill_missing_pod_ips(mut pod: Arc<Workload>, addresses: &str) -> Arc<Workload> {
+    if pod.addresses.is_empty() {
+        let reported = addresses
+            .split(',')
+            .filter_map(|address| address.parse().ok());
+        Arc::make_mut(&mut pod).identity.addresses = reported.collect();
     }
-    let addresses = addresses.split(',').filter_map(|it| it.parse().ok());
-    let addresses: Vec<IpAddr> = addresses.collect();
-    let ips = addresses.iter().map(|ip| PodIP { ip: ip.to_string() });
-    let mut pod = Pod::clone(&pod);
-    pod.status = Some(PodStatus {
-        pod_ip: addresses.first().map(ToString::to_string),
-        pod_ips: Some(ips.collect()),
-        ..status
-    });
-    Arc::new(pod)
+    pod
 }
 
 /// Verifies the token with a TokenReview, after a local plausibility check. The API server rejects
@@ -347,19 +320,14 @@ fn pod_from_token_claims(user: &UserInfo) -> Option<PodName> {
     })
 }
 
-fn has_expected_uid(pod: &Pod, key: &PodName) -> bool {
-    pod.metadata.uid.as_ref() == Some(&key.uid)
-}
-
 /// Returns the pod from the watch cache, if its UID matches and it has an IP address.
-fn get_cached_pod(context: &Context, key: &PodName) -> Option<Arc<Pod>> {
-    let pod = context.cache.pods.get(&key.namespace, &key.name)?;
-    let has_address = pod.status.as_ref()?.pod_ip.is_some();
-    (has_expected_uid(&pod, key) && has_address).then_some(pod)
+fn get_cached_pod(context: &Context, key: &PodName) -> Option<Arc<Workload>> {
+    let pod = (context.cache.index).read(|view| view.pod(&key.namespace, &key.name).cloned());
+    pod.filter(|pod| pod.uid == key.uid && pod.pod.is_some() && !pod.addresses.is_empty())
 }
 
 /// Returns the pod from the watch cache, falling back to the API server because the cache may lag.
-async fn find_pod(context: &Context, key: &PodName) -> Result<Arc<Pod>, EnrolmentError> {
+async fn find_pod(context: &Context, key: &PodName) -> Result<Arc<Workload>, EnrolmentError> {
     if let Some(pod) = get_cached_pod(context, key) {
         return Ok(pod);
     }
@@ -370,7 +338,9 @@ async fn find_pod(context: &Context, key: &PodName) -> Result<Arc<Pod>, Enrolmen
         ))
     })?;
     match found {
-        Some(pod) if has_expected_uid(&pod, key) => Ok(Arc::new(pod)),
+        Some(pod) if pod.metadata.uid.as_ref() == Some(&key.uid) => {
+            Ok(Arc::new(Workload::from_pod(pod)))
+        }
         _ => {
             let (namespace, name) = (&key.namespace, &key.name);
             let message = format!("the token's pod {namespace}/{name} no longer exists");
@@ -448,7 +418,7 @@ mod tests {
     #[test]
     fn uses_reported_addresses_until_pod_status_has_ip() {
         let pod = fill_missing_pod_ips(Arc::default(), "10.1.0.3,fd00::3,nonsense");
-        let addresses = pod_ip_addresses(&pod);
+        let addresses = pod.addresses.clone();
         assert_eq!(
             addresses,
             ["10.1.0.3", "fd00::3"].map(|it| it.parse::<IpAddr>().expect("an IP address"))

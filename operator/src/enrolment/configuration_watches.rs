@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use crds::feed::{ConfigurationWatch, EncodedMessage, Response, encode};
 use crds::node_member::PodName;
+use operator_core::cluster::ReportSource;
 use runtime::{clock, json_lines};
 use tokio::sync::mpsc::WeakSender;
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::EnrolmentState;
 use super::caller::{AuthenticatedPod, StreamOwner};
-use super::{EnrolmentState, host_config, next_configuration};
+use super::member_config::{next_for_host, next_for_pod, record_report};
 
 /// Time that a node agent has to restart a member before the pod counts as having no keys.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,7 +46,7 @@ impl ConfigurationWatches {
     }
 
     /// Replaces the pod's previous request.
-    pub(super) fn start(&mut self, watch: Box<ConfigurationWatch>) {
+    pub(super) fn start(&mut self, mut watch: Box<ConfigurationWatch>) {
         let pod = match &self.owner {
             StreamOwner::Agent { .. } => watch.pod.clone(),
             StreamOwner::Sidecar(pod) => pod.clone(),
@@ -61,17 +63,15 @@ impl ConfigurationWatches {
         let (queue, uid) = (self.queue.clone(), pod.uid.clone());
         let task = self.tasks.spawn(async move {
             let result = async {
+                let context = &enrolment.context;
+                let report = std::mem::take(&mut watch.report).within_limits();
                 if let StreamOwner::Host(host) = &owner {
-                    (enrolment.context.reports)
-                        .record_from_feed(host.key.clone(), watch.report.within_limits());
-                    return host_config::next_configuration(&enrolment, host, &watch.revision)
-                        .await;
+                    record_report(context, &host.key, &report, ReportSource::Feed);
+                    return next_for_host(context, host, &watch.revision).await;
                 }
-                let caller =
-                    AuthenticatedPod::from_watch(&enrolment.context, &owner, &watch).await?;
-                let report = watch.report.within_limits();
-                (enrolment.context.reports).record_from_feed(caller.key.clone(), report.clone());
-                next_configuration(&enrolment, caller, &watch.revision, &report).await
+                let caller = AuthenticatedPod::from_watch(context, &owner, &watch).await?;
+                record_report(context, &caller.key, &report, ReportSource::Feed);
+                next_for_pod(&enrolment, caller, &watch.revision, &report).await
             };
             let result = result.await.map(Box::new).map_err(Into::into);
             if let Some(queue) = queue.upgrade() {
@@ -91,9 +91,12 @@ impl ConfigurationWatches {
         let left_at = clock::now();
         self.tasks.spawn(async move {
             tokio::time::sleep(RESTART_TIMEOUT).await;
-            let cached = context.cache.pods.get(&pod.namespace, &pod.name);
-            if cached.is_some_and(|it| owner.runs_member_of(&it)) {
-                context.reports.record_exit(pod, left_at);
+            let index = &context.cache.index;
+            if index.read(|view| {
+                view.pod(&pod.namespace, &pod.name)
+                    .is_some_and(|pod| owner.runs_member_of(pod))
+            }) {
+                index.update(|index| index.record_exit(&pod, left_at, clock::now()));
             }
         });
     }

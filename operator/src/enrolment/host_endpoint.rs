@@ -14,8 +14,8 @@ use operator_core::resources::group_sharing::GroupKey;
 use super::caller::StreamOwner;
 use super::host_caller::AuthenticatedHost;
 use super::{
-    EnrolmentError, EnrolmentState, FOLLOWER_POLL_TIMEOUT, MAX_REQUEST_BYTES, host_config,
-    log_and_count_request, long_poll_timeout, sign_requests, subscriptions,
+    EnrolmentError, EnrolmentState, FOLLOWER_POLL_TIMEOUT, MAX_REQUEST_BYTES,
+    log_and_count_request, long_poll_timeout, member_config, sign_requests, subscriptions,
 };
 
 pub fn host_router(enrolment: EnrolmentState) -> Router {
@@ -66,8 +66,7 @@ async fn enrol(
     let host = authenticate(&enrolment, "enrol", &headers, None).await?;
     let issue = async {
         host.ensure_finalizer(&enrolment.context).await?;
-        let configuration =
-            host_config::build(&enrolment, &host, &mut enrolment.changes.new_subscription())?;
+        let configuration = member_config::build_for_host(&enrolment.context, &host)?;
         let mut response = sign_requests(
             &enrolment,
             configuration,
@@ -96,7 +95,7 @@ async fn watch_config(
 ) -> Result<Response, EnrolmentError> {
     let host = authenticate(&enrolment, "watch", &headers, None).await?;
     let wait = long_poll_timeout(&request).min(FOLLOWER_POLL_TIMEOUT);
-    let next = host_config::next_configuration(&enrolment, &host, &request.revision);
+    let next = member_config::next_for_host(&enrolment.context, &host, &request.revision);
     match tokio::time::timeout(wait, next).await {
         Ok(response) => Ok(Json(response?).into_response()),
         Err(_) => Ok(StatusCode::NO_CONTENT.into_response()),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crds::enrolment::{GroupReport, MemberReport};
 use crds::node_member::{PodName, StartFailure};
-use k8s_openapi::api::core::v1::Pod;
+use operator_core::workload::Workload;
 use runtime::lock;
 use runtime::message::Message;
 
@@ -58,7 +58,7 @@ impl PodEventPublisher {
     pub(super) fn report_start_failure(
         &self,
         events: &EventPublisher,
-        pod: Arc<Pod>,
+        pod: &Workload,
         failure: &StartFailure,
     ) {
         let note = format!("the member does not start: {}", failure.message);
@@ -75,7 +75,7 @@ impl PodEventPublisher {
         note: String,
     ) {
         if self.should_publish_event(&caller.key, &note, Duration::ZERO, runtime::clock::now()) {
-            spawn_event(events, Arc::clone(&caller.pod), &BUDGET_EXCEEDED, note);
+            spawn_event(events, &caller.request.pod, &BUDGET_EXCEEDED, note);
         }
     }
 
@@ -114,7 +114,7 @@ impl PodEventPublisher {
             MIN_PROBLEM_DURATION,
             runtime::clock::now(),
         ) {
-            spawn_event(events, Arc::clone(&caller.pod), message, note);
+            spawn_event(events, &caller.request.pod, message, note);
         }
     }
 
@@ -157,7 +157,8 @@ impl PodEventPublisher {
     }
 }
 
-fn spawn_event(events: &EventPublisher, pod: Arc<Pod>, message: &'static Message, note: String) {
+fn spawn_event(events: &EventPublisher, pod: &Workload, message: &'static Message, note: String) {
+    let Some(pod) = pod.pod.clone() else { return };
     let events = events.clone();
     tokio::spawn(async move { events.log_and_publish(&*pod, message, "Enrol", &note).await });
 }

@@ -6,12 +6,13 @@ use axum::response::{IntoResponse, Response};
 use crds::feed::{self, IDLE_TIMEOUT, MAX_REQUEST_BYTES, Request};
 use hyper_util::rt::TokioIo;
 use operator_core::feed::Subscriber;
+use operator_core::resources::group_sharing::GroupKey;
 use runtime::json_lines;
 
 use super::caller::{self, AuthenticatedSubscriber, StreamOwner};
 use super::configuration_watches::ConfigurationWatches;
 use super::{EnrolmentError, EnrolmentState, log_and_count_request, member_config};
-use crate::feed::{StreamEvent, find_group};
+use crate::feed::StreamEvent;
 
 /// Handles `POST /v1/feed`. Upgrades the connection to a stream of pod and Service updates.
 pub(super) async fn subscribe(
@@ -52,6 +53,7 @@ pub(super) async fn serve_stream<
         .get(feed::GROUP_HEADER)
         .and_then(|it| it.to_str().ok());
     let group = group.unwrap_or_default().to_owned();
+    let has_fast_heartbeats = headers.contains_key(feed::FAST_HEARTBEATS_HEADER);
     let subscriber = authorize(headers, group.clone()).await;
     let (owner, subscriber) = subscriber.inspect_err(|rejection| {
         log_and_count_request(&enrolment, "watch", None, Some(rejection))
@@ -64,6 +66,7 @@ pub(super) async fn serve_stream<
         let subscribe = StreamEvent::Subscribe {
             group,
             subscriber,
+            has_fast_heartbeats,
             sender,
         };
         // Ignore a send error, which occurs after this replica loses leadership. Dropping the
@@ -108,7 +111,11 @@ fn authorize_subscription(
 ) -> Result<Subscriber, EnrolmentError> {
     let (is_allowed, subscriber) = match peer {
         AuthenticatedSubscriber::Agent(node) => (
-            find_group(&enrolment.context, group).is_some(),
+            (enrolment.context.cache.index).read(|view| {
+                GroupKey::parse(group)
+                    .and_then(|key| view.group(key))
+                    .is_some()
+            }),
             Subscriber::Agent { node },
         ),
         AuthenticatedSubscriber::Sidecar(caller) => {

@@ -2,14 +2,13 @@
 //!
 //! There is one watch per scope. A scope is either one watched namespace or the whole cluster.
 
-mod index;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -17,21 +16,17 @@ use k8s_openapi::ClusterResourceScope;
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::reflector::{ObjectRef, Store, store};
 use kube::runtime::watcher::{self, Event};
-use kube::{Api, Client, Resource};
+use kube::{Api, Client};
 use operator_core::objects::decode::Decoded;
-use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
 use crate::k8s::kube_requests::{NamespacedResource, StaticResource};
 use crate::messages::OBJECT_NOT_DECODED;
-use index::{Index, IndexFn};
 
 /// Delay before a failed watch is retried. It does not grow, because a replica can become the
 /// leader seconds after the API server returns, and would publish what its caches last held.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-
-pub use index::IndexKey;
 
 /// A change to an object in a store.
 #[derive(Clone, Debug)]
@@ -108,16 +103,6 @@ pub(crate) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
-/// Counters that let callers detect whether cached objects have changed.
-///
-/// Each namespace has a counter of object changes, which ignores status-only updates. A separate
-/// counter increases whenever the watch relists all objects.
-#[derive(Default)]
-struct ChangeCounters {
-    by_namespace: HashMap<String, u64>,
-    relists: u64,
-}
-
 /// Map from a watched namespace to whether its initial list request succeeded. There is no entry
 /// while the request is pending.
 ///
@@ -125,16 +110,44 @@ struct ChangeCounters {
 /// deleted.
 type InitialListResults = BTreeMap<Option<String>, bool>;
 
+/// Initial sync state of the watches of one kind. kube-rs's `Store::wait_until_ready` is unsuitable
+/// here, because it wakes only one waiter.
+#[derive(Clone)]
+pub(crate) struct SyncState {
+    scope_count: usize,
+    results: watch::Receiver<InitialListResults>,
+}
+
+impl SyncState {
+    /// Waits until every watch has completed its initial list. Does not wait for a namespace if the
+    /// API server forbids listing it.
+    pub(crate) async fn wait_until_synced(&self) {
+        let mut sync_state = self.results.clone();
+        if sync_state
+            .wait_for(|all| all.len() >= self.scope_count)
+            .await
+            .is_err()
+        {
+            // Wait forever. The watch tasks exit only when the process is shutting down.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Returns whether `namespace` was listed successfully. If not, an object that is missing from
+    /// the store may still exist.
+    pub(crate) fn is_namespace_synced(&self, namespace: &str) -> bool {
+        let sync_state = self.results.borrow();
+        let mut synced = sync_state.iter().filter(|(_, synced)| **synced);
+        synced.any(|(scope, _)| scope.as_ref().is_none_or(|scope| scope == namespace))
+    }
+}
+
 /// A cache of all watched objects of one kind. Clones share the cache.
 #[derive(Clone)]
 pub struct WatchStore<K: StaticResource> {
     scopes: Arc<BTreeMap<Option<String>, Store<K>>>,
     events: broadcast::Sender<WatchEvent<K>>,
-    changes: Arc<Mutex<ChangeCounters>>,
-    index: Arc<Mutex<Index<K>>>,
-    /// Initial sync state of each watch. kube-rs's `Store::wait_until_ready` is unsuitable here,
-    /// because it wakes only one waiter.
-    sync_state: watch::Receiver<InitialListResults>,
+    pub(crate) sync_state: SyncState,
 }
 
 impl<K: StaticResource> WatchStore<K> {
@@ -152,36 +165,18 @@ impl<K: StaticResource> WatchStore<K> {
 
     /// Returns all objects in a namespace, sorted by name.
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
-        self.list_by_index(&IndexKey::Namespace(namespace.to_owned()))
-    }
-
-    /// Returns the objects that are indexed under `key`, sorted by namespace and name.
-    pub fn list_by_index(&self, key: &IndexKey) -> Vec<Arc<K>> {
-        lock(&self.index).get(key)
-    }
-
-    /// Returns the number of objects.
-    pub fn count(&self) -> usize {
-        self.stores().map(Store::len).sum()
-    }
-
-    /// Returns a counter that increases when an object in `namespace` changes. Status updates are
-    /// not counted.
-    ///
-    /// Call this before reading the objects, so that a concurrent change is not missed.
-    pub fn namespace_change_count(&self, namespace: &str) -> u64 {
-        let changes = lock(&self.changes);
-        changes.relists
-            + changes
-                .by_namespace
-                .get(namespace)
-                .copied()
-                .unwrap_or_default()
+        self.list(|object| object.meta().namespace.as_deref() == Some(namespace))
     }
 
     /// Returns all objects, sorted by namespace and name.
     pub fn all(&self) -> Vec<Arc<K>> {
-        let mut found: Vec<Arc<K>> = self.stores().flat_map(Store::state).collect();
+        self.list(|_| true)
+    }
+
+    /// Returns the matching objects, sorted by namespace and name.
+    pub fn list(&self, matches: impl Fn(&K) -> bool) -> Vec<Arc<K>> {
+        let all = self.stores().flat_map(Store::state);
+        let mut found = Vec::from_iter(all.filter(|object| matches(object)));
         found.sort_by(|left, right| {
             let (left, right) = (left.meta(), right.meta());
             (&left.namespace, &left.name).cmp(&(&right.namespace, &right.name))
@@ -193,40 +188,6 @@ impl<K: StaticResource> WatchStore<K> {
     /// objects.
     pub fn subscribe(&self) -> broadcast::Receiver<WatchEvent<K>> {
         self.events.subscribe()
-    }
-
-    /// Waits until every watch has completed its initial list. Does not wait for a namespace if the
-    /// API server forbids listing it.
-    pub async fn wait_until_synced(&self) {
-        let scope_count = self.scopes.len();
-        let mut sync_state = self.sync_state.clone();
-        if sync_state
-            .wait_for(|all| all.len() >= scope_count)
-            .await
-            .is_err()
-        {
-            // Wait forever. The watch tasks exit only when the process is shutting down.
-            std::future::pending::<()>().await;
-        }
-    }
-
-    /// Returns whether all watches have finished their initial sync. A rejected list request counts
-    /// as finished.
-    pub fn has_synced(&self) -> bool {
-        self.sync_state.borrow().len() >= self.scopes.len()
-    }
-
-    /// Returns whether `namespace` was listed successfully. If not, an object that is missing from
-    /// the store may still exist.
-    pub fn is_namespace_synced(&self, namespace: &str) -> bool {
-        let sync_state = self.sync_state.borrow();
-        let mut synced = sync_state.iter().filter(|(_, synced)| **synced);
-        synced.any(|(scope, _)| scope.as_ref().is_none_or(|scope| scope == namespace))
-    }
-
-    /// Returns the watched namespaces. The result is empty for a cluster-wide watch.
-    pub fn watched_namespaces(&self) -> impl Iterator<Item = &str> {
-        self.scopes.keys().filter_map(Option::as_deref)
     }
 
     /// Returns the underlying reflector stores, one per watch.
@@ -242,31 +203,7 @@ pub fn watch<K: NamespacedResource>(
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
 ) -> WatchStore<K> {
-    watch_indexed(client, scopes, config, |_| Vec::new(), |_| Some, tasks)
-}
-
-/// Starts watches like [`watch()`], and also indexes the objects for [`WatchStore::list_by_index`].
-/// `build_filter` returns, for a scope, a function that may change or drop each event.
-pub(crate) fn watch_indexed<K: NamespacedResource, F>(
-    client: &Client,
-    scopes: &[Option<String>],
-    config: &watcher::Config,
-    keys: IndexFn<K>,
-    build_filter: impl Fn(Option<&str>) -> F,
-    tasks: &mut JoinSet<()>,
-) -> WatchStore<K>
-where
-    F: FnMut(Event<K>) -> Option<Event<K>> + Send + 'static,
-{
-    spawn_reflectors(scopes, keys, tasks, |scope, store| {
-        let api = match scope {
-            Some(namespace) => Api::namespaced(client.clone(), namespace),
-            None => Api::all(client.clone()),
-        };
-        let mut filter = build_filter(scope);
-        watch_objects(api, config.clone(), store)
-            .try_filter_map(move |event| std::future::ready(Ok(filter(event))))
-    })
+    watch_filtered(scopes, namespaced_api(client), config, |_| Some, tasks)
 }
 
 /// Starts a watch of a cluster-scoped kind.
@@ -275,42 +212,62 @@ pub fn watch_cluster_scoped<K: StaticResource<Scope = ClusterResourceScope>>(
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
 ) -> WatchStore<K> {
-    spawn_reflectors(
+    watch_filtered(
         &[None],
-        |_| Vec::new(),
+        |_| Api::all(client.clone()),
+        config,
+        |_| Some,
         tasks,
-        |_, store| watch_objects(Api::all(client.clone()), config.clone(), store),
     )
 }
 
-/// Watches `api`. If an object cannot be decoded, its version in `store` stays valid.
-fn watch_objects<K: StaticResource>(
-    api: Api<Decoded<K>>,
-    config: watcher::Config,
-    store: Store<K>,
-) -> impl Stream<Item = watcher::Result<Event<K>>> + Send + 'static {
-    let unwrap = move |Decoded(object): Decoded<K>| {
-        object.map(Some).unwrap_or_else(|error| {
-            runtime::log_event!(&OBJECT_NOT_DECODED, %error);
-            let mut key = ObjectRef::new(error.metadata.name.as_ref()?);
-            key.namespace = error.metadata.namespace;
-            store.get(&key).map(Arc::unwrap_or_clone)
+/// Returns a function that gives the API for a scope.
+pub(crate) fn namespaced_api<K: NamespacedResource>(
+    client: &Client,
+) -> impl Fn(Option<&str>) -> Api<Decoded<K>> {
+    |scope| match scope {
+        Some(namespace) => Api::namespaced(client.clone(), namespace),
+        None => Api::all(client.clone()),
+    }
+}
+
+/// Starts watches like [`watch()`]. `build_filter` returns, for a scope, a function that sees each
+/// event before the store does, and may drop it.
+pub(crate) fn watch_filtered<K: StaticResource, F>(
+    scopes: &[Option<String>],
+    api: impl Fn(Option<&str>) -> Api<Decoded<K>>,
+    config: &watcher::Config,
+    build_filter: impl Fn(Option<&str>) -> F,
+    tasks: &mut JoinSet<()>,
+) -> WatchStore<K>
+where
+    F: FnMut(Event<Decoded<K>>) -> Option<Event<Decoded<K>>> + Send + 'static,
+{
+    spawn_reflectors(scopes, tasks, |scope, store| {
+        // If an object cannot be decoded, its version in the store stays valid.
+        let unwrap = move |Decoded(object): Decoded<K>| {
+            object.map(Some).unwrap_or_else(|error| {
+                runtime::log_event!(&OBJECT_NOT_DECODED, %error);
+                let mut key = ObjectRef::new(error.metadata.name.as_ref()?);
+                key.namespace = error.metadata.namespace;
+                store.get(&key).map(Arc::unwrap_or_clone)
+            })
+        };
+        let mut filter = build_filter(scope);
+        watcher::watcher(api(scope), config.clone()).try_filter_map(move |event| {
+            std::future::ready(Ok(filter(event).and_then(|event| match event {
+                Event::Apply(object) => unwrap(object).map(Event::Apply),
+                Event::Delete(object) => unwrap(object).map(Event::Delete),
+                Event::InitApply(object) => unwrap(object).map(Event::InitApply),
+                Event::Init => Some(Event::Init),
+                Event::InitDone => Some(Event::InitDone),
+            })))
         })
-    };
-    watcher::watcher(api, config).try_filter_map(move |event| {
-        std::future::ready(Ok(match event {
-            Event::Apply(object) => unwrap(object).map(Event::Apply),
-            Event::Delete(object) => unwrap(object).map(Event::Delete),
-            Event::InitApply(object) => unwrap(object).map(Event::InitApply),
-            Event::Init => Some(Event::Init),
-            Event::InitDone => Some(Event::InitDone),
-        }))
     })
 }
 
 fn spawn_reflectors<K: StaticResource, S>(
     scopes: &[Option<String>],
-    keys: IndexFn<K>,
     tasks: &mut JoinSet<()>,
     stream: impl Fn(Option<&str>, Store<K>) -> S,
 ) -> WatchStore<K>
@@ -319,8 +276,6 @@ where
 {
     let (events, _) = broadcast::channel(4096);
     let (sync_sender, sync_state) = watch::channel(InitialListResults::new());
-    let changes = Arc::default();
-    let index = Arc::new(Mutex::new(Index::new(keys)));
     let mut stores = BTreeMap::new();
     for scope in scopes {
         let (reader, writer) = store::<K>();
@@ -329,8 +284,6 @@ where
             stream(scope.as_deref(), reader),
             writer,
             events.clone(),
-            Arc::clone(&changes),
-            Arc::clone(&index),
             scope.clone(),
             sync_sender.clone(),
         ));
@@ -338,19 +291,18 @@ where
     WatchStore {
         scopes: Arc::new(stores),
         events,
-        changes,
-        index,
-        sync_state,
+        sync_state: SyncState {
+            scope_count: scopes.len(),
+            results: sync_state,
+        },
     }
 }
 
-/// Applies each watch event to the store and its index, then notifies subscribers.
+/// Applies each watch event to the store, then notifies subscribers.
 async fn run_reflector<K: StaticResource>(
     stream: impl Stream<Item = watcher::Result<Event<K>>>,
     mut writer: Writer<K>,
     events: broadcast::Sender<WatchEvent<K>>,
-    changes: Arc<Mutex<ChangeCounters>>,
-    index: Arc<Mutex<Index<K>>>,
     scope: Option<String>,
     sync_state: watch::Sender<InitialListResults>,
 ) {
@@ -377,25 +329,17 @@ async fn run_reflector<K: StaticResource>(
                 continue;
             }
         };
-        let affected = || match &event {
+        let mut before = match &event {
             Event::Apply(object) | Event::Delete(object) => {
                 Vec::from_iter(reader.get(&ObjectRef::from_obj(object)))
             }
             Event::InitDone => reader.state(),
             Event::Init | Event::InitApply(_) => Vec::new(),
         };
-        let mut before = affected();
         if matches!(event, Event::Delete(_)) && before.is_empty() {
             continue;
         }
-        {
-            // Hold the index lock while updating the store, so that readers never see a stale
-            // index.
-            let mut index = lock(&index);
-            writer.apply_watcher_event(&event);
-            index.replace(&before, &affected());
-        }
-        lock(&changes).record_watch_event(&event, before.first().map(AsRef::as_ref));
+        writer.apply_watcher_event(&event);
         // Broadcast the event and ignore send errors. A non-leader replica may have no subscribers.
         match event {
             // Share the store's copy, so that queued events take no extra memory.
@@ -424,41 +368,6 @@ async fn run_reflector<K: StaticResource>(
             Event::Init | Event::InitApply(_) => {}
         }
     }
-}
-
-impl ChangeCounters {
-    /// Counts a watch event in `ChangeCounters`, unless only the object's status changed.
-    /// `previous` is the object before the event.
-    fn record_watch_event<K: Resource<DynamicType = ()>>(
-        &mut self,
-        event: &Event<K>,
-        previous: Option<&K>,
-    ) {
-        let object = match event {
-            Event::Apply(object)
-                if previous.is_some_and(|previous| is_status_only_change(previous, object)) =>
-            {
-                return;
-            }
-            Event::Apply(object) | Event::Delete(object) => object,
-            Event::InitDone => return self.relists += 1,
-            Event::Init | Event::InitApply(_) => return,
-        };
-        let namespace = object.meta().namespace.clone().unwrap_or_default();
-        *self.by_namespace.entry(namespace).or_default() += 1;
-    }
-}
-
-/// Returns whether two versions of an object differ only in their status. Detects spec changes
-/// through `metadata.generation`.
-fn is_status_only_change<K: Resource<DynamicType = ()>>(left: &K, right: &K) -> bool {
-    let (left, right) = (left.meta(), right.meta());
-    left.generation.is_some()
-        && left.generation == right.generation
-        && left.uid == right.uid
-        && left.labels == right.labels
-        && left.annotations == right.annotations
-        && left.deletion_timestamp == right.deletion_timestamp
 }
 
 /// Returns whether the API server rejected the initial list as forbidden (403) or because of an

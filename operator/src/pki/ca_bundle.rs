@@ -12,9 +12,10 @@ use k8s_openapi::api::admissionregistration::v1::{MutatingWebhook, MutatingWebho
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
+use operator_core::cluster::{Selection, View};
 use operator_core::objects::{labels, names};
 use operator_core::pods::injection::WEBHOOK_CONFIGURATIONS;
-use operator_core::resources::group_member::pods::has_sidecar;
+use operator_core::workload::Kind;
 use serde_json::json;
 
 use crate::backoff::Backoff;
@@ -239,9 +240,13 @@ fn namespaces_with_injection_enabled(context: &Context) -> Vec<String> {
     let mut all = namespaces.all();
     all.retain(|namespace| {
         // Sidecars still read the ConfigMap after their namespace has lost its label.
-        let pods = || context.cache.pods.in_namespace(&namespace.name_any());
-        (labels::is_injection_enabled(namespace.labels())
-            || pods().iter().any(|it| has_sidecar(it)))
+        let has_sidecars = |view: &View<'_>| {
+            let mut pods = view
+                .identities(Selection::Namespace(&namespace.name_any()))
+                .into_iter();
+            pods.any(|pod| pod.kind == Kind::Sidecar)
+        };
+        (labels::is_injection_enabled(namespace.labels()) || context.cache.index.read(has_sidecars))
             && namespace.metadata.deletion_timestamp.is_none()
     });
     all.iter().map(|namespace| namespace.name_any()).collect()

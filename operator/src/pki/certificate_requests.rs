@@ -119,10 +119,9 @@ async fn handle_csr(
         }
         None => None,
     };
-    let pod = context
-        .cache
-        .pods
-        .get(&requested.namespace, &requested.member);
+    let name_used_by_pod = context.cache.index.read(|view| {
+        (view.pod(&requested.namespace, &requested.member)).is_some_and(|pod| pod.pod.is_some())
+    });
     let verdict = authorize_csr(
         &requested,
         &CsrAuthorizationInputs {
@@ -131,7 +130,7 @@ async fn handle_csr(
             usages: request.spec.usages.as_deref().unwrap_or_default(),
             member: member.as_ref(),
             group: group.as_ref(),
-            name_used_by_pod: pod.is_some(),
+            name_used_by_pod,
         },
     );
     let reply = reply(member.as_ref());

@@ -14,8 +14,9 @@ use runtime::lock;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 
-use crate::cache::fetch::NamespaceResources;
-use crate::cache::validation_cache::ValidatedNamespace;
+use crate::cache::fetch::fetch_live_resources;
+use operator_core::cluster::NamespaceResources;
+use operator_core::cluster::ValidatedNamespace;
 
 /// Minimum interval between list requests for one namespace, measured from start to start.
 const MIN_LIST_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,7 +89,7 @@ impl UncachedNamespaceReader {
         }
         let _permit = self.permits.acquire().await;
         let started = Instant::now();
-        let listed = with_timeout(NamespaceResources::fetch_live(&self.client, namespace)).await;
+        let listed = with_timeout(fetch_live_resources(&self.client, namespace)).await;
         let resources = listed
             .map(|resources| Arc::new(ValidatedNamespace::from_resources(add_shared(resources))));
         *last_list = Some(LatestListResult {

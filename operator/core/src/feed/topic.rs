@@ -64,7 +64,7 @@ pub struct MembershipTopic {
     /// The times of each stream's acknowledgements, by stream ID.
     contacts: HashMap<u64, Contact>,
     /// The group's member pods, by UID.
-    pods: HashMap<String, MemberPodEntry>,
+    pods: BTreeMap<String, MemberPodEntry>,
     /// The group's member pods, by namespace.
     namespaces: BTreeMap<String, member_pods::NamespaceMemberPods>,
     former_members: FormerMembers,
@@ -82,8 +82,8 @@ pub struct MembershipTopic {
     /// Each pod's latest status report and its arrival time, keyed by stream ID and then by pod
     /// UID.
     reports: HashMap<u64, HashMap<String, (TrafficReport, Instant)>>,
-    /// Pods that have reported a change in their unencrypted flows, as (namespace, name).
-    new_flows: BTreeSet<(String, String)>,
+    /// UIDs of the pods that have reported a change in their unencrypted flows.
+    new_flows: BTreeSet<String>,
     admits_from: Instant,
     last_sent: Instant,
     next_refresh: Instant,
@@ -145,7 +145,7 @@ impl MembershipTopic {
             publisher: Publisher::default(),
             streams: BTreeMap::new(),
             contacts: HashMap::new(),
-            pods: HashMap::new(),
+            pods: BTreeMap::new(),
             namespaces: BTreeMap::new(),
             former_members: FormerMembers::new(elected + POD_START_DELAY_AFTER_ELECTION),
             tenants: tenants::Tenants::default(),

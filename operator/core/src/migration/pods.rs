@@ -17,7 +17,6 @@ use crds::v1alpha1::{
     ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection, MigrationStatus,
     Outsiders,
 };
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
 use super::{
@@ -26,7 +25,7 @@ use super::{
 };
 use crate::feed::PodState;
 use crate::objects::list_utils::sorted_unique;
-use crate::resources::group_member::pods::is_active_and_has_ip;
+use crate::workload::Workload;
 use problems::Findings;
 
 /// Maximum length of `waitingFor` and `failure`. The API server refuses a longer one.
@@ -87,8 +86,8 @@ pub struct MemberMigrationInputs<'a> {
     pub group: &'a GetVpnGroup,
     /// The group's GroupMembers in all allowed namespaces.
     pub members: &'a [&'a GroupMember],
-    /// The member pods that belong to the migrating GroupMember.
-    pub pods: &'a [&'a Pod],
+    /// The member pods of the migrating GroupMember, or its host.
+    pub pods: &'a [&'a Workload],
     /// Names of the running pods that the GroupMember selects but that are not members yet.
     pub not_joined: &'a [String],
     /// Service endpoints of the namespace whose pods are gone. They would get plaintext.
@@ -158,26 +157,24 @@ impl MemberMigrationInputs<'_> {
         // Ignore newly created pods once the migration step is overdue. Otherwise constant pod
         // churn could block the migration forever.
         let is_overdue = self.seconds_in_step() > 2 * NEW_POD_MAX_AGE_SECONDS;
-        let is_new = |pod: &Pod| {
-            let created = pod.metadata.creation_timestamp.as_ref();
+        let is_new = |pod: &Workload| {
+            let created = pod.created.as_ref();
             created.is_some_and(|it| {
                 self.controller.now.0.as_second() - it.0.as_second() < NEW_POD_MAX_AGE_SECONDS
             })
         };
         let states: HashMap<_, _> = self.roster.iter().map(|it| (it.uid, it)).collect();
-        let find_state = |pod: &Pod| states.get(pod.metadata.uid.as_deref()?).copied();
+        let find_state = |pod: &Workload| states.get(pod.uid.as_str()).copied();
         let running = self.pods.iter().filter(|pod| {
             let is_skipped = find_state(pod).map_or_else(
                 || self.is_turning_off() && self.is_on_unready_node(pod),
                 |it| self.is_skipped(it),
             );
-            is_active_and_has_ip(pod) && !is_skipped
+            pod.is_active() && !is_skipped
         });
         let skips_new = is_overdue && !running.clone().all(|it| is_new(it));
         let running = running.filter(|it| !(skips_new && is_new(it)));
-        let uids: BTreeSet<&str> = running
-            .filter_map(|it| it.metadata.uid.as_deref())
-            .collect();
+        let uids: BTreeSet<&str> = running.map(|it| it.uid.as_str()).collect();
         let states = self.roster.iter().filter(|it| uids.contains(it.uid));
         OwnPods {
             states: states.collect(),

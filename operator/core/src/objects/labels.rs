@@ -206,7 +206,7 @@ pub(crate) fn to_kube_selector(spec: &LabelSelector) -> Selector {
 }
 
 /// Formats a pod selector in kubectl's syntax.
-pub(crate) fn format_pod_selector(selector: &crds::v1alpha1::PodSelector) -> String {
+pub fn format_pod_selector(selector: &crds::v1alpha1::PodSelector) -> String {
     let selector = LabelSelector {
         match_labels: selector.match_labels.clone(),
         match_expressions: selector.match_expressions.clone(),

@@ -3,7 +3,6 @@
 //! A pod's annotation names its GroupMembers, but the pod's owner can write it. It counts only if
 //! the group accepts such a GroupMember, or if the group's `status.admissions` shows that it did.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember, MigrationStep, NEVER_OBSERVED};
@@ -22,7 +21,7 @@ const MAX_ENTRIES: usize = 5_000;
 pub struct NamespaceAdmissions<'a> {
     namespace: &'a str,
     catalog: &'a ResourceIndex<'a>,
-    recorded: Vec<(&'a GetVpnGroup, Cow<'a, Admission>)>,
+    recorded: Vec<(&'a GetVpnGroup, &'a Admission)>,
 }
 
 /// The groups that have admitted a pod.
@@ -35,36 +34,16 @@ pub struct PodAdmissions<'a> {
 }
 
 impl<'a> NamespaceAdmissions<'a> {
-    /// Collects the records for `namespace`. `groups` must include those that refuse it.
+    /// `recorded` has the result of [`list_records`] for every group.
     pub fn new(
         namespace: &'a str,
         catalog: &'a ResourceIndex<'a>,
-        groups: impl IntoIterator<Item = &'a GetVpnGroup>,
+        recorded: impl IntoIterator<Item = (&'a GetVpnGroup, &'a Admission)>,
     ) -> Self {
-        let mut recorded = Vec::new();
-        for group in groups {
-            let Some(status) = &group.status else {
-                continue;
-            };
-            if let Some(all) = &status.admissions {
-                let own = all.iter().filter(|it| it.namespace == namespace);
-                recorded.extend(own.map(|it| (group, Cow::Borrowed(it))));
-            } else if status.observed_generation != NEVER_OBSERVED {
-                // An older operator kept no record, and had the pods of all these GroupMembers on
-                // the roster.
-                let members = catalog.members.all().filter(|it| refers_to(it, group));
-                recorded.extend(members.map(|it| {
-                    (
-                        group,
-                        Cow::Owned(new_admission(namespace, group_member_name(it))),
-                    )
-                }));
-            }
-        }
         Self {
             namespace,
             catalog,
-            recorded,
+            recorded: Vec::from_iter(recorded),
         }
     }
 
@@ -120,7 +99,7 @@ impl<'a> NamespaceAdmissions<'a> {
         };
         let withdrawn = (self.recorded.iter())
             .filter(|(group, it)| covers(it) && !accepted.iter().any(|it| refers_to(it, group)))
-            .map(|(group, it)| (*group, &**it))
+            .map(|(group, it)| (*group, *it))
             .collect();
         PodAdmissions {
             accepted,
@@ -178,6 +157,35 @@ impl<'a> NamespaceAdmissions<'a> {
             }
         }
         entries.into_values().collect()
+    }
+}
+
+/// Returns a group's `status.admissions`, or `None` if an older operator kept no record.
+pub fn recorded_admissions(group: &GetVpnGroup) -> Option<&[Admission]> {
+    match &group.status {
+        Some(status) if status.admissions.is_some() => status.admissions.as_deref(),
+        Some(status) if status.observed_generation != NEVER_OBSERVED => None,
+        _ => Some(&[]),
+    }
+}
+
+/// Returns the entries for `namespace` among the [`recorded_admissions`] of `group`.
+pub fn list_records<'a>(
+    group: &GetVpnGroup,
+    recorded: Option<&[Admission]>,
+    namespace: &str,
+    members: impl Iterator<Item = &'a GroupMember>,
+) -> Vec<Admission> {
+    match recorded {
+        Some(all) => Vec::from_iter(
+            all.iter()
+                .filter(|entry| entry.namespace == namespace)
+                .cloned(),
+        ),
+        // An older operator had the pods of all these GroupMembers on the roster.
+        None => (members.filter(|member| refers_to(member, group)))
+            .map(|member| new_admission(namespace, group_member_name(member)))
+            .collect(),
     }
 }
 

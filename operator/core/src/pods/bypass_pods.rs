@@ -17,40 +17,19 @@ pub use crate::objects::labels::Labels;
 /// rule in the member pod.
 pub const MAX_NETWORKS_PER_FLOW: usize = 256;
 
-/// An API server query for pods in one namespace.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PodQuery {
-    pub namespace: String,
-    /// The label selector. An empty selector matches all pods in the namespace.
-    pub selector: String,
+/// Returns whether a `bypassPods` entry of a GroupMember in `own_namespace` can select pods in the
+/// namespace that has `name` and `labels`.
+pub fn selects_namespace(flow: &PodFlow, own_namespace: &str, name: &str, labels: &Labels) -> bool {
+    match &flow.namespace_selector {
+        Some(selector) => labels::to_kube_selector(selector).matches(labels),
+        None => name == own_namespace,
+    }
 }
 
-/// Builds the API queries that find the pods selected by one `bypassPods` entry.
-///
-/// `own_namespace` is the GroupMember's namespace. `namespaces` lists all namespaces with their
-/// labels.
-pub fn build_pod_queries<'a>(
-    flow: &PodFlow,
-    own_namespace: &str,
-    namespaces: impl IntoIterator<Item = (&'a str, &'a Labels)>,
-) -> Vec<PodQuery> {
-    let selector = flow
-        .pod_selector
-        .as_ref()
-        .map(|selector| labels::to_kube_selector(selector).to_string())
-        .unwrap_or_default();
-    let query = |namespace: &str| PodQuery {
-        namespace: namespace.to_owned(),
-        selector: selector.clone(),
-    };
-    match &flow.namespace_selector {
-        None => vec![query(own_namespace)],
-        Some(namespace_selector) => namespaces
-            .into_iter()
-            .filter(|(_, labels)| labels::to_kube_selector(namespace_selector).matches(labels))
-            .map(|(name, _)| query(name))
-            .collect(),
-    }
+/// Returns whether a `bypassPods` entry selects a pod with `labels` in such a namespace.
+pub fn selects_pod(flow: &PodFlow, labels: &Labels) -> bool {
+    let selector = flow.pod_selector.as_ref();
+    selector.is_none_or(|selector| labels::to_kube_selector(selector).matches(labels))
 }
 
 /// Converts a `bypassPods` entry to a `Flow` that matches any address. The protocol and ports are

@@ -18,7 +18,6 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
 use crate::objects::list_utils::join;
@@ -490,9 +489,9 @@ fn string_map_at(pod: &Value, pointer: &str) -> Option<BTreeMap<String, String>>
 }
 
 /// Returns the version of the operator that injected the pod's sidecar.
-pub fn injecting_operator_version(pod: &ObjectMeta) -> Option<String> {
+pub fn injecting_operator_version(pod: PodLabels<'_>) -> Option<String> {
     let record: Value =
-        serde_json::from_str(labels::annotation(pod, labels::INJECTED_ANNOTATION)?).ok()?;
+        serde_json::from_str(pod.annotations.get(labels::INJECTED_ANNOTATION)?).ok()?;
     Some(record.get("version")?.as_str()?.to_owned())
 }
 

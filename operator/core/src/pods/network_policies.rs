@@ -16,7 +16,6 @@ use crds::member_config::Ports;
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
 use crds::pair_keys::Owner;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::{
     NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
     NetworkPolicyPort, NetworkPolicySpec,
@@ -26,9 +25,9 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::core::{Selector, SelectorExt};
 
 use crate::objects::fingerprint;
-use crate::objects::labels;
 use crate::objects::list_utils::sorted_unique;
 use crate::pods::services::parse_protocol;
+use crate::workload::Identity;
 
 pub use crate::objects::labels::Labels;
 pub use transport::{OperatorPods, VpnTrafficPolicyOptions, build_vpn_traffic_policy};
@@ -58,8 +57,7 @@ pub struct PoliciesTooLarge;
 /// A pod with the data needed to evaluate NetworkPolicies.
 #[derive(Clone, Copy, Debug)]
 pub struct NetworkPolicyPodInfo<'a> {
-    pub pod: &'a Pod,
-    pub addresses: &'a [IpAddr],
+    pub pod: &'a Identity,
     /// The labels of the pod's namespace.
     pub namespace: &'a Labels,
 }
@@ -141,14 +139,14 @@ impl Budget {
 }
 
 /// Returns whether `policy` restricts the connections of `pod` in `direction`.
-pub(crate) fn isolates(policy: &NetworkPolicy, pod: &Pod, direction: FlowDirection) -> bool {
+pub(crate) fn isolates(policy: &NetworkPolicy, pod: &Identity, direction: FlowDirection) -> bool {
     policy.spec.as_ref().is_some_and(|spec| {
         let (ingress, egress) = policy_types(spec);
         let restricts = match direction {
             FlowDirection::Inbound => ingress,
             FlowDirection::Outbound => egress,
         };
-        restricts && selector_matches(spec.pod_selector.as_ref(), labels::get_all(&pod.metadata))
+        restricts && selector_matches(spec.pod_selector.as_ref(), &pod.labels)
     })
 }
 
@@ -169,21 +167,19 @@ fn peers_of(spec: &NetworkPolicySpec) -> impl Iterator<Item = &NetworkPolicyPeer
 
 /// Returns whether a change to the pods in `namespace` can affect what `policy` allows for `pod`.
 pub fn depends_on_namespace(
-    pod: &Pod,
+    pod: &Identity,
     policy: &NetworkPolicy,
     namespace: &str,
     namespace_labels: &Labels,
 ) -> bool {
-    let applies = |it: &&NetworkPolicySpec| {
-        selector_matches(it.pod_selector.as_ref(), labels::get_all(&pod.metadata))
-    };
+    let applies = |it: &&NetworkPolicySpec| selector_matches(it.pod_selector.as_ref(), &pod.labels);
     let Some(spec) = policy.spec.as_ref().filter(applies) else {
         return false;
     };
     if transport::is_getvpn_policy(policy) {
         return false;
     }
-    peers_of(spec).any(|peer| selects_namespace(pod, peer, Some(namespace), namespace_labels))
+    peers_of(spec).any(|peer| selects_namespace(pod, peer, namespace, namespace_labels))
         || spec.egress.iter().flatten().any(|rule| {
             rule.to.as_ref().is_none_or(Vec::is_empty)
                 && rule.ports.iter().flatten().any(is_named_port)
@@ -193,15 +189,15 @@ pub fn depends_on_namespace(
 /// Returns whether `peer` can match pods in a namespace. `name` and `labels` describe that
 /// namespace. Without a `namespaceSelector`, a peer matches only the local pod's namespace.
 fn selects_namespace(
-    local: &Pod,
+    local: &Identity,
     peer: &NetworkPolicyPeer,
-    name: Option<&str>,
+    name: &str,
     labels: &Labels,
 ) -> bool {
     peer.ip_block.is_none()
         && match &peer.namespace_selector {
             Some(selector) => selector_matches(Some(selector), labels),
-            None => name == local.metadata.namespace.as_deref(),
+            None => name == local.namespace,
         }
 }
 
@@ -319,13 +315,12 @@ impl NetworkPolicyResolver<'_> {
     /// all member pods.
     fn selected_members(&self, peers: &[NetworkPolicyPeer]) -> Vec<&NetworkPolicyPodInfo<'_>> {
         let selects_pod = |peer: &NetworkPolicyPeer, member: &NetworkPolicyPodInfo<'_>| {
-            let metadata = &member.pod.metadata;
             selects_namespace(
                 self.local.pod,
                 peer,
-                metadata.namespace.as_deref(),
+                &member.pod.namespace,
                 member.namespace,
-            ) && selector_matches(peer.pod_selector.as_ref(), labels::get_all(metadata))
+            ) && selector_matches(peer.pod_selector.as_ref(), &member.pod.labels)
         };
         let members = self.members.iter();
         let selected = members
@@ -346,12 +341,12 @@ impl PeerNetworks {
     /// Returns `None` if no pod has an address.
     fn from_pods(pods: &[&NetworkPolicyPodInfo<'_>]) -> Option<Self> {
         let mut owners = BTreeMap::<_, Vec<_>>::new();
-        for NetworkPolicyPodInfo { pod, addresses, .. } in pods {
-            for address in *addresses {
+        for NetworkPolicyPodInfo { pod, .. } in pods {
+            for address in &pod.addresses {
                 owners
                     .entry(*address)
                     .or_default()
-                    .extend(pod.metadata.uid.as_deref().map(fingerprint::owner));
+                    .push(fingerprint::owner(&pod.uid));
             }
         }
         let networks = aggregate_prefixes(owners.keys().copied().map(IpNet::from));
@@ -380,7 +375,10 @@ fn aggregate_prefixes(networks: impl Iterator<Item = IpNet>) -> Vec<IpNet> {
 
 /// Resolves a rule's ports against `pod`. Without a pod, named ports are skipped. Returns `None` if
 /// the rule lists ports but none resolves.
-fn resolve_ports(rule_ports: &[NetworkPolicyPort], pod: Option<&Pod>) -> Option<Vec<AllowedPorts>> {
+fn resolve_ports(
+    rule_ports: &[NetworkPolicyPort],
+    pod: Option<&Identity>,
+) -> Option<Vec<AllowedPorts>> {
     if rule_ports.is_empty() {
         return Some(Vec::new());
     }
@@ -388,7 +386,7 @@ fn resolve_ports(rule_ports: &[NetworkPolicyPort], pod: Option<&Pod>) -> Option<
     (!found.is_empty()).then_some(found)
 }
 
-fn resolve_port(port: &NetworkPolicyPort, pod: Option<&Pod>) -> Option<AllowedPorts> {
+fn resolve_port(port: &NetworkPolicyPort, pod: Option<&Identity>) -> Option<AllowedPorts> {
     let protocol_name = port.protocol.as_deref().unwrap_or("TCP");
     let protocol = parse_protocol(Some(protocol_name))?;
     let number = |number: i32| u16::try_from(number).ok();
@@ -399,11 +397,7 @@ fn resolve_port(port: &NetworkPolicyPort, pod: Option<&Pod>) -> Option<AllowedPo
             Some(Ports(number(*first)?..=number(last)?))
         }
         Some(IntOrString::String(name)) => {
-            let spec = pod?.spec.as_ref()?;
-            let containers = spec.containers.iter();
-            let containers = containers.chain(spec.init_containers.iter().flatten());
-            let mut declared = containers.flat_map(|it| it.ports.iter().flatten());
-            let port = declared.find(|port| {
+            let port = pod?.ports.iter().find(|port| {
                 port.name.as_ref() == Some(name)
                     && port.protocol.as_deref().unwrap_or("TCP") == protocol_name
             })?;

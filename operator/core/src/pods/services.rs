@@ -28,6 +28,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::objects::labels;
 use crate::objects::list_utils::sorted_unique;
+use crate::workload::Identity;
 
 pub use budget::describe_budget;
 pub use catalog::ServiceCatalog;
@@ -39,13 +40,6 @@ pub use stale_endpoints::find_stale_endpoints;
 
 /// The label that links an EndpointSlice to its Service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
-
-/// A pod that is a member of a group.
-#[derive(Clone, Debug)]
-pub struct MemberPod<'a> {
-    pub labels: &'a BTreeMap<String, String>,
-    pub addresses: Vec<IpAddr>,
-}
 
 /// The node and zone in which a pod runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -111,7 +105,7 @@ struct DnatCandidatePort {
 pub fn find_services_for_dnat(
     services: &[&Service],
     slices: &[&EndpointSlice],
-    pods: &[MemberPod<'_>],
+    pods: &[&Identity],
     members: &[&GroupMember],
     networks: &[IpNet],
 ) -> Vec<DnatCandidateService> {
@@ -177,7 +171,7 @@ fn is_key_server_service(service: &Service) -> bool {
 
 fn may_have_member_endpoints(
     service: &Service,
-    pods: &[MemberPod<'_>],
+    pods: &[&Identity],
     members: &[&GroupMember],
 ) -> bool {
     let selector = service.spec.as_ref().and_then(|it| it.selector.as_ref());
@@ -185,7 +179,7 @@ fn may_have_member_endpoints(
         return false;
     };
     pods.iter()
-        .any(|pod| labels::contains_all(pod.labels, selector))
+        .any(|pod| labels::contains_all(&pod.labels, selector))
         || members.iter().any(|member| {
             let pods = member.spec.pod_selector.as_ref();
             pods.is_some_and(|pods| labels::contains_all(selector, &pods.match_labels))

@@ -24,6 +24,12 @@ pub struct GroupKey<'a> {
 }
 
 impl<'a> GroupKey<'a> {
+    /// Parses `NAMESPACE/NAME`.
+    pub fn parse(text: &'a str) -> Option<Self> {
+        let (namespace, name) = text.split_once('/')?;
+        Some(Self { namespace, name })
+    }
+
     pub fn from_group(group: &'a GetVpnGroup) -> Self {
         Self {
             namespace: namespace_or_default(&group.metadata),

@@ -9,8 +9,6 @@ use std::time::Duration;
 use crds::host::{HostName, single_address};
 use crds::v1alpha1::{Cidr, GroupMember, HostStatus};
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 pub use status::{HostObservation, REASON_HOST_NOT_JOINED, REASON_HOST_UNREACHABLE};
 pub(crate) use validation::check_spec;
@@ -104,23 +102,4 @@ pub fn has_prefixes(cidrs: &[Cidr]) -> bool {
 
 pub fn is_on_roster(member: &GroupMember) -> bool {
     status(member).is_some_and(|it| it.join_time.is_some())
-}
-
-/// Returns the pod that stands for a host in migrations and traffic reports.
-pub fn to_pod(member: &GroupMember) -> Pod {
-    let addresses = addresses(member)
-        .into_iter()
-        .map(|it| PodIP { ip: it.to_string() });
-    Pod {
-        metadata: ObjectMeta {
-            name: member.metadata.name.clone(),
-            uid: member.metadata.uid.clone(),
-            ..ObjectMeta::default()
-        },
-        spec: None,
-        status: Some(PodStatus {
-            pod_ips: Some(addresses.collect()),
-            ..PodStatus::default()
-        }),
-    }
 }

@@ -48,17 +48,22 @@ impl<'a> PodLabels<'a> {
         }
         names
     }
+
+    /// Returns the GroupMember names in the pod's `getvpn.dev/injected` annotation.
+    pub fn injected_member_names(&self) -> Vec<String> {
+        #[derive(serde::Deserialize)]
+        struct Record {
+            members: Vec<String>,
+        }
+        let record = self.annotations.get(labels::INJECTED_ANNOTATION);
+        let record = record.and_then(|it| serde_json::from_str::<Record>(it).ok());
+        record.map(|it| it.members).unwrap_or_default()
+    }
 }
 
-/// Returns the GroupMember names in the pod's `getvpn.dev/injected` annotation.
+/// See [`PodLabels::injected_member_names`].
 pub fn injected_member_names(pod: &ObjectMeta) -> Vec<String> {
-    #[derive(serde::Deserialize)]
-    struct Record {
-        members: Vec<String>,
-    }
-    let record = labels::annotation(pod, labels::INJECTED_ANNOTATION);
-    let record = record.and_then(|it| serde_json::from_str::<Record>(it).ok());
-    record.map(|it| it.members).unwrap_or_default()
+    PodLabels::from_metadata(pod).injected_member_names()
 }
 
 /// Returns whether a pod is eligible for injection: it has not opted out and is not a key server.

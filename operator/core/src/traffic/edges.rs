@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, HashMap};
 
 use crds::feed::{FlowDirection, TrafficCounts, Verdict};
 use crds::v1alpha1::{Edge, PeerKind, TrafficStatus};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
 use crate::traffic::exposure::TIMESTAMP_REFRESH_INTERVAL_SECONDS;
-pub use naming::{PeerDirectory, bypass_label, deny_rule_label, is_preset_label, preset_label};
+use crate::workload::Identity;
+pub use naming::{build_edge, bypass_label, deny_rule_label, is_preset_label, preset_label};
 
 const SLOT_SECONDS: i64 = 600;
 const SLOTS: usize = 6;
@@ -128,16 +128,13 @@ impl Ledger {
     /// bytes differ and it is recent, to spare the API server.
     pub fn build_status(
         &mut self,
-        running: &[&Pod],
+        running: &[&Identity],
         heard: &HashMap<String, i64>,
         previous: Option<&TrafficStatus>,
         now: i64,
     ) -> TrafficStatus {
         let (mut reporting, mut was_silent) = (0, std::mem::take(&mut self.silent));
-        for (uid, name) in running
-            .iter()
-            .filter_map(|it| it.metadata.uid.as_ref().zip(it.metadata.name.as_ref()))
-        {
+        for (uid, name) in running.iter().map(|it| (&it.uid, &it.name)) {
             let first = was_silent.remove(uid).map_or(now, |it| it.1);
             match heard.get(uid) {
                 Some(time) if now - time <= SILENCE_SECONDS => reporting += 1,

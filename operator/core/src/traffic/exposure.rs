@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use crds::feed::TrafficReport;
 use crds::v1alpha1::{ExposedFlow, ExposureStatus, MAX_EXPOSED_FLOWS};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::resources::group_member::pods::workload_name;
+use crate::workload::Identity;
 
 /// Minimum interval between status updates if nothing but the timestamps has changed.
 pub(crate) const TIMESTAMP_REFRESH_INTERVAL_SECONDS: i64 = 50;
@@ -16,7 +15,7 @@ pub(crate) const TIMESTAMP_REFRESH_INTERVAL_SECONDS: i64 = 50;
 /// Builds the status that lists a GroupMember's unencrypted flows. `pods` yields each pod with its
 /// latest flow report and that report's age. Returns `None` if no pod has reported.
 pub fn build_status<'a>(
-    pods: impl IntoIterator<Item = (&'a Pod, Option<(&'a TrafficReport, Duration)>)>,
+    pods: impl IntoIterator<Item = (&'a Identity, Option<(&'a TrafficReport, Duration)>)>,
     previous: Option<&ExposureStatus>,
     now: &Time,
 ) -> Option<ExposureStatus> {
@@ -28,7 +27,7 @@ pub fn build_status<'a>(
             continue;
         };
         let ago = |seconds: u32| now.0 - Duration::from_secs(age.as_secs() + u64::from(seconds));
-        let name = workload_name(pod);
+        let name = pod.owner.as_str();
         let since = observed_since.entry(name).or_insert(now.0);
         *since = ago(report.observed_seconds).min(*since);
         for (flow, idle) in &report.flows {

@@ -5,9 +5,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use crds::feed::Treatment;
-use crds::v1alpha1::{Edge, GroupMember, MigrationStep};
+use crds::v1alpha1::{Edge, GroupMember, MigrationStep, TrafficStatus};
 
 use super::edges::{Ledger, PERIOD_SECONDS};
+use crate::workload::Identity;
 
 /// Time by which a packet can seem more recent than it is, through rounding and a delayed message.
 const MAX_DATING_ERROR_SECONDS: i64 = 5;
@@ -18,6 +19,8 @@ pub struct Ledgers {
     /// When this replica of the operator began to lead.
     pub leading_since: i64,
     entries: HashMap<String, Entry>,
+    /// The time of the last counts of each member, by UID.
+    heard: HashMap<String, i64>,
 }
 
 #[derive(Default)]
@@ -60,8 +63,33 @@ impl Ledgers {
         }
     }
 
-    /// Forgets the GroupMembers that have been gone for a period.
+    /// Records that the member with `uid` has sent counts.
+    pub fn record_contact(&mut self, uid: &str, now: i64) {
+        self.heard.insert(uid.to_owned(), now);
+    }
+
+    /// See [`Ledger::build_status`].
+    pub fn build_status(
+        &mut self,
+        member: &GroupMember,
+        running: &[&Identity],
+        now: i64,
+    ) -> TrafficStatus {
+        let previous = member
+            .status
+            .as_ref()
+            .and_then(|status| status.traffic.as_ref());
+        let heard = std::mem::take(&mut self.heard);
+        let status = self
+            .open(member, now)
+            .build_status(running, &heard, previous, now);
+        self.heard = heard;
+        status
+    }
+
+    /// Forgets the members and GroupMembers that have been gone for a period.
     pub fn prune(&mut self, now: i64) {
+        self.heard.retain(|_, time| *time > now - PERIOD_SECONDS);
         self.entries
             .retain(|_, it| it.last_used > now - PERIOD_SECONDS);
     }
@@ -124,13 +152,6 @@ impl Ledgers {
         entry.ledger.advance(start, now);
         entry
     }
-}
-
-/// Returns whether the status of `member` lists unexplained plaintext with `namespace`.
-pub fn lists_plaintext_with(member: &GroupMember, namespace: &str) -> bool {
-    let traffic = member.status.as_ref().and_then(|it| it.traffic.as_ref());
-    let mut edges = traffic.iter().flat_map(|it| &it.edges);
-    edges.any(|it| it.treatment.is_unexplained() && peer_namespace(it) == Some(namespace))
 }
 
 fn peer_namespace(edge: &Edge) -> Option<&str> {

@@ -3,12 +3,14 @@
 use std::net::IpAddr;
 
 use crds::v1alpha1::{GroupMember, PodFlow};
-use operator_core::pods::bypass_pods::{Labels, build_pod_queries, convert_bypass_pods_to_cidrs};
+use operator_core::pods::bypass_pods::{
+    Labels, convert_bypass_pods_to_cidrs, selects_namespace, selects_pod,
+};
 use serde_json::{Value, json};
 
 use crate::support::{load, member};
 
-fn queries_for(flow: Value) -> Vec<String> {
+fn select(flow: Value) -> Vec<String> {
     let flow: PodFlow = serde_json::from_value(flow).expect("a flow");
     let labels = |pairs: &[(&str, &str)]| -> Labels {
         let pairs = pairs.iter();
@@ -19,10 +21,18 @@ fn queries_for(flow: Value) -> Vec<String> {
     let edge = labels(&[("kubernetes.io/metadata.name", "edge"), ("tier", "front")]);
     let shop = labels(&[("kubernetes.io/metadata.name", "shop")]);
     let all = [("edge", &edge), ("shop", &shop)];
-    let pod_queries = build_pod_queries(&flow, "shop", all).into_iter();
-    pod_queries
-        .map(|query| format!("{}: {}", query.namespace, query.selector))
-        .collect()
+    let pods = [
+        ("ingress", labels(&[("app", "ingress"), ("tier", "c")])),
+        ("old", labels(&[("app", "ingress"), ("old", "")])),
+        ("a", labels(&[("app", "ingress"), ("tier", "a")])),
+        ("web", labels(&[("app", "web")])),
+    ];
+    let pods = pods.iter().filter(|(_, labels)| selects_pod(&flow, labels));
+    let pods = Vec::from_iter(pods.map(|(name, _)| *name)).join(",");
+    (all.iter()
+        .filter(|(name, labels)| selects_namespace(&flow, "shop", name, labels)))
+    .map(|(name, _)| format!("{name}: {pods}"))
+    .collect()
 }
 
 #[test]
@@ -34,15 +44,15 @@ fn selectors_follow_network_policy_semantics() {
             { "key": "old", "operator": "DoesNotExist" },
         ],
     });
-    let formatted = "app=ingress,tier notin (a,b),!old";
+    let selected = "ingress";
     assert_eq!(
-        queries_for(json!({ "name": "a", "podSelector": pods })),
-        [format!("shop: {formatted}")]
+        select(json!({ "name": "a", "podSelector": pods })),
+        [format!("shop: {selected}")]
     );
     let namespaces = |selector: Value| {
-        queries_for(json!({ "name": "a", "namespaceSelector": selector, "podSelector": pods }))
+        select(json!({ "name": "a", "namespaceSelector": selector, "podSelector": pods }))
     };
-    let edge = [format!("edge: {formatted}")];
+    let edge = [format!("edge: {selected}")];
     let by_name = json!({ "matchLabels": { "kubernetes.io/metadata.name": "edge" } });
     assert_eq!(namespaces(by_name), edge);
     for (expression, expected) in [
@@ -63,7 +73,7 @@ fn selectors_follow_network_policy_semantics() {
     }
     let whole_namespace =
         json!({ "name": "a", "namespaceSelector": { "matchLabels": { "tier": "front" } } });
-    assert_eq!(queries_for(whole_namespace), ["edge: "]);
+    assert_eq!(select(whole_namespace), ["edge: ingress,old,a,web"]);
 }
 
 fn flows(peers: &[&[&str]]) -> Value {

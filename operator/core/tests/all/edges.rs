@@ -4,19 +4,19 @@ use std::collections::HashMap;
 
 use crds::feed::{CountedFlow, Treatment};
 use crds::v1alpha1::{Edge, PeerKind};
-use k8s_openapi::api::core::v1::Pod;
 use operator_core::resources::{namespace, policy};
-use operator_core::traffic::edges::{Ledger, PeerDirectory};
+use operator_core::traffic::edges::{Ledger, build_edge};
+use operator_core::workload::{Identity, Workload};
 use serde_json::json;
 
 use crate::support::{association, group, load, member};
 
 const START: i64 = 6_000_000;
 
-fn pod() -> Pod {
+fn pod() -> Identity {
     let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "backup-29978959", "uid": "j", "controller": true });
     let pod = json!({ "metadata": { "name": "backup-x", "uid": "1", "ownerReferences": [owner] }, "status": { "podIPs": [{ "ip": "10.0.0.1" }] } });
-    serde_json::from_value(pod).expect("a pod")
+    Workload::from_pod(serde_json::from_value(pod).expect("a pod")).identity
 }
 
 fn flow(treatment: Treatment, port: u16) -> CountedFlow {
@@ -29,7 +29,7 @@ fn flow(treatment: Treatment, port: u16) -> CountedFlow {
 }
 
 fn edge(treatment: Treatment, port: u16) -> Edge {
-    PeerDirectory::default().build_edge(&pod(), &[], None, &flow(treatment, port), 10)
+    build_edge(&pod(), &[], None, (&flow(treatment, port), 10), |_| None)
 }
 
 fn edges_at(ledger: &mut Ledger, start: i64, now: i64) -> Vec<Edge> {
@@ -122,12 +122,12 @@ fn plaintext_names_its_exception() {
             bypass: bypass.map(str::to_owned),
             ..flow(Treatment::Exception, 22)
         };
-        let edge = PeerDirectory::default().build_edge(
+        let edge = build_edge(
             &pod(),
             &[&all.members[0]],
             Some(&policy),
-            &flow,
-            1,
+            (&flow, 1),
+            |_| None,
         );
         assert_eq!(
             (edge.workload.as_str(), edge.exception.as_deref()),

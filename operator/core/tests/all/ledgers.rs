@@ -7,7 +7,7 @@ use crds::feed::FlowDirection::Outbound;
 use crds::feed::Treatment::{self, Migrating, Outsider};
 use crds::v1alpha1::{Edge, GroupMember, PeerKind};
 use k8s_openapi::jiff::Timestamp;
-use operator_core::traffic::ledgers::{Ledgers, lists_plaintext_with};
+use operator_core::traffic::ledgers::Ledgers;
 use serde_json::{Value, json};
 
 const START: i64 = 6_000_000;
@@ -80,8 +80,6 @@ fn period_starts_again_when_a_slower_peer_finishes() {
     all.count("data/db", Migrating, 50, 51);
     all.count("10.0.0.9", Migrating, 50, 51);
     assert_eq!(all.report(55), (10, 3));
-    let lists = ["data", "front"].map(|it| lists_plaintext_with(&all.members["shop"], it));
-    assert_eq!(lists, [true, false]);
     all.step("data", "Bidirectional", 56);
     assert_eq!(all.report(57), (57, 0));
     assert_eq!(all.report(58), (57, 0));

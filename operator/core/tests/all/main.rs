@@ -10,6 +10,7 @@ mod group;
 mod group_status;
 mod group_warnings;
 mod host;
+mod index;
 mod injection;
 mod key_servers;
 mod ledgers;

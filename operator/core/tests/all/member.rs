@@ -2,7 +2,7 @@
 
 use crate::support::{load, member};
 use crds::v1alpha1::{Flow, GroupMember, Preset};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use operator_core::objects::labels::Labels;
 use operator_core::pods::presets::{
     MemberEnvironment, expand_preset, flows_allowed_before_registration,
 };
@@ -163,20 +163,18 @@ fn fail_open_has_no_exemptions() {
 
 #[test]
 fn unmatched_selector_message_suggests_existing_labels() {
-    let pod = |labels: &[(&str, &str)]| ObjectMeta {
-        labels: Some(
+    let pod = |labels: &[(&str, &str)]| {
+        Labels::from_iter(
             labels
                 .iter()
-                .map(|(label, value)| ((*label).to_owned(), (*value).to_owned()))
-                .collect(),
-        ),
-        ..ObjectMeta::default()
+                .map(|(label, value)| ((*label).to_owned(), (*value).to_owned())),
+        )
     };
     let server = pod(&[("app", "key-server"), ("getvpn.dev/role", "key-server")]);
     let web = pod(&[("app", "web"), ("pod-template-hash", "6d4c")]);
-    let message_for = |selector: &str, pods: &[ObjectMeta]| {
+    let message_for = |selector: &str, pods: &[Labels]| {
         let member = member_with(selector);
-        let found = build_no_matching_pods_condition(&member, pods)?;
+        let found = build_no_matching_pods_condition(&member, &Vec::from_iter(pods))?;
         assert_eq!(found.kind, CONDITION_NO_MATCHING_PODS);
         Some(found.message)
     };

@@ -9,8 +9,9 @@ use crds::pod::NO_TUN_DEVICE;
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::key_server::status::MemberCounts;
 use operator_core::objects::conditions::{CONDITION_READY, find_condition, time_from_millis};
+use operator_core::resources::group_member::pods::pod_ip_addresses;
 use operator_core::resources::group_member::pods::{
-    MemberPod, belongs_to_group_member, count_uninjectable_pods, uninjected_pod_names,
+    MemberPod, belongs_to_group_member, uninjected_pod_names,
 };
 use operator_core::resources::group_member::policy_coverage::{
     CONDITION_TRAFFIC_UNENCRYPTED, PodAddresses, build_unencrypted_traffic_condition,
@@ -286,38 +287,6 @@ fn distinguishes_exposed_pod_from_fail_closed_pod() {
     let message = |exposed| unregistered("KeyServerUnreachable", exposed).1;
     assert_eq!(message(false), "1 of 1 pods are not registered");
     assert!(message(true).ends_with("is sent unencrypted by 1 of them"));
-}
-
-#[test]
-fn counts_host_network_pods_for_selecting_member() {
-    let objects = load(
-        &[
-            group_with_member("phones", "  podSelector: { matchLabels: { app: phone } }\n"),
-            member("files", "voice", ""),
-        ]
-        .concat(),
-    );
-    let members = SelectorIndex::new(&objects.members);
-    let outsider = |phase: &str, mut labels: Value, named: &str| -> Pod {
-        labels["getvpn.dev/role"] = json!("outsider");
-        let annotations = json!({ "getvpn.dev/group-members": named });
-        serde_json::from_value(json!({
-            "metadata": { "name": "a", "labels": labels, "annotations": annotations },
-            "spec": { "containers": [], "hostNetwork": true },
-            "status": { "phase": phase },
-        }))
-        .expect("a pod")
-    };
-    let phone = json!({ "app": "phone" });
-    let opted_out = json!({ "app": "phone", "getvpn.dev/inject": "disabled" });
-    let pods = [
-        outsider("Running", phone.clone(), ""),
-        outsider("Succeeded", phone, ""),
-        outsider("Running", json!({}), "files,phones"),
-        outsider("Running", opted_out, ""),
-    ];
-    assert_eq!(count_uninjectable_pods(&pods, "phones", &members), 2);
-    assert_eq!(count_uninjectable_pods(&pods, "files", &members), 1);
 }
 
 #[test]
@@ -680,7 +649,10 @@ fn uncovered_pods_block_readiness_and_are_listed_with_remedy() {
         let extra_condition = build_unencrypted_traffic_condition(
             &policy,
             &objects.members[0],
-            &[PodAddresses::from_pod(&running)],
+            &[PodAddresses {
+                pod: "web-1".to_owned(),
+                addresses: pod_ip_addresses(&running),
+            }],
         );
         let inputs = MemberStatusInputs {
             member: &objects.members[0],

@@ -18,16 +18,17 @@ use crds::v1alpha1::{
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use operator_core::feed::{
-    ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
-};
+use operator_core::feed::{ClusterState, MembershipTopic, NamespaceState, Subscriber};
 use operator_core::migration::{MigrationPlanner, build_migration_conditions, is_released, pods};
 use operator_core::objects::conditions::time_from_millis;
 use operator_core::objects::labels::RETRY_REQUESTED_AT_ANNOTATION;
 use operator_core::resources::opt_out::locked_namespaces;
+use operator_core::workload::{Identity, Kind, Workload};
 use serde_json::json;
 
 use crate::support::{group, load, member};
+
+use crate::support::admitted;
 
 const NAMES: [&str; 2] = ["web", "db"];
 const WEB: usize = 0;
@@ -146,7 +147,7 @@ impl Simulation {
             status,
             group,
             members: &self.members.each_ref(),
-            pods: &[&self.pods[index]],
+            pods: &[&self.workload(index)],
             not_joined: &[],
             stale_endpoints: &self.stale_endpoints,
             roster: &self
@@ -165,27 +166,30 @@ impl Simulation {
         inputs.advance()
     }
 
+    fn workload(&self, index: usize) -> Workload {
+        let mut workload = Workload::from_pod(self.pods[index].clone());
+        workload.identity.kind = Kind::OnNode;
+        workload.pod = Some(self.pods[index].clone().into());
+        workload
+    }
+
     fn run_feed(&mut self, now: Instant) {
         let namespaces = [WEB, DB].map(|index| {
             let [uid, namespace, name, node, key] = [NAMES[index]; 5].map(str::to_owned);
-            let (addresses, groups) = (
-                vec![address(index)],
-                vec![("all".to_owned(), self.status(index).step)],
-            );
-            let pod = PublishedMemberPod {
+            let identity = Identity {
                 uid,
                 namespace,
                 name,
-                node,
-                addresses,
-                groups,
-                is_released: is_released(&self.members[index]),
-                ..PublishedMemberPod::default()
+                node: Some(node),
+                addresses: vec![address(index)],
+                ..Identity::default()
             };
+            let pod = admitted(identity, "all", self.status(index).step);
             (
                 key,
                 NamespaceState {
                     pods: vec![pod],
+                    is_released: is_released(&self.members[index]),
                     held_back: (self.status(index).held_back.iter())
                         .map(|it| ("all".to_owned(), it.clone()))
                         .collect(),

@@ -12,6 +12,7 @@ use operator_core::pods::network_policies::{
     IpBlocks, Labels, NetworkPolicyPodInfo, OperatorPods, VpnTrafficPolicyOptions,
     build_vpn_traffic_policy, compute_allowed_traffic, depends_on_namespace,
 };
+use operator_core::workload::{Identity, Workload};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -49,6 +50,16 @@ fn pod(name: &str, test_pod: &TestPod) -> Pod {
     serde_json::from_value(pod).expect("a pod")
 }
 
+/// Returns `pod` as a member with the address 10.0.0.`host`.
+fn identity(mut pod: Pod, host: u8) -> Identity {
+    (pod.metadata.annotations.get_or_insert_default())
+        .insert(crds::node_member::ANNOTATION.to_owned(), String::new());
+    Identity {
+        addresses: vec![IpAddr::from([10, 0, 0, host])],
+        ..Workload::from_pod(pod).identity
+    }
+}
+
 fn policy(name: &str, spec: &Value) -> NetworkPolicy {
     let policy = json!({ "metadata": { "name": name, "namespace": "shop" }, "spec": spec });
     serde_json::from_value(policy).expect("a policy")
@@ -68,14 +79,14 @@ fn resolved_policies_match_expected_connectivity() {
     let text = include_str!("../network-policies.yaml");
     let matrix: Matrix = serde_saphyr::from_str(text).expect("the cases");
     assert!(matrix.cases.len() > 30);
-    let pods: Vec<(String, Pod, [IpAddr; 1])> = matrix
+    let pods: Vec<(String, Identity, [IpAddr; 1])> = matrix
         .pods
         .iter()
         .zip(1..)
         .map(|((name, test_pod), number)| {
             (
                 name.clone(),
-                pod(name, test_pod),
+                identity(pod(name, test_pod), number),
                 [IpAddr::from([10, 0, 0, number])],
             )
         })
@@ -83,11 +94,7 @@ fn resolved_policies_match_expected_connectivity() {
     let namespace = &Labels::from([("team".to_owned(), "a".to_owned())]);
     let members: Vec<NetworkPolicyPodInfo<'_>> = pods
         .iter()
-        .map(|(_, pod, addresses)| NetworkPolicyPodInfo {
-            pod,
-            addresses,
-            namespace,
-        })
+        .map(|(_, pod, _)| NetworkPolicyPodInfo { pod, namespace })
         .collect();
     for case in &matrix.cases {
         let policies: Vec<NetworkPolicy> =
@@ -211,14 +218,12 @@ fn companion_policy_admits_esp_from_anywhere_if_hosts_may_be_members() {
 fn resolve_egress(policy: &NetworkPolicy, ip_blocks: IpBlocks<'_>) -> Option<NetworkPolicies> {
     let labels = json!({ "getvpn.dev/role": "member" });
     let pod = json!({ "metadata": { "namespace": "data", "labels": labels } });
-    let pod = &serde_json::from_value(pod).expect("a pod");
+    let pod: Pod = serde_json::from_value(pod).expect("a pod");
     let namespace = &Labels::from([("kubernetes.io/metadata.name".to_owned(), "data".to_owned())]);
-    let addresses = [1, 2].map(|last| [IpAddr::from([10, 0, 0, last])]);
-    let members = addresses.each_ref().map(|addresses| NetworkPolicyPodInfo {
-        pod,
-        addresses,
-        namespace,
-    });
+    let pods = [1, 2].map(|host| identity(pod.clone(), host));
+    let members = pods
+        .each_ref()
+        .map(|pod| NetworkPolicyPodInfo { pod, namespace });
     compute_allowed_traffic(members[0], [policy], &members, ip_blocks).ok()
 }
 
@@ -271,16 +276,20 @@ fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
             Labels::from([("name".to_owned(), namespace.to_owned())]),
         )
     });
-    let addresses = [1, 2].map(|last| [IpAddr::from([10, 0, 0, last])]);
+    let identities = [
+        identity(pods[0].0.clone(), 1),
+        identity(pods[1].0.clone(), 2),
+    ];
     let members = [0, 1].map(|index| NetworkPolicyPodInfo {
-        pod: &pods[index].0,
-        addresses: &addresses[index],
+        pod: &identities[index],
         namespace: &pods[index].1,
     });
     let admitted = |peer| {
         let spec = json!({ "podSelector": {}, "ingress": [{ "from": [peer] }] });
         let allowed = resolve(members[0], [&policy("p", &spec)], &members);
-        addresses.map(|[from]| allowed.allows(FlowDirection::Inbound, from, 6, 80))
+        identities
+            .each_ref()
+            .map(|from| allowed.allows(FlowDirection::Inbound, from.addresses[0], 6, 80))
     };
     let web = json!({ "matchLabels": { "app": "web" } });
     assert_eq!(admitted(json!({ "podSelector": web })), [true, false]);

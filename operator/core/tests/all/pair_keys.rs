@@ -6,7 +6,10 @@ use std::time::{Duration, Instant};
 use crds::feed::{FeedState, JoinRequest, MigrationStep, Request, Response};
 use crds::pair_keys::PublicKey;
 use ipnet::IpNet;
-use operator_core::feed::{ClusterState, MembershipTopic, PublishedMemberPod, Subscriber};
+use operator_core::feed::{AdmittedWorkload, ClusterState, MembershipTopic, Subscriber};
+use operator_core::workload::{Identity, Kind};
+
+use crate::support::admitted;
 
 struct Fixture {
     topic: MembershipTopic,
@@ -47,7 +50,7 @@ impl Fixture {
         }
     }
 
-    fn pods(&mut self) -> &mut Vec<PublishedMemberPod> {
+    fn pods(&mut self) -> &mut Vec<AdmittedWorkload> {
         &mut self
             .cluster
             .namespaces
@@ -57,15 +60,16 @@ impl Fixture {
     }
 
     fn add(&mut self, pod: u8, node: u64, addresses: &[u8]) {
-        self.pods().push(PublishedMemberPod {
+        let identity = Identity {
             uid: pod.to_string(),
             name: pod.to_string(),
             namespace: "shop".to_owned(),
-            node: node.to_string(),
+            node: Some(node.to_string()),
             addresses: addresses.iter().copied().map(address).collect(),
-            groups: vec![("shop/wan".to_owned(), MigrationStep::Bidirectional)],
-            ..PublishedMemberPod::default()
-        });
+            ..Identity::default()
+        };
+        self.pods()
+            .push(admitted(identity, "shop/wan", MigrationStep::Bidirectional));
     }
 
     fn join(&mut self, pod: u8, node: u64, host: u8, key: Option<u8>) {
@@ -160,7 +164,11 @@ fn a_network_has_one_key_and_no_pod_inside() {
     );
     for (gateway, key) in [(1, 1), (2, 1), (3, 3)] {
         it.add(gateway, 0, &[gateway]);
-        it.pods().last_mut().expect("added").networks = vec![address(gateway).into(), network];
+        let host =
+            &mut std::sync::Arc::make_mut(&mut it.pods().last_mut().expect("added").workload)
+                .identity;
+        host.kind = Kind::Host;
+        host.networks = vec![address(gateway).into(), network];
         it.join(gateway, 0, gateway, Some(key));
     }
     it.add(4, 0, &[]);

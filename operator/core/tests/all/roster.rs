@@ -12,13 +12,14 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStep};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::feed::{
-    AddressOwner, ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
-    VacantAddress,
+    AdmittedWorkload, ClusterState, MembershipTopic, NamespaceState, Subscriber, VacantAddress,
 };
 use operator_core::objects::conditions::time_from_millis;
-use operator_core::pods::admissions::{NamespaceAdmissions, has_encrypted};
+use operator_core::pods::admissions::{
+    NamespaceAdmissions, has_encrypted, list_records, recorded_admissions,
+};
 use operator_core::pods::injection::{ResourceIndex, build_label_repair_patch};
-use operator_core::resources::group_member::pods::runs_member;
+use operator_core::workload::Workload;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -146,24 +147,28 @@ impl Fixture {
             "spec": { "groupRef": { "name": "wan" }, "order": 1, "rules": [rule] },
         }))];
         let catalog = ResourceIndex::new(allowed, &associations, &members);
-        let admissions = NamespaceAdmissions::new("shop", &catalog, &self.groups);
+        let records = Vec::from_iter(self.groups.iter().flat_map(|group| {
+            let own = list_records(group, recorded_admissions(group), "shop", members.iter());
+            own.into_iter().map(move |entry| (group, entry))
+        }));
+        let admissions = NamespaceAdmissions::new(
+            "shop",
+            &catalog,
+            records.iter().map(|(group, entry)| (*group, entry)),
+        );
+        let workloads = pods
+            .iter()
+            .map(|pod| Arc::new(Workload::from_pod(pod.clone())));
         let namespace = NamespaceState {
-            pods: pods
-                .iter()
-                .filter_map(|it| PublishedMemberPod::new(it, &admissions))
-                .map(|it| PublishedMemberPod {
-                    is_released: self.is_released,
-                    ..it
-                })
+            pods: (workloads.clone())
+                .filter_map(|pod| AdmittedWorkload::from_pod(&pod, &admissions))
                 .collect(),
+            is_released: self.is_released,
             ..NamespaceState::default()
         };
-        let outsiders = pods.iter().filter(|it| !runs_member(it));
         let cluster = ClusterState {
             namespaces: [("shop".to_owned(), namespace)].into(),
-            outsiders: outsiders
-                .filter_map(AddressOwner::from_pod)
-                .map(Arc::new)
+            outsiders: (workloads.filter(|pod| !pod.is_member_pod() && pod.holds_addresses()))
                 .collect(),
             vacant_addresses: self.vacant.clone(),
             ready_nodes: ["a".to_owned()].into(),

@@ -14,18 +14,21 @@ use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::feed::{
-    ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
+    AdmittedWorkload, ClusterState, MembershipTopic, NamespaceState, Subscriber,
 };
 use operator_core::objects::labels;
 use operator_core::pods::admissions::NamespaceAdmissions;
 use operator_core::pods::injection::ResourceIndex;
 use operator_core::pods::presets::MemberEnvironment;
 use operator_core::pods::services::{
-    MemberPod, PodLocation, build_pod_dnat_table, build_streamed_services, dnat_exempt_addresses,
+    PodLocation, build_pod_dnat_table, build_streamed_services, dnat_exempt_addresses,
     find_services_for_dnat, rule_networks,
 };
 use operator_core::resources::group_member::pods::is_unready_only_for_member;
+use operator_core::workload::{Identity, Workload};
 use serde_json::{Value, json};
+
+use crate::support::admitted;
 
 fn address(text: &str) -> IpAddr {
     text.parse().expect("an address")
@@ -71,9 +74,10 @@ fn location() -> PodLocation {
 /// Returns the translated Services, given one member pod at 10.244.0.3 with the label `app: web`.
 fn translate(services: &[Service], slices: &[EndpointSlice], extra_spec: &str) -> Services {
     let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
-    let pods = [MemberPod {
-        labels: &labels,
+    let pods = [&Identity {
+        labels: labels.into(),
         addresses: vec![address("10.244.0.3")],
+        ..Identity::default()
     }];
     let objects = load(&member("webs", "voice", extra_spec));
     let members: Vec<&GroupMember> = objects.members.iter().collect();
@@ -452,11 +456,11 @@ fn feed_includes_services_of_any_namespace_that_target_roster_pods() {
         ] }] },
         "status": { "podIP": "10.244.0.3", "hostIPs": [{ "ip": "192.0.2.1" }] },
     });
-    let pod = PublishedMemberPod::new(
-        &serde_json::from_value(pod).expect("a pod"),
+    let pod = AdmittedWorkload::from_pod(
+        &Workload::from_pod(serde_json::from_value(pod).expect("a pod")).into(),
         &NamespaceAdmissions::new("shop", &ResourceIndex::default(), []),
     );
-    let pod = PublishedMemberPod {
+    let pod = AdmittedWorkload {
         groups: vec![("shop/wan".to_owned(), Default::default())],
         ..pod.expect("a member")
     };
@@ -518,10 +522,15 @@ fn service_that_lost_its_last_member_is_translated_until_an_outsider_serves_it()
     let now = std::time::Instant::now();
     let mut topic = MembershipTopic::new("shop/wan".to_owned(), now, now);
     let mut is_translated = |has_pod: bool, endpoint: Option<&str>| {
-        let pod = has_pod.then(|| PublishedMemberPod {
-            addresses: vec![address("10.244.0.3")],
-            groups: vec![("shop/wan".to_owned(), Default::default())],
-            ..PublishedMemberPod::default()
+        let pod = has_pod.then(|| {
+            admitted(
+                Identity {
+                    addresses: vec![address("10.244.0.3")],
+                    ..Identity::default()
+                },
+                "shop/wan",
+                Default::default(),
+            )
         });
         let endpoints = slice(
             "web",

@@ -1,8 +1,13 @@
 //! Helpers that build YAML manifests for tests.
 
+use std::sync::Arc;
+
 use crds::Manifests;
+use crds::v1alpha1::MigrationStep;
+use operator_core::feed::AdmittedWorkload;
 use operator_core::objects::conditions::ConditionUpdate;
 use operator_core::pods::injection::{InjectionInputs, build_injection_allowed_condition};
+use operator_core::workload::{Identity, Workload};
 
 /// Parses the manifests in `text`. Panics if they are invalid.
 pub(crate) fn load(text: &str) -> Manifests {
@@ -64,4 +69,16 @@ pub(crate) fn injection_allowed() -> ConditionUpdate {
         host_network: 0,
         no_tun_device: 0,
     })
+}
+
+/// Returns a member pod that `group` has admitted.
+pub(crate) fn admitted(identity: Identity, group: &str, step: MigrationStep) -> AdmittedWorkload {
+    AdmittedWorkload {
+        workload: Arc::new(Workload {
+            identity,
+            ..Workload::default()
+        }),
+        groups: vec![(group.to_owned(), step)],
+        ..AdmittedWorkload::default()
+    }
 }

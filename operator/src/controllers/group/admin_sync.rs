@@ -18,14 +18,14 @@ use operator_core::key_server::status::{is_signing_key_rotation_due, truncate_re
 use operator_core::objects::{labels, names};
 use operator_core::resources::policy;
 
-use crate::cache::member_lists::RegisteredMembersByName;
 use crate::controllers::shared_state::{CachedGroupState, ControllerState};
 use crate::error::{AdminResultExt as _, Error};
-use crate::group_pods;
 use crate::k8s::kube_requests;
 use crate::key_server_client::KeyServerClient;
 use crate::pair_keys;
 use crate::status::now;
+use operator_core::cluster::groups::{RegisteredMembers, describe_outdated_pods};
+use operator_core::resources::group_sharing::GroupKey;
 
 /// Maximum age of the cached member list. The list is refetched earlier if the member count changes
 /// or the group gets new keys.
@@ -52,7 +52,7 @@ pub(super) struct SyncOutcome {
     /// The error message if the policy was rejected.
     pub(super) policy_rejection: Option<String>,
     /// The registered members, keyed by lowercase host name.
-    pub(super) rows: Option<Arc<RegisteredMembersByName>>,
+    pub(super) rows: Option<Arc<RegisteredMembers>>,
     /// The value of the `getvpn.dev/rekey-requested-at` annotation, with which users request a
     /// rekey. Set once that rekey has been triggered, so that the group's status can record it.
     pub(super) handled_rekey_request: Option<String>,
@@ -203,8 +203,8 @@ impl PrimaryKeyServerSession<'_> {
             introduces_roster &= !needs_roster(&current);
         }
         if introduces_roster
-            && let Some(message) =
-                group_pods::describe_outdated_pods(&self.state.context, self.group)
+            && let Some(message) = (self.state.context.cache.index)
+                .read(|view| describe_outdated_pods(view, GroupKey::from_group(self.group)))
         {
             return Ok(PolicyPushOutcome::Rejected(message));
         }
@@ -352,10 +352,7 @@ impl PrimaryKeyServerSession<'_> {
 
     /// Returns the registered members, from the cache if possible. Refetches the list if it has
     /// expired, the member count has changed, or the group has new keys.
-    async fn list_members(
-        &mut self,
-        view: &GroupStatus,
-    ) -> Result<Arc<RegisteredMembersByName>, Error> {
+    async fn list_members(&mut self, view: &GroupStatus) -> Result<Arc<RegisteredMembers>, Error> {
         let (namespace, name) = (self.namespace, self.name);
         let now = runtime::clock::now();
         let last_listing = self.group_state.last_member_listing;

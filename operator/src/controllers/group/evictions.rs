@@ -11,7 +11,6 @@ use crds::v1alpha1::EvictedStatus;
 use operator_core::resources::host;
 
 use super::admin_sync::PrimaryKeyServerSession;
-use crate::cache::sharing;
 use crate::error::{AdminResultExt as _, Error};
 use crate::host_records;
 
@@ -42,7 +41,7 @@ impl PrimaryKeyServerSession<'_> {
     pub(super) fn has_evictions(&self) -> bool {
         let status = self.group.status.as_ref();
         let recorded = status.and_then(|status| status.evicted.as_ref());
-        let hosts = sharing::list_hosts(&self.state.context.cache, self.group);
+        let hosts = self.state.context.cache.list_hosts(self.group);
         recorded.is_some_and(|recorded| !recorded.identities.is_empty())
             || (hosts.iter()).any(|object| host::retired_names(object).into_iter().next().is_some())
     }
@@ -79,7 +78,7 @@ impl PrimaryKeyServerSession<'_> {
     /// Evicts the hosts whose GroupMember is deleted or has a new token, and removes their records.
     pub(super) async fn evict_retired_hosts(&mut self) -> Result<(), Error> {
         let context = &self.state.context;
-        for object in sharing::list_hosts(&context.cache, self.group) {
+        for object in context.cache.list_hosts(self.group) {
             for name in host::retired_names(&object) {
                 let member = format!("FQDN:{}", name.identity());
                 tracing::info!(group = self.name, member, "evicting a removed host");

@@ -10,8 +10,8 @@ use crds::admin::status::MemberRow;
 use operator_core::resources::group_sharing::namespace_of_member;
 
 use super::admin_sync::PrimaryKeyServerSession;
-use crate::cache::member_lists::RegisteredMembersByName;
 use crate::error::{AdminResultExt as _, Error};
+use operator_core::cluster::groups::RegisteredMembers;
 
 impl PrimaryKeyServerSession<'_> {
     /// Evicts the members outside `allowed_namespaces` and returns the remaining members.
@@ -21,10 +21,10 @@ impl PrimaryKeyServerSession<'_> {
     /// The member can then rejoin as soon as its namespace is allowed again.
     pub(super) async fn evict_disallowed_members(
         &mut self,
-        mut rows: Arc<RegisteredMembersByName>,
+        mut rows: Arc<RegisteredMembers>,
         allowed_namespaces: &BTreeSet<String>,
         policy_active: bool,
-    ) -> Result<Arc<RegisteredMembersByName>, Error> {
+    ) -> Result<Arc<RegisteredMembers>, Error> {
         let is_disallowed = |name: &str| {
             namespace_of_member(name).is_some_and(|it| !allowed_namespaces.contains(it))
         };

@@ -11,14 +11,14 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use operator_core::resources::group_member::orphans::find_orphaned_members;
-use operator_core::resources::group_member::pods::{is_finished, is_former_member};
+use operator_core::resources::group_member::pods::is_former_member;
 use operator_core::resources::group_sharing::{
     namespace_of_member, was_ever_shared_across_namespaces,
 };
 
 use super::admin_sync::PrimaryKeyServerSession;
-use crate::cache::member_lists::RegisteredMembersByName;
 use crate::controllers::shared_state::ControllerState;
+use operator_core::cluster::groups::RegisteredMembers;
 
 /// Maximum number of pod lookups per namespace in one reconcile. The remaining pods are checked in
 /// the next reconcile.
@@ -30,8 +30,8 @@ impl PrimaryKeyServerSession<'_> {
     /// The next reconcile retries a failed report.
     pub(super) async fn report_terminated_member_pods(
         &mut self,
-        rows: Arc<RegisteredMembersByName>,
-    ) -> Arc<RegisteredMembersByName> {
+        rows: Arc<RegisteredMembers>,
+    ) -> Arc<RegisteredMembers> {
         let (namespace, group) = (self.namespace, self.name);
         let mut namespaces = BTreeSet::from([namespace]);
         if was_ever_shared_across_namespaces(self.group) {
@@ -85,16 +85,17 @@ impl PrimaryKeyServerSession<'_> {
 async fn find_members_without_pods(
     state: &ControllerState,
     namespace: &str,
-    rows: &RegisteredMembersByName,
+    rows: &RegisteredMembers,
     seen: &BTreeSet<String>,
 ) -> Vec<String> {
     let cache = &state.context.cache;
     let seen = |name: &str| seen.contains(&crds::pod::identity(name, namespace));
-    let candidates = find_orphaned_members(rows, namespace, seen, |name| {
-        let pod = cache.pods.get(namespace, name);
-        let member = cache.members.get(namespace, name);
-        pod.is_some_and(|pod| !is_finished(&pod))
-            || member.is_some_and(|member| member.spec.pod_selector.is_none())
+    let candidates = cache.index.read(|view| {
+        find_orphaned_members(rows, namespace, seen, |name| {
+            let member = cache.members.get(namespace, name);
+            (view.pod(namespace, name)).is_some_and(|pod| pod.pod.is_some() && !pod.is_finished)
+                || member.is_some_and(|member| member.spec.pod_selector.is_none())
+        })
     });
     // Confirm with the API server that each pod is gone, because the watch cache may not have a new
     // pod yet.

@@ -54,7 +54,12 @@ pub(in crate::controllers) async fn start_controller_state(
 async fn reconcile_once(server: &FakeApiServer, state: &Arc<ControllerState>) -> Option<String> {
     let object = server.get(GROUP_PATH).expect("the group");
     let object: GetVpnGroup = serde_json::from_value(object).expect("a group");
-    let outcome = reconcile(Arc::new(object), state.clone()).await;
+    let outcome = reconcile(
+        Arc::new(object),
+        state.clone(),
+        Arc::new(Reader::new(&state.context.cache.index)),
+    )
+    .await;
     let status = server.get(GROUP_PATH).expect("the group")["status"].clone();
     let status: GetVpnGroupStatus = serde_json::from_value(status).expect("a status");
     let stalled = find_condition(&status.conditions, CONDITION_STALLED);

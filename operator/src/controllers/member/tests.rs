@@ -1,3 +1,6 @@
+use operator_core::cluster::ObjectKind;
+use operator_core::objects::conditions::find_condition;
+use operator_core::resources::group_member::status::CONDITION_REGISTERED;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -29,9 +32,13 @@ async fn status_names_only_the_pods_on_a_dead_node() {
     let member = serde_json::from_value(server.put(PATH, member)).expect("a GroupMember");
     let state = start_controller_state(&server, &mut tasks).await;
 
-    reconcile(Arc::new(member), state)
-        .await
-        .expect("reconciled");
+    reconcile(
+        Arc::new(member),
+        state.clone(),
+        Arc::new(Reader::new(&state.context.cache.index)),
+    )
+    .await
+    .expect("reconciled");
 
     let status = server.get(PATH).expect("a GroupMember")["status"].take();
     let status: GroupMemberStatus = serde_json::from_value(status).expect("a status");
@@ -50,6 +57,18 @@ async fn plan_migration(
     admissions: Value,
     status: Value,
 ) -> Value {
+    let planned = try_plan_migration(plain_node, member_nodes, admissions, status, false);
+    planned.await.expect("reconciled")
+}
+
+/// If the watch `lags`, the operator has not seen the first pod.
+async fn try_plan_migration(
+    plain_node: &str,
+    member_nodes: &[&str],
+    admissions: Value,
+    status: Value,
+    lags: bool,
+) -> Result<Value, Error> {
     const RESOURCES: &str = "/apis/getvpn.dev/v1alpha1/namespaces/wan";
     let (server, mut tasks) = (FakeApiServer::default(), JoinSet::new());
     let metadata = |name: &str| json!({ "name": name, "namespace": "wan" });
@@ -91,12 +110,19 @@ async fn plan_migration(
     );
     let member = serde_json::from_value(member).expect("a GroupMember");
     let state = start_controller_state(&server, &mut tasks).await;
-    reconcile(Arc::new(member), state)
-        .await
-        .expect("reconciled");
+    if lags {
+        (state.context.cache.index)
+            .update(|index| index.delete(ObjectKind::Pod, "wan", "web-0", runtime::clock::now()));
+    }
+    reconcile(
+        Arc::new(member),
+        state.clone(),
+        Arc::new(Reader::new(&state.context.cache.index)),
+    )
+    .await?;
     let status = server.get(&path).expect("a GroupMember")["status"].take();
     assert!(status["migration"].is_object(), "{status}");
-    status["migration"].clone()
+    Ok(status["migration"].clone())
 }
 
 #[tokio::test(start_paused = true)]
@@ -122,4 +148,10 @@ async fn a_migration_waits_for_a_pod_without_a_member_on_an_unready_node() {
     let status = json!({ "migration": { "step": step, "from": step, "sinceTime": since } });
     let next = plan_migration("dead", &[], json!([]), status).await;
     assert!(next["waitingFor"].to_string().contains("`web-0`"), "{next}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_migration_is_not_skipped_because_the_watch_lacks_a_pod() {
+    let first = try_plan_migration("alive", &[], json!([]), Value::Null, true).await;
+    assert!(matches!(first, Err(Error::Transient(_))), "{first:?}");
 }

@@ -8,6 +8,7 @@ use kube::ResourceExt;
 use serde_json::json;
 use tokio::task::JoinSet;
 
+use crate::cache::shared_index::Reader;
 use crate::controllers::shared_state::ControllerState;
 use crate::controllers::{group, member};
 use crate::test_support::fake_api_server::FakeApiServer;
@@ -26,9 +27,13 @@ async fn reconcile_all_members(
         let path = member_path(number);
         let object = server.get(&path).expect("a GroupMember");
         let object: GroupMember = serde_json::from_value(object).expect("a GroupMember");
-        member::reconcile(Arc::new(object), state.clone())
-            .await
-            .expect("reconcile succeeds");
+        member::reconcile(
+            Arc::new(object),
+            state.clone(),
+            Arc::new(Reader::new(&state.context.cache.index)),
+        )
+        .await
+        .expect("reconcile succeeds");
     }
     let requests = server.take_requests();
     let count_requests = |start: &str| {
@@ -44,7 +49,7 @@ fn member_path(number: usize) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_share_pod_lists_and_write_only_changes() {
+async fn members_list_no_pods_and_write_only_changes() {
     for count in [1, 10, 100] {
         let server = FakeApiServer::default();
         for number in 0..count {
@@ -62,19 +67,18 @@ async fn members_share_pod_lists_and_write_only_changes() {
         let mut tasks = JoinSet::new();
         let state = group::tests::start_controller_state(&server, &mut tasks).await;
         let (list_requests, writes) = reconcile_all_members(&server, &state, count).await;
-        assert!(
-            list_requests <= 4,
-            "{list_requests} list requests for {count} members"
-        );
+        assert_eq!(list_requests, 0);
         assert_eq!(writes, count);
         let context = &state.context;
-        let validate = || context.validations.for_namespace(&context.cache, "wan");
+        let validate = || {
+            context
+                .cache
+                .index
+                .read(|view| Arc::clone(view.settings("wan")))
+        };
         let first_validation = validate();
         let (list_requests, writes) = reconcile_all_members(&server, &state, count).await;
-        assert!(
-            list_requests <= 4,
-            "{list_requests} list requests for {count} members"
-        );
+        assert_eq!(list_requests, 0);
         assert_eq!(writes, 0, "nothing changed");
         assert!(
             Arc::ptr_eq(&first_validation, &validate()),

@@ -1,12 +1,16 @@
 //! Tests the requests for a configuration that members send on the feed.
 
 use crds::enrolment::GroupReport;
+use crds::enrolment::MemberReport;
 use crds::feed::{ConfigurationWatch, Response};
+use crds::node_member::PodName;
+use operator_core::cluster::ReportSource;
 use runtime::json_lines;
 
 use super::threat_model::{set_up_cluster, start_state};
 use crate::enrolment::caller::StreamOwner;
 use crate::enrolment::configuration_watches::ConfigurationWatches;
+use crate::enrolment::member_config::record_report;
 use crate::enrolment::*;
 
 /// Sends a first request for `pod` as the agent of `node`. Returns the stream's requests, and the
@@ -45,7 +49,8 @@ async fn request(
 async fn an_agent_is_served_only_for_the_pods_of_its_node() {
     let (server, pod) = set_up_cluster();
     let (state, _tasks) = start_state(&server).await;
-    let report = || state.context.reports.get(&pod.parse().expect("a pod"));
+    let key: PodName = pod.parse().expect("a pod");
+    let report = || (state.context.cache.index).read(|view| view.report(&key.uid).cloned());
     assert_eq!(
         request(&state, "node-2", &pod).await.1,
         Err("NotItsNode".to_owned())
@@ -59,26 +64,23 @@ async fn an_agent_is_served_only_for_the_pods_of_its_node() {
 async fn a_member_that_exits_has_failed_unless_another_reports() {
     let (server, pod) = set_up_cluster();
     let (state, _tasks) = start_state(&server).await;
-    let (reports, key) = (&state.context.reports, pod.parse().expect("a pod"));
+    let index = &state.context.cache.index;
+    let key: PodName = pod.parse().expect("a pod");
+    let current_failure = || index.read(|view| view.current_failure(&key.uid).cloned());
     let (mut watches, _) = request(&state, "node-1", &pod).await;
-    let (working, before) = (reports.get(&key).expect("a report"), runtime::clock::now());
-    assert_eq!(reports.get_current_failure(&key), None);
+    let (working, reads) = index.track(|view| view.report(&key.uid).cloned().expect("a report"));
+    let before = runtime::clock::now();
+    assert_eq!(current_failure(), None);
 
-    let mut changes = reports.subscribe();
     watches.handle_leave(&key.uid);
     tokio::time::pause();
-    changes.recv().await.expect("a change");
-    let failure = reports.get_current_failure(&key).expect("a failure");
+    index.changed(reads).await;
+    let failure = current_failure().expect("a failure");
     assert_eq!(failure.groups[0].reason, "MemberExited");
 
-    reports.record_from_feed(key.clone(), working);
-    reports.record_exit(key.clone(), before);
-    assert_eq!(reports.get_current_failure(&key), None);
-
-    reports.record(key.clone(), failure);
-    assert_eq!(
-        reports.get_current_failure(&key),
-        None,
-        "a long poll is not current"
-    );
+    record_report(&state.context, &key, &working, ReportSource::Feed);
+    index.update(|index| index.record_exit(&key, before, runtime::clock::now()));
+    assert_eq!(current_failure(), None);
+    record_report(&state.context, &key, &failure, ReportSource::LongPoll);
+    assert_eq!(current_failure(), None, "a long poll is not current");
 }

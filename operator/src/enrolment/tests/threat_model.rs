@@ -191,11 +191,9 @@ pub(super) async fn start_state(server: &FakeApiServer) -> (EnrolmentState, Join
         ca_fingerprints: Vec::new(),
     };
     let state = EnrolmentState {
-        changes: start_change_notifier(&context.cache, &mut tasks),
         context,
         identity: watch::channel(Arc::new(identity)).1,
         feeds: crate::feed::FeedHandle::default(),
-        bypass_pods: BypassPodWatches::default(),
         pod_events: PodEventPublisher::default(),
         review_limiter: TokenReviewLimiter::default(),
         agent_reviews: TokenReviewCache::default(),

@@ -12,7 +12,8 @@ use ipnet::IpNet;
 use super::contact::Contact;
 use super::{ADDRESS_ACK_TIMEOUT, MemberPodEntry, MembershipTopic, PendingAddressAck, Subscriber};
 use crate::feed::former_members::FormerMember;
-use crate::feed::{ClusterState, PublishedMemberPod};
+use crate::feed::{AdmittedWorkload, ClusterState};
+use crate::workload::Kind;
 
 /// A group's member pods in one namespace.
 #[derive(Debug, Default)]
@@ -71,7 +72,7 @@ impl MembershipTopic {
             if roster.revision.is_none() || roster.revision != namespace.revision {
                 let before = std::mem::take(&mut roster).uids;
                 for pod in &namespace.pods {
-                    self.update_pod(pod, &mut roster, &mut joins, now);
+                    self.update_pod(pod, namespace.is_released, &mut roster, &mut joins, now);
                 }
                 roster.revision = namespace.revision;
                 removed.extend(&before - &roster.uids);
@@ -107,20 +108,28 @@ impl MembershipTopic {
 
     fn update_pod(
         &mut self,
-        pod: &PublishedMemberPod,
+        admitted: &AdmittedWorkload,
+        is_namespace_released: bool,
         roster: &mut NamespaceMemberPods,
         joins: &mut PendingJoins,
         now: Instant,
     ) {
-        let memberships = pod.groups.iter().filter(|(group, _)| *group == self.group);
+        let pod = &*admitted.workload;
+        let is_released = is_namespace_released && pod.kind != Kind::Host;
+        let memberships = admitted
+            .groups
+            .iter()
+            .filter(|(group, _)| *group == self.group);
         let step = memberships
             .map(|(_, step)| MigrationStep::Bidirectional.min(*step))
             .max();
         // A pod that encrypts stays, also if the group's status has not recorded it yet.
         let stays = self.pods.get(&pod.uid).is_some_and(|known| {
-            known.step > MigrationStep::InboundOnly || pod.groups.is_empty() || pod.is_leaving
+            known.step > MigrationStep::InboundOnly
+                || admitted.groups.is_empty()
+                || pod.is_leaving()
         });
-        if step.is_none() && !stays && !pod.withdrawn_groups.contains(&self.group) {
+        if step.is_none() && !stays && !admitted.withdrawn_groups.contains(&self.group) {
             return;
         }
         let entry = self
@@ -129,12 +138,12 @@ impl MembershipTopic {
             .or_insert_with(|| MemberPodEntry {
                 namespace: pod.namespace.clone(),
                 name: pod.name.clone(),
-                is_host: !pod.networks.is_empty(),
+                is_host: pod.kind == Kind::Host,
                 contact: Some(Contact::new(now)),
                 ..MemberPodEntry::default()
             });
         for (id, join) in joins.remove(&pod.uid).unwrap_or_default() {
-            if matches!(self.streams.get(&id), Some(Subscriber::Agent { node }) if *node != pod.node)
+            if matches!(self.streams.get(&id), Some(Subscriber::Agent { node }) if Some(node) != pod.node.as_ref())
             {
                 continue;
             }
@@ -156,7 +165,7 @@ impl MembershipTopic {
         // Without a GroupMember and without encryption, nothing tells the pod from an outsider.
         let is_outsider = step.is_none()
             && entry.step == MigrationStep::InboundOnly
-            && !(pod.is_leaving || pod.is_released || entry.leaving_since.is_some());
+            && !(pod.is_leaving() || is_released || entry.leaving_since.is_some());
         addresses.retain(|_| !is_outsider);
         let has_new_address = addresses.iter().any(|it| !entry.addresses.contains(it));
         for address in entry.addresses.iter().filter(|it| !addresses.contains(it)) {
@@ -167,15 +176,15 @@ impl MembershipTopic {
             entry.claimed_at = Some(now);
         }
         entry.networks.clone_from(&pod.networks);
-        entry.node.clone_from(&pod.node);
-        (entry.is_withdrawn, entry.is_released) = (step.is_none(), pod.is_released);
+        entry.node = pod.node.clone().unwrap_or_default();
+        (entry.is_withdrawn, entry.is_released) = (step.is_none(), is_released);
         let step = match step {
-            _ if pod.is_leaving || pod.is_released => MigrationStep::InboundOnly,
+            _ if pod.is_leaving() || is_released => MigrationStep::InboundOnly,
             Some(step) => step,
             None if entry.leaving_since.is_some() => MigrationStep::Bidirectional,
             None => entry.step,
         };
-        entry.leaving_since = pod.is_leaving.then(|| entry.leaving_since.unwrap_or(now));
+        entry.leaving_since = pod.is_leaving().then(|| entry.leaving_since.unwrap_or(now));
         entry.started_at = entry.started_at.max(pod.started_at);
         if has_new_address || step != entry.step {
             self.changed.push((pod.uid.clone(), has_new_address));
@@ -184,7 +193,7 @@ impl MembershipTopic {
         roster.addresses.extend(&addresses);
         roster
             .host_ports
-            .extend(pod.host_ports.iter().filter(|_| !is_outsider).cloned());
+            .extend(admitted.host_ports.iter().filter(|_| !is_outsider).cloned());
         roster
             .host_networks
             .extend(pod.networks.iter().filter_map(|network| {

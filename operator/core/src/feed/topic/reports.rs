@@ -71,8 +71,7 @@ impl MembershipTopic {
             .get(&uid)
             .is_none_or(|(old, _)| !old.has_same_flows(&report))
         {
-            self.new_flows
-                .extend(entry.map(|it| (it.namespace.clone(), it.name.clone())));
+            self.new_flows.insert(uid.clone());
         }
         reports.insert(uid, (report, now));
     }
@@ -91,9 +90,9 @@ impl MembershipTopic {
         })
     }
 
-    /// Returns `(namespace, name)` for each pod whose reported traffic flows have changed since the
+    /// Returns the UID of each pod whose reported traffic flows have changed since the
     /// previous call.
-    pub fn take_pods_with_changed_flows(&mut self) -> BTreeSet<(String, String)> {
+    pub fn take_pods_with_changed_flows(&mut self) -> BTreeSet<String> {
         std::mem::take(&mut self.new_flows)
     }
 

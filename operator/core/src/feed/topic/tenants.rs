@@ -9,16 +9,17 @@ use crds::feed::{ExposureReason, FeedState, TrafficReport};
 use crds::v1alpha1::MigrationStep::{Bidirectional, InboundOnly};
 
 use super::{MemberPodEntry, MembershipTopic};
+use crate::feed::ClusterState;
 use crate::feed::former_members::FormerMember;
-use crate::feed::{AddressOwner, ClusterState};
 use crate::resources::opt_out::UnencryptedNamespaces;
+use crate::workload::Workload;
 
 #[derive(Debug, Default)]
 pub(super) struct Tenants {
     /// See [`crate::resources::opt_out::locked_namespaces`].
     pub(super) locked: BTreeSet<String>,
     /// The pods without a member that have opted out of the group or are in a locked namespace.
-    outsiders: HashMap<IpAddr, Arc<AddressOwner>>,
+    outsiders: HashMap<IpAddr, Arc<Workload>>,
     unencrypted: UnencryptedNamespaces,
 }
 
@@ -101,10 +102,10 @@ impl MembershipTopic {
         now: Instant,
     ) {
         let locked = &self.tenants.locked;
-        let mut outsiders = HashMap::<IpAddr, Arc<AddressOwner>>::new();
+        let mut outsiders = HashMap::<IpAddr, Arc<Workload>>::new();
         for owner in cluster.outsiders.iter().filter(|it| {
             locked.contains(&it.namespace)
-                || (it.has_opted_out && participants.contains(&it.namespace))
+                || (it.has_opted_out() && participants.contains(&it.namespace))
         }) {
             for address in owner
                 .addresses

@@ -249,10 +249,7 @@ impl MemberMigrationInputs<'_> {
             FlowDirection::Inbound => (peer, pod, "ingress"),
             FlowDirection::Outbound => (pod, peer, "egress"),
         };
-        let object = self
-            .pods
-            .iter()
-            .find(|it| it.metadata.uid.as_deref() == Some(pod.uid));
+        let object = self.pods.iter().find(|it| it.uid == pod.uid);
         let isolating = self.network_policies.iter().filter(|policy| {
             object.is_some_and(|it| network_policies::isolates(policy, it, flow.direction))
                 && !network_policies::transport::is_getvpn_policy(policy)

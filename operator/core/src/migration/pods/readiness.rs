@@ -37,6 +37,7 @@ impl MemberMigrationInputs<'_> {
         let running = self
             .pods
             .iter()
+            .filter_map(|workload| workload.member_pod())
             .filter(|it| !is_finished_or_terminating(it));
         let unstable = running.filter(|it| is_unstable(it) == Some(true));
         let names = unstable.filter_map(|it| it.metadata.name.clone());
@@ -47,7 +48,10 @@ impl MemberMigrationInputs<'_> {
         let since = Some(&self.status.since_time);
         let silent = self.roster.iter().filter(|it| it.is_silent());
         let silent: BTreeSet<_> = silent.map(|it| Some(it.uid)).collect();
-        let lost = self.pods.iter().filter(|pod| {
+        let lost = self.pods.iter().filter(|workload| {
+            let Some(pod) = workload.member_pod() else {
+                return false;
+            };
             let is_lost = ready_condition(pod).is_some_and(|it| {
                 it.status == "False"
                     && it.last_transition_time.as_ref() > since
@@ -56,10 +60,10 @@ impl MemberMigrationInputs<'_> {
             let started = pod.status.as_ref().and_then(|it| it.start_time.as_ref());
             // The pods of a dead node become unready whether or not they encrypt.
             let is_down =
-                self.is_on_unready_node(pod) || silent.contains(&pod.metadata.uid.as_deref());
+                self.is_on_unready_node(workload) || silent.contains(&pod.metadata.uid.as_deref());
             is_lost && started < since && !is_finished_or_terminating(pod) && !is_down
         });
-        let names = lost.filter_map(|it| it.metadata.name.as_ref());
+        let names = lost.map(|it| &it.name);
         let names = names.filter(|it| !self.status.unstable_pods.contains(it));
         let names = sorted_unique(names.map(|it| format!("`{it}`")));
         format_problem_and_affected_objects("pods are no longer ready", names)

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use crds::v1alpha1::MigrationStep::{InboundOnly, InboundOptional};
-use k8s_openapi::api::core::v1::Pod;
 
 use super::MemberMigrationInputs;
 use crate::feed::PodState;
 use crate::resources::host::OFFLINE_TIMEOUT;
+use crate::workload::Workload;
 
 /// Maximum time for which a silent member on a ready node delays turning encryption off.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
@@ -34,8 +34,9 @@ impl MemberMigrationInputs<'_> {
         goal == InboundOnly || status.from.max(Some(status.step)) > Some(goal)
     }
 
-    pub(super) fn is_on_unready_node(&self, pod: &Pod) -> bool {
-        let node = pod.spec.as_ref().and_then(|it| it.node_name.as_ref());
-        node.is_some_and(|it| self.unready_nodes.contains(it))
+    pub(super) fn is_on_unready_node(&self, pod: &Workload) -> bool {
+        pod.node
+            .as_ref()
+            .is_some_and(|it| self.unready_nodes.contains(it))
     }
 }

@@ -5,13 +5,11 @@ use std::net::IpAddr;
 use crds::node_member::{ANNOTATION, PodName, READINESS_GATE, WAIT_CONTAINER};
 use crds::pod::{CONTAINER, NO_TUN_DEVICE};
 use crds::v1alpha1::GroupMember;
-use k8s_openapi::api::core::v1::{Container, ContainerStatus, Node, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::objects::labels;
-use crate::resources::pod_selection::{
-    PodLabels, SelectorIndex, injected_member_names, is_gateway,
-};
+use crate::resources::pod_selection::{PodLabels, SelectorIndex, is_gateway};
 
 /// Grace period in seconds during which a new pod may be without keys.
 const STARTUP_GRACE_SECONDS: i64 = 60;
@@ -72,8 +70,15 @@ pub fn group_members_for_pod<'a>(pod: &Pod, members: &SelectorIndex<'a>) -> Vec<
     if !runs_member(pod) {
         return Vec::new();
     }
-    let mut matched = find_members_selecting_pod(&pod.metadata, members);
-    let injected_for = injected_member_names(&pod.metadata).into_iter();
+    group_members_for_labels(PodLabels::from_metadata(&pod.metadata), members)
+}
+
+pub(crate) fn group_members_for_labels<'a>(
+    pod: PodLabels<'_>,
+    members: &SelectorIndex<'a>,
+) -> Vec<&'a GroupMember> {
+    let mut matched = members.members_for_pod(pod).unwrap_or_default();
+    let injected_for = pod.injected_member_names().into_iter();
     let injected_for = injected_for.filter_map(|name| members.get(&name));
     matched.extend(injected_for.filter(|it| !is_gateway(it)));
     matched.sort_by_key(|member| member.metadata.name.as_deref());
@@ -208,12 +213,6 @@ pub fn is_unready_only_for_member(pod: &Pod) -> bool {
         && matches!(unready[..], [name] if name == CONTAINER || name == READINESS_GATE)
 }
 
-/// Returns whether the node's `Ready` condition is false or unknown.
-pub fn is_node_unready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
-    conditions.any(|it| it.type_ == "Ready" && it.status != "True")
-}
-
 /// Returns the pod's IP addresses, with the primary address first.
 pub fn pod_ip_addresses(pod: &Pod) -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();
@@ -263,22 +262,6 @@ fn have_main_containers_finished(pod: &Pod) -> bool {
     containers.is_some_and(|all| !all.is_empty() && all.iter().all(is_terminated))
 }
 
-/// Counts the pods that the named GroupMember selects but that cannot have a sidecar.
-pub fn count_uninjectable_pods<'a>(
-    pods: impl IntoIterator<Item = &'a Pod>,
-    member: &str,
-    members: &SelectorIndex<'_>,
-) -> usize {
-    let marked = |pod: &Pod| labels::role(&pod.metadata) == Some(labels::ROLE_UNINJECTABLE);
-    pods.into_iter()
-        .filter(|pod| {
-            marked(pod)
-                && member_selects_pod(member, members, &pod.metadata)
-                && MemberPod::new(pod).is_some()
-        })
-        .count()
-}
-
 /// Lists the pods that the named GroupMember selects among `pods`, which run no member. The names
 /// are sorted.
 ///
@@ -302,21 +285,13 @@ pub fn uninjected_pod_names<'a>(
 
 /// Returns whether the GroupMember named `member` selects `pod`.
 fn member_selects_pod(member: &str, members: &SelectorIndex<'_>, pod: &ObjectMeta) -> bool {
-    let matched = find_members_selecting_pod(pod, members);
+    let matched = members
+        .members_for_pod(PodLabels::from_metadata(pod))
+        .unwrap_or_default();
     let mut names = matched
         .iter()
         .map(|candidate| candidate.metadata.name.as_deref());
     names.any(|name| name == Some(member))
-}
-
-/// Returns the GroupMembers that select `pod`.
-fn find_members_selecting_pod<'a>(
-    pod: &ObjectMeta,
-    members: &SelectorIndex<'a>,
-) -> Vec<&'a GroupMember> {
-    members
-        .members_for_pod(PodLabels::from_metadata(pod))
-        .unwrap_or_default()
 }
 
 impl MemberPod {

@@ -7,11 +7,9 @@ use crds::v1alpha1::{
     Action as ResourceAction, Cidr, Flow, GroupMember, MemberDirection, Mirror, TrafficRule,
 };
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Pod;
 
-use super::pods::pod_ip_addresses;
 use crate::objects::conditions::ConditionUpdate;
-use crate::objects::list_utils::{join, join_truncated, sorted_unique};
+use crate::objects::list_utils::{join, join_truncated};
 use crate::resources::rule_expansion::{expand_rule, is_multicast, rule_covers};
 
 /// Condition type: pods send unencrypted traffic, and no setting explicitly allows that. The
@@ -33,16 +31,6 @@ pub struct PodAddresses {
     pub pod: String,
     /// The pod's IPv4 and IPv6 addresses. Empty until they are assigned.
     pub addresses: Vec<IpAddr>,
-}
-
-impl PodAddresses {
-    /// Reads the pod's name and the addresses in its status.
-    pub fn from_pod(pod: &Pod) -> Self {
-        Self {
-            pod: pod.metadata.name.clone().unwrap_or_default(),
-            addresses: sorted_unique(pod_ip_addresses(pod)),
-        }
-    }
 }
 
 /// A pod with addresses that no permit rule covers.

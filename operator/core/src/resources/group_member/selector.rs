@@ -2,10 +2,9 @@
 //! intended pods unencrypted.
 
 use crds::v1alpha1::GroupMember;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::objects::conditions::ConditionUpdate;
-use crate::objects::labels;
+use crate::objects::labels::{self, Labels};
 use crate::objects::list_utils::{join, join_truncated, sorted_unique};
 
 /// Condition type reporting that no pod in the namespace matches the GroupMember's selector. The
@@ -29,11 +28,11 @@ const GENERATED_LABELS: [&str; 6] = [
 /// namespace. Finished pods count as matches, because their controllers will create similar pods.
 pub fn build_no_matching_pods_condition(
     member: &GroupMember,
-    pods: &[ObjectMeta],
+    pods: &[&Labels],
 ) -> Option<ConditionUpdate> {
     let selector = member.spec.pod_selector.as_ref()?;
     let match_labels = &selector.match_labels;
-    let pod_labels = || pods.iter().map(labels::get_all);
+    let pod_labels = || pods.iter().copied();
     if selector.is_empty() || pod_labels().any(|pod| selector.matches(pod)) {
         return None;
     }

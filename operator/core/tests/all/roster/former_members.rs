@@ -1,7 +1,8 @@
 //! Tests what the feed lists for an address that a member has given up.
 
 use crds::feed::{FORMER_MEMBER_TIMEOUT, MigrationStep, Request};
-use operator_core::feed::{AddressOwner, VacantAddress};
+use operator_core::feed::VacantAddress;
+use operator_core::workload::Workload;
 use serde_json::{Value, json};
 
 use super::{Fixture, hosts, parse};
@@ -147,7 +148,7 @@ fn set_step(fixture: &mut Fixture, step: MigrationStep) {
 
 fn delete_last_pod(fixture: &mut Fixture) -> Value {
     let pod = fixture.pods.pop().expect("a pod");
-    let owner = AddressOwner::from_pod(&parse(&pod)).expect("an address");
+    let owner = Workload::from_pod(parse(&pod));
     fixture.vacant.push(VacantAddress {
         address: owner.addresses[0],
         last_owner: owner.into(),

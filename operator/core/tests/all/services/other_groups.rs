@@ -3,16 +3,17 @@
 use std::time::Instant;
 
 use crds::feed::{Frontend, Response};
-use operator_core::feed::{
-    ClusterState, MembershipTopic, NamespaceState, PublishedMemberPod, Subscriber,
-};
+use operator_core::feed::{ClusterState, MembershipTopic, NamespaceState, Subscriber};
 use operator_core::migration::refused_sources::list_refused_sources;
 use operator_core::pods::injection::ResourceIndex;
 use operator_core::pods::services::build_streamed_services;
+use operator_core::workload::Identity;
 use serde_json::json;
 
 use super::{address, service, slice};
 use crate::support::{association, group, load, member, permit};
+
+use crate::support::admitted;
 
 #[test]
 fn a_service_is_blocked_only_if_its_pods_would_drop_the_plaintext() {
@@ -46,11 +47,14 @@ fn a_service_is_blocked_only_if_its_pods_would_drop_the_plaintext() {
             build_streamed_services(&[&service("api", json!({}))], &[&endpoints], &[]);
         services[0]
             .record_refused_sources(|it| list_refused_sources(&catalog, &loaded.members[0], it));
-        let caller = PublishedMemberPod {
-            addresses: vec![address("10.244.0.2")],
-            groups: vec![("front/wan".to_owned(), Default::default())],
-            ..PublishedMemberPod::default()
-        };
+        let caller = admitted(
+            Identity {
+                addresses: vec![address("10.244.0.2")],
+                ..Identity::default()
+            },
+            "front/wan",
+            Default::default(),
+        );
         let cluster = ClusterState {
             namespaces: [
                 (

@@ -10,8 +10,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
-use operator_core::feed::has_lost_sandbox;
 use operator_core::resources::group_member::pods::{pod_ip_addresses, uses_node_agent};
+use operator_core::workload::has_lost_sandbox;
 use runtime::clock;
 use serde_json::json;
 

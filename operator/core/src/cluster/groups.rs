@@ -1,0 +1,199 @@
+//! Finds the namespaces, GroupMembers, pods and hosts of a group.
+
+mod status;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crds::admin::status::MemberRow;
+use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember, Keying};
+
+use super::index::{Selection, View};
+use crate::key_server::status::MemberCounts;
+use crate::objects::versions::{self, ReportedVersion};
+use crate::pods::admissions::{
+    NamespaceAdmissions, list_records, recorded_admissions, truncate_for_status,
+};
+use crate::pods::injection::injecting_operator_version;
+use crate::resources::group_member::pods::{MemberPod, is_orphaned};
+use crate::resources::group_sharing::{self, GroupKey};
+use crate::workload::{Identity, Kind};
+
+pub use status::{build_status, current_migration_status};
+
+/// The members that the key servers list, by lowercase host name.
+pub type RegisteredMembers = BTreeMap<String, MemberRow>;
+
+/// Returns the group's own namespace, and each that it allows and that has a GroupMember for it.
+pub fn list_namespaces(view: &View<'_>, key: GroupKey<'_>) -> BTreeSet<String> {
+    let allowed = view
+        .referring_namespaces(key)
+        .filter(|(_, labels)| labels.is_some());
+    let names = allowed.map(|(name, _)| name).chain([key.namespace]);
+    names.map(str::to_owned).collect()
+}
+
+/// Returns the group's GroupMembers, excluding those in disallowed namespaces.
+pub fn list_members<'a>(view: &View<'a>, key: GroupKey<'_>) -> Vec<&'a GroupMember> {
+    let namespaces = list_namespaces(view, key);
+    (namespaces.iter().flat_map(|name| view.members(name)))
+        .map(AsRef::as_ref)
+        .filter(|member| GroupKey::from_member(member) == key)
+        .collect()
+}
+
+/// Returns the group's pods, including those that their GroupMember no longer selects.
+pub fn list_pods<'a>(view: &View<'a>, key: GroupKey<'_>) -> Vec<&'a Identity> {
+    let mut found = Vec::new();
+    for namespace in list_namespaces(view, key) {
+        let members = &view.settings(&namespace).catalog().members;
+        let pods = view
+            .identities(Selection::Namespace(&namespace))
+            .into_iter();
+        found.extend(
+            pods.filter(|pod| pod.is_member_pod() && refers_to(&pod.group_members(members), key)),
+        );
+    }
+    found
+}
+
+pub fn list_hosts<'a>(view: &View<'a>, key: GroupKey<'_>) -> Vec<&'a Identity> {
+    (view.hosts(key.namespace))
+        .filter(|(member, _)| GroupKey::from_member(member) == key)
+        .map(|(_, host)| &host.identity)
+        .collect()
+}
+
+fn refers_to(members: &[&GroupMember], key: GroupKey<'_>) -> bool {
+    members
+        .iter()
+        .any(|member| GroupKey::from_member(member) == key)
+}
+
+/// Returns the namespaces that may join the group, or `None` if there is no restriction.
+pub fn authorized_namespaces(view: &View<'_>, group: &GetVpnGroup) -> Option<BTreeSet<String>> {
+    if !group_sharing::was_ever_shared_across_namespaces(group) {
+        return None;
+    }
+    let known = view.watched_namespaces();
+    group_sharing::authorized_namespaces(
+        group,
+        known.iter().map(|(name, labels)| (*name, &**labels)),
+    )
+}
+
+pub(super) fn requests_pair_keys(view: &View<'_>, key: GroupKey<'_>) -> bool {
+    let mut associations = view.settings(key.namespace).resources().associations.iter();
+    associations.any(|association| {
+        association.spec.group_ref.name == key.name
+            && association.spec.transform.keying == Keying::Pairs
+    })
+}
+
+/// Names the pods whose getvpn version is too old for `between: Members` rules.
+pub fn describe_outdated_pods(view: &View<'_>, key: GroupKey<'_>) -> Option<String> {
+    let version = |pod: &Identity| {
+        let reported = view.report(&pod.uid).map(|report| report.version.clone());
+        let injected =
+            || injecting_operator_version(pod.pod_labels()).filter(|_| pod.kind == Kind::Sidecar);
+        Some((
+            format!("{}/{}", pod.namespace, pod.name),
+            reported.or_else(injected)?,
+        ))
+    };
+    let running = list_pods(view, key)
+        .into_iter()
+        .filter(|pod| !pod.is_finished && !pod.is_terminating);
+    let versions = Vec::from_iter(running.filter_map(version));
+    versions::describe_members_too_old_for_rule(
+        versions
+            .iter()
+            .map(|(name, version)| ReportedVersion { name, version }),
+    )
+}
+
+/// Counts the members of `group`, and returns the identities of its pods. `registered` is `None` if
+/// the key servers did not respond.
+pub fn count_members(
+    view: &View<'_>,
+    group: &GetVpnGroup,
+    registered: Option<&RegisteredMembers>,
+) -> (MemberCounts, BTreeSet<String>) {
+    let key = GroupKey::from_group(group);
+    let now = view.now.time();
+    let mut counts = MemberCounts {
+        admissions: list_admissions(view, group),
+        ..MemberCounts::default()
+    };
+    let mut identities = BTreeSet::new();
+    let mut registered_pods = 0;
+    for namespace in list_namespaces(view, key) {
+        let members = &view.settings(&namespace).catalog().members;
+        for workload in view.pods(Selection::Namespace(&namespace)) {
+            let Some(pod) = workload.member_pod() else {
+                continue;
+            };
+            let identity = crds::pod::identity(&workload.name, &namespace).to_ascii_lowercase();
+            let listed = registered.map(|rows| rows.contains_key(&identity));
+            let name = match namespace == key.namespace {
+                true => workload.name.clone(),
+                false => format!("{namespace}/{}", workload.name),
+            };
+            if !refers_to(&workload.group_members(members), key) {
+                // Report a pod that has lost its GroupMember but is still registered.
+                if listed == Some(true) && is_orphaned(pod, members) {
+                    counts.orphaned_pods.push(name);
+                }
+            } else if let Some(mut state) = MemberPod::new(pod) {
+                state.name = name;
+                identities.insert(identity);
+                registered_pods += usize::from(listed == Some(true));
+                let report = view.report(&workload.uid).cloned();
+                counts.add_pod(
+                    &state,
+                    state.is_registered(listed),
+                    report,
+                    &view.options().sidecar_image,
+                    &now,
+                );
+            }
+        }
+        counts.namespaces.insert(namespace);
+    }
+    // Add the registered members that are not pods, such as gateways and machines outside the
+    // cluster. The operator learns of them only when they register.
+    counts.expected += registered.map_or(0, |rows| rows.len().saturating_sub(registered_pods));
+    (counts, identities)
+}
+
+/// Returns the next `status.admissions` of `group`, which has its whole status.
+pub fn list_admissions(view: &View<'_>, group: &GetVpnGroup) -> Vec<Admission> {
+    let recorded = recorded_admissions(group);
+    let referring = view
+        .referring_namespaces(GroupKey::from_group(group))
+        .map(|(name, _)| name);
+    let earlier = recorded
+        .into_iter()
+        .flatten()
+        .map(|entry| entry.namespace.as_str());
+    let mut entries = Vec::new();
+    for namespace in BTreeSet::from_iter(earlier.chain(Vec::from_iter(referring))) {
+        let catalog = view.settings(namespace).catalog();
+        let records = list_records(group, recorded, namespace, catalog.members.all());
+        if !view.is_listed(namespace) {
+            entries.extend(records);
+            continue;
+        }
+        let admissions = NamespaceAdmissions::new(
+            namespace,
+            catalog,
+            records.iter().map(|entry| (group, entry)),
+        );
+        let pods = view.pods(Selection::Namespace(namespace));
+        entries.extend(admissions.build_status(
+            group,
+            pods.iter().filter_map(|pod| pod.member_pod()),
+            &view.now.time(),
+        ));
+    }
+    truncate_for_status(entries)
+}

@@ -1,0 +1,79 @@
+//! Completes a group's status. The group's own migration is that of its rules with CIDRs.
+
+use crds::policy::GroupPolicy;
+use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+use super::{RegisteredMembers, list_members};
+use crate::cluster::index::View;
+use crate::feed::MembershipTopic;
+use crate::key_server::status::{GroupStatusInputs, compute_status_with_conditions};
+use crate::migration::{MigrationPlanner, networks};
+use crate::resources::group_sharing::{self, GroupKey};
+use crate::resources::opt_out::next_encrypted_namespaces;
+
+fn create_migration_planner<'a>(
+    group: &'a GetVpnGroup,
+    now: &'a Time,
+) -> Option<MigrationPlanner<'a>> {
+    Some(MigrationPlanner {
+        spec: group.spec.migration.as_ref()?,
+        object: &group.metadata,
+        goal: networks::target_step(group),
+        now,
+    })
+}
+
+/// Returns the stored migration status, or the initial status if none is stored yet.
+pub fn current_migration_status(
+    group: &GetVpnGroup,
+    policy: Option<&GroupPolicy>,
+    now: &Time,
+) -> Option<MigrationStatus> {
+    let stored = networks::migration_status(group).cloned();
+    stored.or_else(|| {
+        networks::initial_status(&create_migration_planner(group, now)?, group, policy?)
+    })
+}
+
+/// Builds the group's status, including its next migration status. `current` is the migration
+/// status before this update.
+pub fn build_status(
+    view: &View<'_>,
+    topic: Option<&MembershipTopic>,
+    inputs: &GroupStatusInputs<'_>,
+    current: Option<&MigrationStatus>,
+    rows: Option<&RegisteredMembers>,
+) -> GetVpnGroupStatus {
+    let group = inputs.group;
+    let (mut migration, mut conditions) = (None, Vec::new());
+    let members = &list_members(view, GroupKey::from_group(group));
+    if let Some((planner, status)) = create_migration_planner(group, &inputs.now).zip(current) {
+        let observed = networks::GroupMigrationInputs {
+            controller: planner,
+            status,
+            group,
+            members,
+            registered: rows
+                .filter(|_| inputs.policy_active == Some(true) && inputs.transient_error.is_none()),
+            last_rekey: inputs
+                .group_status_from_primary()
+                .and_then(|it| it.last_rekey.as_ref()),
+        };
+        let next = migration.insert(planner.advance_migration(status, || observed.find_blockers()));
+        conditions = networks::build_group_conditions(next, members);
+    }
+    if let Some(topic) = topic {
+        conditions.extend(topic.unencrypted_namespaces().build_conditions());
+    }
+    let is_allowed = |name: &str| {
+        let exists =
+            !view.options().watch_namespaces.is_empty() || view.namespace_labels(name).is_some();
+        exists && group_sharing::allows_namespace(group, name, &view.known_labels(name))
+    };
+    GetVpnGroupStatus {
+        migration,
+        encrypted_namespaces: next_encrypted_namespaces(group, members, is_allowed),
+        ..compute_status_with_conditions(inputs, conditions)
+    }
+}

@@ -1,0 +1,365 @@
+//! Reads the index, and records what was read.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, LazyLock, PoisonError};
+
+use crds::enrolment::MemberReport;
+use crds::feed::FORMER_MEMBER_TIMEOUT;
+use crds::v1alpha1::{GetVpnGroup, GroupMember, PeerKind};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::ResourceExt;
+
+use super::reads::{Key, Reads, Selection};
+use super::reports::ReportSource;
+use super::settings::ValidatedNamespace;
+use super::{Index, NamespaceIndex};
+use crate::cluster::{Now, Options};
+use crate::feed::VacantAddress;
+use crate::migration::plugin_policies::PluginPolicies;
+use crate::objects::labels::{self, Labels};
+use crate::pods::services::{DnatCandidateService, SERVICE_NAME_LABEL};
+use crate::resources::group_sharing::GroupKey;
+use crate::workload::{Identity, Workload};
+
+/// The index at one moment.
+pub struct View<'a> {
+    index: &'a Index,
+    pub now: Now,
+    reads: RefCell<Reads>,
+}
+
+impl<'a> View<'a> {
+    pub(super) fn new(index: &'a Index, now: Now) -> Self {
+        Self {
+            index,
+            now,
+            reads: RefCell::default(),
+        }
+    }
+
+    pub fn into_reads(self) -> Reads {
+        self.reads.into_inner().compact()
+    }
+
+    fn read(&self, key: Key<'_>) {
+        self.index
+            .counters
+            .record_read(key, &mut self.reads.borrow_mut());
+    }
+
+    fn objects(&self, namespace: &str) -> &'a NamespaceIndex {
+        static EMPTY: LazyLock<NamespaceIndex> = LazyLock::new(NamespaceIndex::default);
+        self.index.namespaces.get(namespace).unwrap_or(&EMPTY)
+    }
+
+    pub fn options(&self) -> &'a Options {
+        &self.index.options
+    }
+
+    /// Returns whether every watch has listed `namespace`. Until then, an object that the index
+    /// lacks may exist.
+    pub fn is_listed(&self, namespace: &str) -> bool {
+        self.read(Key::Listed);
+        self.index.is_listed(namespace)
+    }
+
+    /// Returns the namespaces that have any object.
+    pub fn namespace_names(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.read(Key::NamespaceNames);
+        self.index.namespaces.keys().map(String::as_str)
+    }
+
+    /// Returns `None` if the operator has not seen the Namespace object, or cannot read it.
+    pub fn namespace_labels(&self, name: &str) -> Option<&'a Labels> {
+        self.read(Key::Namespace(name));
+        self.index.namespace_labels.get(name).map(AsRef::as_ref)
+    }
+
+    /// Like [`Self::namespace_labels`], but falls back to `kubernetes.io/metadata.name`.
+    pub fn known_labels(&self, namespace: &str) -> Arc<Labels> {
+        self.read(Key::Namespace(namespace));
+        self.index.labels_of(namespace)
+    }
+
+    /// Returns every watched namespace with its [`Self::known_labels`].
+    pub fn watched_namespaces(&self) -> BTreeMap<&'a str, Arc<Labels>> {
+        self.read(Key::AllNamespaces);
+        let names = self
+            .index
+            .namespace_labels
+            .keys()
+            .chain(&self.options().watch_namespaces);
+        names
+            .map(|name| (name.as_str(), self.index.labels_of(name)))
+            .collect()
+    }
+
+    /// Returns whether `unprotect --now` has released the namespace.
+    pub fn is_released(&self, namespace: &str) -> bool {
+        let labels = self.namespace_labels(namespace);
+        labels.is_some_and(|labels| labels.contains_key(crds::pod::RELEASED_LABEL))
+    }
+
+    pub fn settings(&self, namespace: &str) -> &'a Arc<ValidatedNamespace> {
+        self.read(Key::Settings(namespace));
+        self.objects(namespace).settings()
+    }
+
+    /// Returns the group unless it is being deleted.
+    pub fn group(&self, key: GroupKey<'_>) -> Option<&'a GetVpnGroup> {
+        self.read(Key::Settings(key.namespace));
+        let mut groups = self.objects(key.namespace).resources.groups.iter();
+        groups
+            .find(|group| GroupKey::from_group(group) == key)
+            .map(AsRef::as_ref)
+    }
+
+    /// Returns whether the group has seen pods of `namespace` encrypt, or keeps no such record.
+    pub fn has_encrypted(&self, key: GroupKey<'_>, namespace: &str) -> bool {
+        self.read(Key::Admissions(key.namespace, key.name));
+        self.objects(key.namespace)
+            .groups
+            .get(key.name)
+            .is_some_and(|group| {
+                let mut admissions = group.admissions.iter().flatten();
+                !group.has_record || admissions.any(|entry| entry.namespace == namespace)
+            })
+    }
+
+    /// Returns the namespaces that have a GroupMember for the group, each with its labels if the
+    /// group allows it.
+    pub fn referring_namespaces(
+        &self,
+        key: GroupKey<'_>,
+    ) -> impl Iterator<Item = (&'a str, Option<&'a Arc<Labels>>)> + use<'a> {
+        self.read(Key::Participants(key.namespace, key.name));
+        let found = (self.index.participants).get(&(key.namespace.to_owned(), key.name.to_owned()));
+        (found.into_iter().flatten()).map(|(name, labels)| (name.as_str(), labels.as_ref()))
+    }
+
+    /// Returns a namespace's GroupMembers with their conditions, including those being deleted.
+    pub fn members(&self, namespace: &str) -> impl Iterator<Item = &'a Arc<GroupMember>> + use<'a> {
+        self.read(Key::Members(namespace));
+        self.objects(namespace)
+            .members
+            .values()
+            .map(|member| &member.object)
+    }
+
+    /// Returns the hosts of the GroupMembers in `namespace`, including those being deleted.
+    pub fn hosts(
+        &self,
+        namespace: &str,
+    ) -> impl Iterator<Item = (&'a GroupMember, &'a Arc<Workload>)> + use<'a> {
+        self.read(Key::AllHosts);
+        self.read(Key::Settings(namespace));
+        let members = &self.objects(namespace).members;
+        let from = (namespace.to_owned(), String::new());
+        let hosts = self.index.hosts.range(from.clone()..);
+        (hosts.take_while(move |((other, _), _)| *other == from.0))
+            .filter_map(|((_, name), host)| Some((&*members.get(name)?.settings, host)))
+    }
+
+    /// Returns pods, sorted by namespace and name unless they are selected by node or address.
+    pub fn pods(&self, selection: Selection<'_>) -> Vec<&'a Arc<Workload>> {
+        self.read(Key::Workloads(selection));
+        self.select(selection)
+    }
+
+    /// Like [`Self::pods`], for a decision that does not depend on their status.
+    pub fn identities(&self, selection: Selection<'_>) -> Vec<&'a Identity> {
+        self.read(Key::Identities(selection));
+        self.select(selection)
+            .into_iter()
+            .map(|pod| &pod.identity)
+            .collect()
+    }
+
+    pub fn pod(&self, namespace: &str, name: &str) -> Option<&'a Arc<Workload>> {
+        self.pods(Selection::Name(namespace, name)).pop()
+    }
+
+    fn select(&self, selection: Selection<'_>) -> Vec<&'a Arc<Workload>> {
+        let index = self.index;
+        let in_namespace = |name| self.objects(name).pods.values();
+        match selection {
+            Selection::All => (index.namespaces.values())
+                .flat_map(|objects| objects.pods.values())
+                .collect(),
+            Selection::Namespace(name) => in_namespace(name).collect(),
+            Selection::Name(namespace, name) => {
+                Vec::from_iter(self.objects(namespace).pods.get(name))
+            }
+            Selection::Role(namespace, role) => in_namespace(namespace)
+                .filter(|pod| pod.role() == Some(role))
+                .collect(),
+            Selection::GroupMember(namespace, name) => {
+                let all = &self.settings(namespace).catalog().members;
+                let is_named =
+                    |member: &&GroupMember| member.metadata.name.as_deref() == Some(name);
+                (in_namespace(namespace).filter(|pod| pod.group_members(all).iter().any(is_named)))
+                    .collect()
+            }
+            Selection::Node(name) => index.pods.by_node.get(name).into_iter().flatten().collect(),
+            Selection::Address(address) => index
+                .pods
+                .by_address
+                .get(&address)
+                .into_iter()
+                .flatten()
+                .collect(),
+        }
+    }
+
+    /// Returns nothing with `watchNamespaces`, because an unwatched pod may hold any address.
+    pub fn vacant_addresses(&self) -> Vec<VacantAddress> {
+        self.read(Key::Workloads(Selection::All));
+        let is_complete = self.options().watch_namespaces.is_empty();
+        (self.index.pods.vacant.values())
+            .filter(|vacant| is_complete && self.now.instant < vacant.since + FORMER_MEMBER_TIMEOUT)
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the kind, the namespace and the name of what has an address, or last had it. The
+    /// result is only for traffic that has already passed, so this records no read.
+    pub fn find_owner(&self, address: IpAddr) -> Option<(PeerKind, String, String)> {
+        let index = self.index;
+        let describe =
+            |kind, owner: &Identity| (kind, owner.namespace.clone(), owner.owner.clone());
+        let pods = index.pods.by_address.get(&address).into_iter().flatten();
+        let pod = pods
+            .filter(|pod| pod.holds_addresses())
+            .max_by_key(|pod| pod.started_at);
+        let former = || {
+            let vacant = index.pods.vacant.get(&address)?;
+            (self.now.instant < vacant.since + FORMER_MEMBER_TIMEOUT).then_some(&vacant.last_owner)
+        };
+        let has_address = |host: &&Arc<Workload>| host.addresses.contains(&address);
+        let has_network = |host: &&Arc<Workload>| {
+            host.networks
+                .iter()
+                .any(|network| network.contains(&address))
+        };
+        if let Some(pod) = pod {
+            Some(describe(PeerKind::Workload, pod))
+        } else if let Some(host) = index.hosts.values().find(has_address) {
+            Some(describe(PeerKind::Host, host))
+        } else if let Some(service) = index.cluster_ips.get(&address) {
+            Some((PeerKind::Service, service.namespace()?, service.name_any()))
+        } else if let Some(node) = index.node_addresses.get(&address) {
+            Some((PeerKind::Node, String::new(), node.name_any()))
+        } else if let Some(pod) = former() {
+            Some(describe(PeerKind::Workload, pod))
+        } else {
+            Some(describe(
+                PeerKind::Host,
+                index.hosts.values().find(has_network)?,
+            ))
+        }
+    }
+
+    /// Returns the latest report of the member with `uid`, unless it has expired.
+    pub fn report(&self, uid: &str) -> Option<&'a MemberReport> {
+        self.read(Key::Report(uid));
+        Some(self.index.reports.get(uid, self.now.instant)?.0)
+    }
+
+    /// Returns the member's report if it is current and says that the member is not ready.
+    pub fn current_failure(&self, uid: &str) -> Option<&'a MemberReport> {
+        self.read(Key::Report(uid));
+        let (report, source) = self.index.reports.get(uid, self.now.instant)?;
+        let has_failed = report.groups.iter().any(|group| !group.registered);
+        (source == ReportSource::Feed && has_failed).then_some(report)
+    }
+
+    pub fn services(&self, namespace: &str) -> Vec<&'a Service> {
+        self.read(Key::Services(namespace));
+        self.objects(namespace)
+            .services
+            .values()
+            .map(AsRef::as_ref)
+            .collect()
+    }
+
+    pub fn endpoint_slices(&self, namespace: &str) -> Vec<&'a EndpointSlice> {
+        self.read(Key::EndpointSlices(namespace));
+        self.objects(namespace)
+            .slices
+            .values()
+            .map(AsRef::as_ref)
+            .collect()
+    }
+
+    /// Returns a Service and its EndpointSlices.
+    pub fn service(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Option<(&'a Service, Vec<&'a EndpointSlice>)> {
+        self.read(Key::Service(namespace, name));
+        let objects = self.objects(namespace);
+        let slices = (objects.slices.values().map(AsRef::as_ref))
+            .filter(|slice| labels::get(&slice.metadata, SERVICE_NAME_LABEL) == Some(name));
+        Some((objects.services.get(name)?, slices.collect()))
+    }
+
+    /// Calls `find` unless its last result for `namespace` still holds. Every member of an early
+    /// release needs that result for its configuration.
+    pub(in crate::cluster) fn cached_dnat_candidates(
+        &self,
+        namespace: &str,
+        find: impl FnOnce(&View<'_>) -> Vec<DnatCandidateService>,
+    ) -> Arc<[DnatCandidateService]> {
+        let Some(objects) = self.index.namespaces.get(namespace) else {
+            return find(self).into();
+        };
+        let mut cached = objects
+            .dnat_candidates
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        cached.take_if(|(reads, _)| self.index.has_changed(reads));
+        let (reads, found) = cached.get_or_insert_with(|| {
+            let view = self.index.view(self.now);
+            let found = find(&view);
+            (view.into_reads(), found.into())
+        });
+        self.reads.borrow_mut().extend(reads);
+        Arc::clone(found)
+    }
+
+    pub fn service_networks(&self) -> &'a BTreeSet<IpNet> {
+        self.read(Key::ServiceNetworks);
+        &self.index.service_networks
+    }
+
+    pub fn network_policies(&self, namespace: &str) -> Vec<&'a NetworkPolicy> {
+        self.read(Key::NetworkPolicies(namespace));
+        self.objects(namespace)
+            .network_policies
+            .values()
+            .map(AsRef::as_ref)
+            .collect()
+    }
+
+    /// Returns `None` before the first scan.
+    pub fn plugin_policies(&self) -> Option<&'a PluginPolicies> {
+        self.read(Key::PluginPolicies);
+        self.index.plugin_policies.as_deref()
+    }
+
+    pub fn node(&self, name: &str) -> Option<&'a Node> {
+        self.read(Key::Node(name));
+        self.index.nodes.get(name).map(AsRef::as_ref)
+    }
+
+    pub fn nodes(&self) -> impl Iterator<Item = &'a Node> + use<'a> {
+        self.read(Key::AllNodes);
+        self.index.nodes.values().map(AsRef::as_ref)
+    }
+}

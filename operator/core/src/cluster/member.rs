@@ -1,0 +1,303 @@
+//! Decides the status of a GroupMember, and which running pods join through it.
+
+mod host;
+mod migration;
+
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crds::v1alpha1::{GroupMember, GroupMemberStatus, MigrationStatus, MigrationStep};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::ResourceExt;
+
+use super::groups::RegisteredMembers;
+use super::index::{Selection, View};
+use super::node_agents::{has_node_placement, list_agents};
+use crate::feed::{MembershipTopic, is_node_ready};
+use crate::migration::build_released_condition;
+use crate::objects::conditions::{ConditionUpdate, find_condition};
+use crate::objects::labels;
+use crate::objects::list_utils::sorted_unique;
+use crate::pods::injection::{
+    InjectionInputs, build_injection_allowed_condition, can_inject_pods,
+    detect_removed_namespace_label,
+};
+use crate::resources::group_member::pods::MemberPod;
+use crate::resources::group_member::policy_coverage::{self, PodAddresses};
+use crate::resources::group_member::status::{
+    CONDITION_INJECTION_ALLOWED, CONDITION_REGISTERED, MemberStatusInputs, REASON_PODS_STARTING,
+    compute_status_with_conditions,
+};
+use crate::resources::group_member::{gateway, selector};
+use crate::resources::group_sharing::GroupKey;
+use crate::resources::pod_selection::is_gateway;
+use crate::traffic::ledgers::Ledgers;
+use crate::workload::{Kind, Workload};
+use migration::AcceptedMember;
+
+pub use host::plan_host;
+
+/// Interval for detecting stale member reports.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// Interval for a status that has times or traffic, which age without any event.
+const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What the index does not hold.
+#[derive(Clone, Copy)]
+pub struct MemberInputs<'a> {
+    /// The GroupMember with its whole status.
+    pub member: &'a GroupMember,
+    pub topic: Option<&'a MembershipTopic>,
+    /// `None` if the key servers of its group do not respond.
+    pub registered: Option<&'a RegisteredMembers>,
+    pub quota_conflict: Option<&'a str>,
+    /// Whether this replica has issued it a gateway's certificate.
+    pub is_certified: bool,
+    /// The pods that the caller has just made join, which the index may not show yet.
+    pub joined: &'a [String],
+}
+
+#[derive(Debug)]
+pub struct MemberPlan {
+    pub status: GroupMemberStatus,
+    /// The names of the running pods that should get a member from their node's agent.
+    pub joining: Vec<String>,
+    /// Whether the next step may start to encrypt, so that plugin policies must be current.
+    pub may_begin: bool,
+    /// Whether the status moves towards encryption. That relies on knowing every selected pod, so
+    /// the caller must first check [`has_observed`], and plan again.
+    pub advances: bool,
+    pub resync_interval: Duration,
+}
+
+/// Returns whether the index has caught up with `running`, a consistent list of running pods.
+pub fn has_observed(view: &View<'_>, namespace: &str, running: &[ObjectMeta]) -> bool {
+    running.iter().all(|listed| {
+        view.pod(namespace, listed.name.as_deref().unwrap_or_default())
+            .is_some_and(|pod| {
+                listed.uid.as_ref() == Some(&pod.uid)
+                    && (pod.is_running || pod.is_finished)
+                    && labels::get_all(listed) == &*pod.labels
+            })
+    })
+}
+
+/// Plans for a GroupMember without `spec.host`.
+pub fn plan_member(
+    view: &View<'_>,
+    inputs: &MemberInputs<'_>,
+    ledgers: &mut Ledgers,
+) -> MemberPlan {
+    let member = inputs.member;
+    let namespace = member.namespace().unwrap_or_default();
+    let name = member.name_any();
+    let settings = view.settings(&namespace);
+    let rejection = settings
+        .borrow_dependent()
+        .validation
+        .rejection("GroupMember", &name);
+    // A group that does not allow this namespace counts as missing, so that the status leaks
+    // nothing about it.
+    let group = settings.catalog().find_referenced_group(member);
+    let registered = inputs.registered.filter(|_| group.is_some());
+    let policy = (group.map(GroupKey::from_group))
+        .and_then(|key| view.settings(key.namespace).policy(key.name));
+
+    let selected = view.pods(Selection::GroupMember(&namespace, &name));
+    let selected = selected.into_iter().map(AsRef::as_ref);
+    let (members, others): (Vec<&Workload>, Vec<_>) =
+        selected.partition(|pod: &&Workload| pod.is_member_pod());
+    let others = others
+        .into_iter()
+        .filter(|pod| !pod.is_finished && !pod.is_terminating);
+    let (uninjectable, unjoined): (Vec<_>, Vec<_>) = others.partition(|pod| pod.uses_host_network);
+    let (mut pods, addresses) = evaluate_pods(view, &members, &name, registered.is_some());
+    let injection = build_injection_condition(view, inputs, &pods, &uninjectable);
+
+    let accepted =
+        (group.zip(policy).filter(|_| rejection.is_none())).map(|(group, policy)| AcceptedMember {
+            view,
+            topic: inputs.topic,
+            member,
+            group,
+            policy,
+            pods: &members,
+            unjoined: &unjoined,
+        });
+    let plugin_policies = accepted
+        .as_ref()
+        .and_then(AcceptedMember::check_plugin_policies);
+    let migration = match &accepted {
+        Some(accepted) => accepted.next_migration_status(plugin_policies.as_ref()),
+        None => member.migration().cloned(),
+    };
+
+    // Running pods join once the key servers can provide keys, and the status has their step.
+    let mut joining = Vec::new();
+    let has_step = migration.is_none() || member.migration().is_some();
+    if has_node_placement(member)
+        && accepted.is_some()
+        && registered.is_some()
+        && has_step
+        && can_inject_pods(&injection)
+    {
+        let agents = list_agents(view).ready;
+        let can_join = |pod: &&&Workload| {
+            // The operator is not permitted to replace another role.
+            pod.node
+                .as_deref()
+                .is_some_and(|node| agents.contains(node))
+                && pod.role().is_none_or(|role| role == labels::ROLE_MEMBER)
+        };
+        joining.extend(unjoined.iter().filter(can_join).map(|pod| pod.name.clone()));
+    }
+
+    let is_host = is_gateway(member)
+        || (member.spec.pod_selector.is_none()
+            && registered
+                .is_some_and(|rows| rows.contains_key(&crds::pod::identity(&name, &namespace)))
+            && view
+                .pod(&namespace, &name)
+                .is_none_or(|pod| pod.pod.is_none()));
+    let mut conditions = Vec::from_iter(policy.and_then(|policy| match is_host {
+        true => policy_coverage::build_uncovered_host_condition(policy),
+        false => policy_coverage::build_unencrypted_traffic_condition(policy, member, &addresses),
+    }));
+    if let Some(accepted) = &accepted {
+        conditions.extend(accepted.build_migration_conditions(migration.as_ref()));
+        conditions.extend(plugin_policies);
+        conditions.extend(accepted.build_peer_conditions());
+    }
+    conditions.extend(gateway::build_gateway_condition(
+        member,
+        inputs.is_certified,
+        !pods.is_empty(),
+    ));
+    if pods.is_empty() && unjoined.is_empty() && member.spec.pod_selector.is_some() {
+        let all = view.identities(Selection::Namespace(&namespace));
+        let labels = sorted_unique(all.into_iter().map(|pod| &*pod.labels));
+        conditions.extend(selector::build_no_matching_pods_condition(member, &labels));
+    }
+
+    // A pod without a network sends nothing, and nothing that getvpn does would start it.
+    let without_sidecar = (unjoined.iter())
+        .filter(|pod| {
+            (pod.is_running || !pod.addresses.is_empty()) && !inputs.joined.contains(&pod.name)
+        })
+        .map(|pod| pod.name.clone());
+    let reports = pods
+        .iter()
+        .filter_map(|pod| Some((pod.uid.clone(), view.report(&pod.uid)?.clone())));
+    let reports = BTreeMap::from_iter(reports);
+    pods.retain(|pod| pod.node.is_some());
+    let status_inputs = MemberStatusInputs {
+        member,
+        now: view.now.time(),
+        rejection,
+        group,
+        pods: &pods,
+        without_sidecar: &Vec::from_iter(without_sidecar),
+        registered,
+        reports: &reports,
+        sidecar_image: &view.options().sidecar_image,
+        injection,
+    };
+    let status = GroupMemberStatus {
+        migration,
+        traffic: (accepted.as_ref().filter(|_| !is_host))
+            .and_then(|accepted| accepted.build_traffic_status(ledgers))
+            .filter(|traffic| traffic.reporting + traffic.silent > 0 || !traffic.edges.is_empty()),
+        exposure: accepted
+            .as_ref()
+            .and_then(AcceptedMember::build_exposure_status),
+        ..compute_status_with_conditions(&status_inputs, conditions)
+    };
+
+    let is_starting = find_condition(&status.conditions, CONDITION_REGISTERED)
+        .is_some_and(|condition| condition.reason == REASON_PODS_STARTING);
+    let step = |status: Option<&MigrationStatus>| {
+        status.map_or(MigrationStep::InboundOnly, |status| status.step)
+    };
+    MemberPlan {
+        joining,
+        may_begin: accepted.as_ref().is_some_and(AcceptedMember::may_begin),
+        advances: step(status.migration.as_ref()) > step(member.migration()),
+        resync_interval: match is_starting || status.exposure.is_some() || status.traffic.is_some()
+        {
+            true => FAST_RESYNC_INTERVAL,
+            false => RESYNC_INTERVAL,
+        },
+        status,
+    }
+}
+
+/// Combines the state of each pod that is not shutting down with that of its node and its member.
+fn evaluate_pods(
+    view: &View<'_>,
+    pods: &[&Workload],
+    member: &String,
+    has_member_list: bool,
+) -> (Vec<MemberPod>, Vec<PodAddresses>) {
+    let agents = LazyCell::new(|| list_agents(view).running);
+    let evaluate = |workload: &&Workload| {
+        let mut pod = MemberPod::new(workload.member_pod()?)?;
+        // Without a member list from the key servers, a ready pod is assumed to be registered.
+        // However, the readiness probe covers only the groups that the pod joined at creation.
+        pod.ready &= has_member_list
+            || workload
+                .pod_labels()
+                .injected_member_names()
+                .contains(member);
+        // A member on the node has no readiness probe.
+        pod.ready &= !pod.on_node || view.current_failure(&pod.uid).is_none();
+        if let Some(name) = &workload.node {
+            if view.node(name).is_some_and(|node| !is_node_ready(node)) {
+                pod.mark_node_unready();
+            } else if workload.kind == Kind::OnNode && !agents.contains(name.as_str()) {
+                pod.mark_agent_unavailable();
+            }
+        }
+        let addresses = PodAddresses {
+            pod: workload.name.clone(),
+            addresses: sorted_unique(workload.addresses.iter().copied()),
+        };
+        Some((pod, addresses))
+    };
+    pods.iter().filter_map(evaluate).unzip()
+}
+
+/// Builds the `InjectionAllowed` condition. `pods` already have a member.
+fn build_injection_condition(
+    view: &View<'_>,
+    inputs: &MemberInputs<'_>,
+    pods: &[MemberPod],
+    uninjectable: &[&Workload],
+) -> ConditionUpdate {
+    let member = inputs.member;
+    let namespace = member.namespace().unwrap_or_default();
+    let is_for_pods = member.spec.pod_selector.is_some() || !pods.is_empty();
+    if is_for_pods && view.is_released(&namespace) {
+        return build_released_condition(CONDITION_INJECTION_ALLOWED);
+    }
+    let labels = view.namespace_labels(&namespace);
+    if let Some(removed) =
+        labels.and_then(|labels| detect_removed_namespace_label(member, labels, !pods.is_empty()))
+    {
+        return removed;
+    }
+    let host_network = uninjectable
+        .iter()
+        .filter(|pod| pod.role() == Some(labels::ROLE_UNINJECTABLE))
+        .count();
+    build_injection_allowed_condition(&InjectionInputs {
+        quota_conflict: inputs.quota_conflict,
+        on_node: has_node_placement(member),
+        node_agents: view.options().has_node_agents,
+        applies_to_pods: is_for_pods || host_network > 0,
+        namespace: labels,
+        webhook: view.options().has_webhook,
+        host_network,
+        no_tun_device: pods.iter().filter(|pod| pod.no_tun_device).count(),
+    })
+}

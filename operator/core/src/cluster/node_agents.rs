@@ -1,0 +1,257 @@
+//! Decides the labels of nodes, the readiness gates of pods, and which running pods an agent adds
+//! or removes.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crds::node_member::{ANNOTATION, JoiningPod, NODE_LABEL, PodName, READINESS_GATE, READY, ROLE};
+use crds::v1alpha1::{GroupMember, MemberPlacement, MigrationStep};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::ResourceExt;
+use serde_json::{Value, json};
+
+use super::index::{Selection, View};
+use crate::objects::labels;
+use crate::pods::admissions::current_step;
+use crate::pods::injection::{build_group_leave_patch, build_label_repair_patch};
+use crate::resources::group_member::pods::{
+    REASON_NODE_AGENT_UNAVAILABLE, is_ready, uses_node_agent,
+};
+use crate::resources::group_member::status::REASON_POD_CUT_OFF;
+use crate::resources::pod_selection::PodLabels;
+use crate::workload::{Identity, Kind, Workload};
+
+const REASON_MEMBER_NOT_READY: &str = "MemberNotReady";
+
+/// The names of the nodes that have an agent.
+#[derive(Debug, Default)]
+pub struct Agents<'a> {
+    pub scheduled: BTreeSet<&'a str>,
+    /// Unready and terminating agents count too, because they still encrypt traffic.
+    pub running: BTreeSet<&'a str>,
+    pub ready: BTreeSet<&'a str>,
+}
+
+/// Any tenant can set the label of an agent, so only the operator's namespace counts.
+pub fn list_agents<'a>(view: &View<'a>) -> Agents<'a> {
+    let mut agents = Agents::default();
+    for agent in view.pods(Selection::Role(&view.options().namespace, ROLE)) {
+        let Some((node, pod)) = agent.node.as_deref().zip(agent.pod.as_deref()) else {
+            continue;
+        };
+        let containers = pod
+            .status
+            .iter()
+            .flat_map(|status| &status.container_statuses)
+            .flatten();
+        let is_running = containers
+            .filter_map(|status| status.state.as_ref())
+            .any(|state| state.running.is_some());
+        agents.scheduled.insert(node);
+        agents.running.extend(is_running.then_some(node));
+        agents
+            .ready
+            .extend((is_ready(pod) && !agent.is_terminating).then_some(node));
+    }
+    agents
+}
+
+/// Counts the nodes whose member pods have no running agent.
+pub fn count_nodes_without_agent(view: &View<'_>) -> usize {
+    let running = list_agents(view).running;
+    let pods = view.identities(Selection::All).into_iter();
+    let served =
+        pods.filter(|pod| pod.kind == Kind::OnNode && !pod.is_finished && !pod.is_terminating);
+    BTreeSet::from_iter(served.filter_map(|pod| pod.node.as_deref()))
+        .difference(&running)
+        .count()
+}
+
+pub(super) fn has_node_placement(member: &GroupMember) -> bool {
+    member.spec.placement == MemberPlacement::Node
+}
+
+/// Returns a merge patch for each node whose label must change. Member pods that earlier releases
+/// created are scheduled only on labelled nodes.
+///
+/// Unused labels are removed at once, so that uninstalling getvpn leaves none behind.
+pub fn plan_node_labels(view: &View<'_>) -> Vec<(String, Value)> {
+    let mut members =
+        (view.namespace_names()).flat_map(|name| view.settings(name).catalog().members.all());
+    let are_agents_needed = members.any(has_node_placement);
+    let agents = list_agents(view);
+    let plan = |node: &Node| {
+        let name = node.name_any();
+        let has_member =
+            || (view.identities(Selection::Node(&name)).iter()).any(|pod| pod.kind == Kind::OnNode);
+        let value = match labels::get(&node.metadata, NODE_LABEL) == Some(READY) {
+            false if are_agents_needed && agents.ready.contains(&*name) => json!(READY),
+            // The label is in the `nodeSelector` of such a pod, so a restarted kubelet would
+            // reject the pod without it.
+            true if !((are_agents_needed && agents.scheduled.contains(&*name)) || has_member()) => {
+                json!(null)
+            }
+            _ => return None,
+        };
+        Some((
+            name,
+            json!({ "metadata": { "labels": { NODE_LABEL: value } } }),
+        ))
+    };
+    view.nodes().filter_map(plan).collect()
+}
+
+/// A change to a running pod.
+#[derive(Debug)]
+pub enum PodUpdate {
+    /// A strategic merge patch of the status, which keeps the kubelet's conditions.
+    SetReadinessGate(Value),
+    /// A merge patch that restores the labels of a member.
+    RepairLabels(Value),
+    /// A merge patch that removes a pod that has opted out from its groups. Apply it only once
+    /// [`super::feeds::Feeds::has_released`] the pod.
+    Leave(Value),
+}
+
+pub fn plan_pod_updates(view: &View<'_>, namespace: &str) -> Vec<(PodName, PodUpdate)> {
+    let agents = LazyCell::new(|| list_agents(view));
+    let mut updates = Vec::new();
+    for workload in view.pods(Selection::Namespace(namespace)) {
+        let Some(pod) = workload.pod.as_deref() else {
+            continue;
+        };
+        let mut add = |update| updates.push((workload.pod_name(), update));
+        if let Some((node, is_open)) = read_readiness_gate(workload, pod) {
+            let problem = find_problem(view, workload, agents.running.contains(node))
+                .filter(|_| !is_inbound_only(view, workload));
+            if is_open != Some(problem.is_none()) {
+                let (reason, message) = problem.unzip();
+                let condition = json!({
+                    "type": READINESS_GATE,
+                    "status": if reason.is_none() { "True" } else { "False" },
+                    "reason": reason,
+                    "message": message,
+                    "lastTransitionTime": view.now.time(),
+                });
+                add(PodUpdate::SetReadinessGate(
+                    json!({ "status": { "conditions": [condition] } }),
+                ));
+                // A pod that left with a closed gate would stay unready forever.
+                continue;
+            }
+        }
+        let repair = build_label_repair_patch(pod).map(PodUpdate::RepairLabels);
+        (repair
+            .or_else(|| build_group_leave_patch(pod).map(PodUpdate::Leave))
+            .into_iter())
+        .for_each(add);
+    }
+    updates
+}
+
+/// Returns the node of a pod that has the readiness gate, and whether the gate is open. The gate
+/// removes the pod from Service endpoints while its agent or its member is down. A sidecar has a
+/// readiness probe instead.
+fn read_readiness_gate<'a>(workload: &'a Workload, pod: &Pod) -> Option<(&'a str, Option<bool>)> {
+    let mut gates = pod.spec.as_ref()?.readiness_gates.iter().flatten();
+    if workload.is_finished
+        || workload.is_terminating
+        || gates.all(|gate| gate.condition_type != READINESS_GATE)
+    {
+        return None;
+    }
+    let mut conditions = pod
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten();
+    let condition = conditions.find(|condition| condition.type_ == READINESS_GATE);
+    Some((
+        workload.node.as_deref()?,
+        condition.map(|condition| condition.status == "True"),
+    ))
+}
+
+/// Returns the reason and the message if the pod's encrypted packets cannot pass.
+fn find_problem(
+    view: &View<'_>,
+    pod: &Identity,
+    has_agent: bool,
+) -> Option<(&'static str, String)> {
+    if pod.kind != Kind::OnNode || pod.is_leaving() || view.is_released(&pod.namespace) {
+        return None;
+    }
+    if !has_agent {
+        return Some((
+            REASON_NODE_AGENT_UNAVAILABLE,
+            "the node agent is not running".to_owned(),
+        ));
+    }
+    Some(match view.current_failure(&pod.uid)?.cut_off.clone() {
+        Some(cause) => (REASON_POD_CUT_OFF, cause),
+        None => (
+            REASON_MEMBER_NOT_READY,
+            format!("see `kubectl getvpn diagnose -n {}`", pod.namespace),
+        ),
+    })
+}
+
+/// Returns whether all of a pod's GroupMembers are at the migration step `InboundOnly`.
+fn is_inbound_only(view: &View<'_>, pod: &Identity) -> bool {
+    let members = pod.group_members(&view.settings(&pod.namespace).catalog().members);
+    members.into_iter().map(current_step).max() == Some(MigrationStep::InboundOnly)
+}
+
+/// Compares the members that `node` should have with those `running` there. Returns the pods that
+/// must join, and those that may have to leave. See [`has_left`].
+pub fn compare_members<'r>(
+    view: &View<'_>,
+    node: &str,
+    running: &'r [PodName],
+) -> (Vec<JoiningPod>, Vec<&'r PodName>) {
+    let members = view
+        .pods(Selection::Node(node))
+        .into_iter()
+        .filter(|pod| pod.kind == Kind::OnNode);
+    let mut missing = BTreeMap::from_iter(members.map(|pod| (pod.uid.as_str(), pod)));
+    let unknown = Vec::from_iter(
+        running
+            .iter()
+            .filter(|pod| missing.remove(pod.uid.as_str()).is_none()),
+    );
+    let to_message = |pod: &Arc<Workload>| {
+        Some(JoiningPod {
+            pod: pod.pod_name(),
+            addresses: pod.addresses.clone(),
+            member: serde_json::from_str(pod.member_pod()?.annotations().get(ANNOTATION)?).ok()?,
+            is_inbound_only: is_inbound_only(view, pod),
+        })
+    };
+    let joining = missing.into_values().filter(|pod| pod.is_active());
+    (joining.filter_map(to_message).collect(), unknown)
+}
+
+/// Returns whether the agent of `node` must stop encrypting for `pod`. `current` must come from the
+/// API server, because the index may lag.
+///
+/// Without the admission policies, any tool can remove a pod's `getvpn.dev/node-member` annotation.
+/// The opt-out label may be gone again when an agent polls, as after `unprotect`.
+pub fn has_left(view: &View<'_>, node: &str, pod: &PodName, current: &Pod) -> bool {
+    let metadata = &current.metadata;
+    let members = &view.settings(&pod.namespace).catalog().members;
+    let selecting = members
+        .members_for_pod(PodLabels::from_metadata(metadata))
+        .unwrap_or_default();
+    metadata.uid.as_ref() == Some(&pod.uid)
+        && current
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.node_name.as_deref())
+            == Some(node)
+        && !uses_node_agent(current)
+        && (labels::has_opted_out(metadata)
+            || (labels::role(metadata).is_none()
+                && labels::annotation(metadata, labels::INJECTED_ANNOTATION).is_none()
+                && !selecting.into_iter().any(has_node_placement)))
+}

@@ -1,0 +1,276 @@
+//! Tests the index: what it holds, and which decisions a change makes the operator repeat.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use crds::feed::FORMER_MEMBER_TIMEOUT;
+use crds::node_member::{ANNOTATION, PodName};
+use crds::v1alpha1::PeerKind;
+use operator_core::cluster::configuration::{Caller, build_for_pod};
+use operator_core::cluster::member::{MemberInputs, plan_member};
+use operator_core::cluster::node_agents::{compare_members, count_nodes_without_agent, has_left};
+use operator_core::cluster::{Index, Now, Object, ObjectKind, Options, Reads, Selection, View};
+use operator_core::traffic::ledgers::Ledgers;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+type Change = fn(&mut Value);
+
+fn parse<T: DeserializeOwned>(object: Value) -> T {
+    serde_json::from_value(object).expect("a valid object")
+}
+
+/// Returns a member pod on `node-1` with the address 10.1.0.`host`, after `change`.
+fn pod(host: u8, change: Change) -> Value {
+    let member = r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#;
+    let mut pod = json!({
+        "metadata": {
+            "namespace": "shop", "name": format!("web-{host}"), "uid": host.to_string(),
+            "labels": { "app": "web" }, "annotations": { ANNOTATION: member },
+        },
+        "spec": { "nodeName": "node-1", "containers": [] },
+        "status": { "phase": "Running", "podIP": format!("10.1.0.{host}") },
+    });
+    change(&mut pod);
+    pod
+}
+
+fn node(change: Change) -> Object {
+    let mut node = json!({
+        "metadata": { "name": "node-1" },
+        "status": {
+            "addresses": [{ "type": "InternalIP", "address": "192.0.2.1" }],
+            "conditions": [{ "type": "Ready", "status": "True" }],
+        },
+    });
+    change(&mut node);
+    Object::Node(parse(node))
+}
+
+fn group_member(change: Change) -> Value {
+    let mut member = json!({
+        "metadata": { "namespace": "shop", "name": "web" },
+        "spec": { "groupRef": { "name": "wan" }, "podSelector": { "matchLabels": { "app": "web" } } },
+    });
+    change(&mut member);
+    member
+}
+
+struct Cluster {
+    index: Index,
+    now: Now,
+}
+
+impl Cluster {
+    /// Creates a group, its key server, and the member pod `web-3`.
+    fn new() -> Self {
+        let now = Now {
+            instant: Instant::now(),
+            since_epoch: Duration::ZERO,
+        };
+        let mut cluster = Self {
+            index: Index::new(Options::default()),
+            now,
+        };
+        for kind in ObjectKind::ALL {
+            cluster
+                .index
+                .finish_list(kind, None, &BTreeSet::new(), now.instant);
+        }
+        let spec =
+            json!({ "groupID": 7, "authentication": { "mode": "Certificate" }, "keyServers": {} });
+        let group = json!({ "metadata": { "namespace": "shop", "name": "wan" }, "spec": spec });
+        cluster.apply(Object::Group(parse(group)));
+        cluster.apply(Object::Namespace(parse(json!({ "name": "shop" }))));
+        cluster.apply(Object::Member(parse(group_member(|_| ()))));
+        cluster.apply(node(|_| ()));
+        cluster.apply(Object::Pod(parse(pod(3, |_| ()))));
+        cluster.apply(Object::Pod(parse(pod(9, to_key_server))));
+        cluster
+    }
+
+    fn apply(&mut self, object: Object) {
+        self.index.apply(object, self.now.instant);
+    }
+
+    fn view(&self) -> View<'_> {
+        self.index.view(self.now)
+    }
+
+    fn track(&self, decide: impl FnOnce(&View<'_>)) -> Reads {
+        let view = self.view();
+        decide(&view);
+        view.into_reads()
+    }
+}
+
+fn to_key_server(pod: &mut Value) {
+    let labels = operator_core::objects::labels::for_key_server_pods("wan");
+    pod["metadata"] = json!({ "namespace": "shop", "name": "wan-ks-0", "labels": labels });
+    pod["metadata"]["labels"]["getvpn.dev/role"] = json!("key-server");
+}
+
+fn build_configuration(view: &View<'_>) {
+    let caller = Caller {
+        pod: view.pod("shop", "web-3").expect("a pod").clone(),
+        is_via_agent: true,
+        next_hops: Vec::new(),
+        enforces_network_policies: true,
+        follows_feed: true,
+        supports_pair_keys: true,
+    };
+    build_for_pod(view, &caller, &[]).expect("a configuration");
+}
+
+fn build_status(view: &View<'_>) {
+    let inputs = MemberInputs {
+        member: &parse(group_member(|_| ())),
+        topic: None,
+        registered: None,
+        quota_conflict: None,
+        is_certified: false,
+        joined: &[],
+    };
+    plan_member(view, &inputs, &mut Ledgers::default());
+}
+
+#[test]
+fn a_change_repeats_only_the_decisions_that_depend_on_it() {
+    let pod = |host, change| Object::Pod(parse(pod(host, change)));
+    let member = |change| Object::Member(parse(group_member(change)));
+    let service = |name| {
+        Object::Service(parse(
+            json!({ "metadata": { "namespace": "default", "name": name } }),
+        ))
+    };
+    // Each change, and whether it affects the configuration and the GroupMember's status.
+    for (case, (change, expected)) in [
+        (pod(3, |_| ()), [false, false]),
+        (pod(3, |pod| pod["metadata"]["labels"]["tier"] = json!("front")), [true, true]),
+        (pod(4, |_| ()), [false, true]),
+        (pod(4, |pod| pod["metadata"]["labels"]["app"] = json!("db")), [false, false]),
+        (pod(4, |pod| pod["metadata"]["annotations"] = Value::Null), [false, true]),
+        (pod(4, |pod| pod["status"]["podIP"] = json!("192.0.2.1")), [true, true]),
+        (pod(8, to_key_server), [true, false]),
+        (pod(9, |pod| {
+            to_key_server(pod);
+            pod["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }]);
+        }), [false, false]),
+        (node(|node| node["status"]["conditions"][0]["lastHeartbeatTime"] = json!("2030-01-01T00:00:00Z")), [false, false]),
+        (node(|node| node["status"]["addresses"][0]["address"] = json!("192.0.2.2")), [true, true]),
+        (node(|node| node["metadata"]["name"] = json!("node-2")), [false, false]),
+        (member(|member| member["status"] = json!({ "observedGeneration": 1 })), [false, false]),
+        (member(|member| member["status"] = json!({ "migration": { "step": "InboundOnly", "sinceTime": "2030-01-01T00:00:00Z" } })), [true, true]),
+        (member(|member| member["metadata"]["namespace"] = json!("other")), [false, false]),
+        (service("kubernetes"), [true, false]),
+        (service("other"), [false, false]),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let mut cluster = Cluster::new();
+        let reads = [cluster.track(build_configuration), cluster.track(build_status)];
+        cluster.apply(change);
+        assert_eq!(reads.map(|reads| cluster.index.has_changed(&reads)), expected, "case {case}");
+    }
+}
+
+#[test]
+fn a_list_removes_what_it_lacks_and_the_address_stays_vacant_for_a_while() {
+    let mut cluster = Cluster::new();
+    let address = [10, 1, 0, 3].into();
+    let listed = [("shop".to_owned(), "wan-ks-0".to_owned())].into();
+    let now = cluster.now.instant;
+    cluster
+        .index
+        .finish_list(ObjectKind::Pod, Some("other"), &listed, now);
+    assert_eq!(cluster.view().pods(Selection::Address(address)).len(), 1);
+    cluster
+        .index
+        .finish_list(ObjectKind::Pod, None, &listed, now);
+    assert_eq!(cluster.view().pods(Selection::Node("node-1")).len(), 1);
+    assert_eq!(cluster.view().vacant_addresses()[0].address, address);
+    let owner = (PeerKind::Workload, "shop".to_owned(), "web-3".to_owned());
+    assert_eq!(cluster.view().find_owner(address), Some(owner));
+
+    cluster.now.instant += FORMER_MEMBER_TIMEOUT;
+    assert!(cluster.view().vacant_addresses().is_empty());
+    assert_eq!(cluster.view().find_owner(address), None);
+}
+
+#[test]
+fn an_address_that_another_pod_holds_is_not_vacant() {
+    for is_taken_first in [false, true] {
+        let mut cluster = Cluster::new();
+        let other = Object::Pod(parse(pod(4, |pod| {
+            pod["status"]["podIP"] = json!("10.1.0.3")
+        })));
+        let finished = Object::Pod(parse(pod(3, |pod| {
+            pod["status"]["phase"] = json!("Succeeded")
+        })));
+        let mut changes = [finished, other];
+        changes.rotate_left(is_taken_first.into());
+        changes.into_iter().for_each(|change| cluster.apply(change));
+        assert!(cluster.view().vacant_addresses().is_empty());
+    }
+}
+
+#[test]
+fn only_running_pods_without_host_network_join() {
+    let changes: [(Change, bool); 5] = [
+        (|_| (), true),
+        (|pod| pod["spec"]["hostNetwork"] = json!(true), false),
+        (|pod| pod["status"]["podIP"] = Value::Null, false),
+        (|pod| pod["status"]["phase"] = json!("Succeeded"), false),
+        (
+            |pod| pod["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z"),
+            false,
+        ),
+    ];
+    for (change, joins) in changes {
+        let mut cluster = Cluster::new();
+        cluster.apply(Object::Pod(parse(pod(3, change))));
+        let (joining, _) = compare_members(&cluster.view(), "node-1", &[]);
+        let names = Vec::from_iter(joining.iter().map(|joining| joining.pod.to_string()));
+        assert_eq!(names, Vec::from_iter(joins.then_some("shop/web-3/3")));
+    }
+}
+
+#[test]
+fn a_pod_leaves_only_if_it_is_the_same_and_has_lost_its_annotation() {
+    let cluster = Cluster::new();
+    let left = |node, uid: &str, change| {
+        let name: PodName = format!("shop/web-3/{uid}").parse().expect("a name");
+        has_left(&cluster.view(), node, &name, &parse(pod(3, change)))
+    };
+    let plain: Change = |pod| pod["metadata"]["annotations"] = Value::Null;
+    assert!(left("node-1", "3", plain));
+    assert!(!left("node-1", "3", |_| ()));
+    assert!(!left("node-2", "3", plain));
+    assert!(!left("node-1", "2", plain));
+}
+
+#[test]
+fn counts_each_node_whose_member_pods_have_no_agent() {
+    let mut cluster = Cluster::new();
+    let changes: [Change; 4] = [
+        |_| (),
+        |pod| pod["spec"]["nodeName"] = Value::Null,
+        |pod| {
+            (pod["spec"]["nodeName"], pod["status"]["phase"]) = (json!("finished"), json!("Failed"))
+        },
+        |pod| {
+            (pod["spec"]["nodeName"], pod["metadata"]["annotations"]) =
+                (json!("plain"), Value::Null)
+        },
+    ];
+    for (host, change) in (4..).zip(changes) {
+        cluster.apply(Object::Pod(parse(pod(host, change))));
+    }
+    assert_eq!(count_nodes_without_agent(&cluster.view()), 1);
+    cluster.apply(Object::Pod(parse(pod(20, |pod| {
+        pod["metadata"] = json!({ "name": "agent", "labels": { "getvpn.dev/role": "node-agent" } });
+        pod["status"]["containerStatuses"] = json!([{ "state": { "running": {} } }]);
+    }))));
+    assert_eq!(count_nodes_without_agent(&cluster.view()), 0);
+}
