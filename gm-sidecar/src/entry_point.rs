@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use gm_sidecar_agent::{agent, plugin, readiness, run_in_pod, wait_for_member};
+use gm_sidecar_agent::{agent, plugin, readiness, run_in_pod, wait_for_member, worker};
 use gm_sidecar_member::config::{Config, FailureMode};
 use gm_sidecar_member::control::{client, status_text};
 use gm_sidecar_member::credential_reload::CredentialWatcher;
@@ -91,6 +91,9 @@ pub fn main() -> ExitCode {
         Some(Command::Reach(arguments)) => run_reachability_probe(arguments),
         Some(Command::NodeAgent(arguments)) if arguments.check => {
             readiness::probe_agent().map_err(ExitError::runtime_error)
+        }
+        Some(Command::NodeAgent(arguments)) if arguments.worker => {
+            worker::run().map_err(ExitError::runtime_error)
         }
         Some(Command::NodeAgent(arguments)) => {
             agent::run(&arguments).map_err(ExitError::runtime_error)

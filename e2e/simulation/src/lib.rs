@@ -28,7 +28,6 @@ mod nat;
 mod network;
 mod policy;
 mod rng;
-pub mod roster;
 mod scenario;
 mod server;
 mod site;

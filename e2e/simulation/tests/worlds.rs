@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use simulation::roster::{self, RosterBug};
 use simulation::{
     Disruption, InjectedBug, Invariant, Outage, Report, Violation, run, run_day, run_event,
     run_outage, run_seeds,
@@ -221,18 +220,5 @@ fn no_packet_is_lost_when_a_member_registers_just_after_an_eviction() {
 fn no_packet_is_lost_when_all_key_servers_start_from_an_old_backup() {
     for seed in 0..20 {
         run_event(seed, Disruption::Restore).unwrap_or_else(|violation| panic!("{violation}"));
-    }
-}
-
-#[test]
-fn no_plaintext_between_pods_despite_pod_churn_and_feed_failures() {
-    let hellos: usize = (0..100)
-        .map(|seed| roster::run(seed, None).expect("safe"))
-        .sum();
-    assert!(hellos > 100, "only {hellos} hellos were needed");
-    for defect in [RosterBug::NoBarrier, RosterBug::NoHellos] {
-        let found =
-            (0..SEEDS_PER_INJECTED_BUG).any(|seed| roster::run(seed, Some(defect)).is_err());
-        assert!(found, "{defect:?}");
     }
 }

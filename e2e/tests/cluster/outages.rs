@@ -6,7 +6,7 @@ pub(crate) mod fixture;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use e2e::cluster::{Cluster, OPERATOR_NAMESPACE, find_pod_pid};
+use e2e::cluster::{Cluster, OPERATOR_NAMESPACE, find_pod_pid, pod_processes};
 use serde_json::json;
 
 use crate::NODES;
@@ -116,6 +116,31 @@ impl Fixture<'_> {
         }
     }
 
+    /// The agent replaces its worker, and the members keep running.
+    fn disturb_worker(&self, signal: &str) {
+        let member = self.on_node.client.member_pid();
+        let worker = self.find_worker(NODES[0]).expect("a worker");
+        self.without_loss(signal, 1, || {
+            send_signal(worker, signal);
+            let is_replaced = || Ok(self.find_worker(NODES[0]).filter(|new| *new != worker));
+            Cluster::wait_for("another worker", TIMEOUT, is_replaced).expect("replaced");
+        });
+        assert_eq!(self.on_node.client.member_pid(), member);
+    }
+
+    fn find_worker(&self, node: &str) -> Option<i32> {
+        let agent = self.agents(Some(node)).ok()?.pop()?;
+        let processes = pod_processes(agent["metadata"]["uid"].as_str()?, None);
+        let is_worker = |pid: &i32| {
+            std::fs::read(format!("/proc/{pid}/cmdline"))
+                .is_ok_and(|line| line.ends_with(b"--worker\0"))
+        };
+        processes
+            .into_iter()
+            .map(|process| process.pid)
+            .find(is_worker)
+    }
+
     fn kill_agent(&self) {
         let agent = self.agent_pid(NODES[1]);
         let member = self.on_node.servers[0].member_pid();
@@ -212,6 +237,8 @@ mod alone {
         let capture = fixture.capture();
         let _client = fixture.terminate_client();
         let _operator = fixture.stop_operator();
+        fixture.disturb_worker("-KILL");
+        fixture.disturb_worker("-STOP");
         fixture.delete_endpoints();
         fixture.create_service();
         fixture.without_loss("a rollout without operator", 1, || {

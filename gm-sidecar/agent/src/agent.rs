@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -27,8 +28,8 @@ use crate::error::NodeError;
 use crate::installer::CniInstaller;
 use crate::members::{self, Members};
 use crate::readiness::{self, Readiness};
-use crate::takeover::Takeover;
-use crate::{client_tags, feed_relay, member, released_namespaces, running_pods, state, uninstall};
+use crate::worker_supervisor::WorkerSupervisor;
+use crate::{ACCEPT_BACKOFF, client_tags, member, state, takeover, uninstall};
 
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// Timeout for reading a request, and for the response to [`Request::HandOver`].
@@ -37,7 +38,6 @@ const SOCKET_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// plugin keeps undoing the installation.
 const MIN_INSTALL_INTERVAL: Duration = Duration::from_millis(200);
 const KERNEL_RETRY_INTERVAL: Duration = Duration::from_secs(30);
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 const REPLACEMENT_AGENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long an old agent tolerates an unreachable replacement after handing over its pods. The old
 /// agent then restarts and takes the pods back.
@@ -74,11 +74,15 @@ pub struct NodeAgentArguments {
     /// Check whether the running node agent is ready for new pods, then exit
     #[arg(long)]
     pub check: bool,
+    /// Run as the child process of a node agent
+    #[arg(long, hide = true)]
+    pub worker: bool,
 }
 
 /// State shared by the agent's threads.
 struct Agent {
     members: Members,
+    worker: WorkerSupervisor,
     installer: CniInstaller,
     /// Readiness state. The lock also serializes installation and removal of the CNI plugin.
     readiness: Mutex<Readiness>,
@@ -124,6 +128,7 @@ pub fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
 
     let result = agent.exit.wait().clone();
     agent.members.stop_all();
+    agent.worker.stop();
     if uninstall::is_uninstalled(|| lock(&agent.succession).role != Role::InCharge) {
         tracing::info!("getvpn was uninstalled; removing the CNI plugin from this node");
         // Wait for any running CNI plugin installation, which holds the `readiness` lock. No new
@@ -140,6 +145,7 @@ impl Agent {
     fn new(installer: CniInstaller) -> Arc<Self> {
         Arc::new(Self {
             members: Members::default(),
+            worker: WorkerSupervisor::default(),
             installer,
             readiness: Mutex::new(Readiness::new()),
             succession: Mutex::default(),
@@ -170,37 +176,20 @@ impl Agent {
     fn take_over(self: &Arc<Self>) -> Result<(), NodeError> {
         self.members
             .set_limitations(self.wait_for_kernel_features());
-        let takeover = Takeover {
-            members: &self.members,
-            report: &|error| lock(&self.readiness).record_blocked_takeover(error),
-        };
-        takeover.replace_first_member();
+        let report = |error| lock(&self.readiness).record_blocked_takeover(error);
+        takeover::run(&self.members, report, || self.take_charge())?;
         if self.members.is_spawning_disabled() {
             return Ok(());
         }
-        lock(&self.succession).role = Role::InCharge;
-        let previous = agent_api::call_node_agent::<()>(&Request::HandOver, SOCKET_READ_TIMEOUT);
-        if let Err(error) = previous {
-            tracing::debug!(%error, "found no previous agent");
+        members::remove_stale_nat_entries();
+        tracing::info!("took over the node's members");
+        self.worker.has_all_members.store(true, Ordering::Relaxed);
+        // On an inotify error, report not ready but keep running. Exiting would interrupt the
+        // members' traffic and would not fix the error.
+        if let Err(error) = self.keep_plugin_installed() {
+            lock(&self.readiness).record_install(Err(error));
         }
-        self.serve_sockets()?;
-        self.spawn_critical_thread("releases", |agent| {
-            released_namespaces::watch(&agent.members)
-        });
-        takeover.replace_all_members();
-        if !self.members.is_spawning_disabled() {
-            members::remove_stale_nat_entries();
-            tracing::info!("took over the node's members");
-        }
-        self.spawn_critical_thread("installer", |agent| {
-            // On an inotify error, report not ready but keep running. Exiting would interrupt the
-            // members' traffic and would not fix the error.
-            if let Err(error) = agent.keep_plugin_installed() {
-                lock(&agent.readiness).record_install(Err(error));
-            }
-            Ok(())
-        });
-        running_pods::sync_with_operator(&self.members)
+        Ok(())
     }
 
     /// Blocks until members can run on this node. An administrator may still load a module.
@@ -219,7 +208,13 @@ impl Agent {
         limitations
     }
 
-    fn serve_sockets(self: &Arc<Self>) -> Result<(), NodeError> {
+    /// Retires the previous agent, and serves its sockets.
+    fn take_charge(self: &Arc<Self>) -> Result<(), NodeError> {
+        lock(&self.succession).role = Role::InCharge;
+        let previous = agent_api::call_node_agent::<()>(&Request::HandOver, SOCKET_READ_TIMEOUT);
+        if let Err(error) = previous {
+            tracing::debug!(%error, "found no previous agent");
+        }
         let requests = unlink_and_bind(&agent_api::socket_path())?;
         self.spawn_critical_thread("requests", move |agent| {
             accept_loop(&requests, |stream| {
@@ -233,10 +228,9 @@ impl Agent {
         let feeds = unlink_and_bind(&feed_path)?;
         fs::set_permissions(&feed_path, fs::Permissions::from_mode(0o600))
             .map_err(NodeError::with_path(&feed_path))?;
-        self.spawn_critical_thread("feed", move |_| {
-            feed_relay::serve_members(feeds).map_err(NodeError::with_operation(
-                "forward address and Service updates to members",
-            ))
+        self.spawn_critical_thread("worker", move |agent| {
+            agent.worker.run(&feeds, &agent.members);
+            Ok(())
         });
         Ok(())
     }
@@ -279,7 +273,11 @@ impl Agent {
     fn check_ready(&self) -> Result<(), NodeError> {
         self.exit.get().cloned().transpose()?;
         let readiness = lock(&self.readiness);
-        readiness.check_ready(self.installer.has_config_file(), Instant::now())
+        readiness.check_ready(self.installer.has_config_file(), Instant::now())?;
+        self.worker
+            .is_responding()
+            .then_some(())
+            .ok_or(NodeError::NoWorker)
     }
 
     /// Installs the CNI plugin, and reinstalls it whenever the CNI configuration directory changes.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crds::node_member::PodName;
+use gm_core::node::Blocker;
 use gm_sidecar_member::agent_api::RequestError;
 use gm_sidecar_member::privileges::PrivilegeError;
 use gm_sidecar_member::runner::RunError;
@@ -33,14 +34,11 @@ pub enum NodeError {
     #[error("the node agent is still taking over the members from the previous agent")]
     TakingOver,
     #[error("cannot take over pod {pod} from the previous agent: {source}")]
-    TakeoverBlocked {
-        pod: PodName,
-        source: Box<NodeError>,
-    },
-    #[error("its member cannot register again, so a new one would get no keys: {reason}")]
-    CannotRegister { reason: String },
-    #[error("its group is about to switch to new keys; the takeover continues afterwards")]
-    SwitchingKeys,
+    TakeoverBlocked { pod: PodName, source: Blocker },
+    #[error(
+        "the node agent's worker process does not respond; see `node_worker_failed` in the log"
+    )]
+    NoWorker,
     #[error(
         "namespace `{0}` was released by `kubectl getvpn unprotect --now`; run that command again to free this pod"
     )]

@@ -1,30 +1,33 @@
 //! Relays updates from the operator to the members on this node. The updates describe member
 //! addresses and Services. The node agent holds one subscription per group.
 //!
-//! While the operator is unreachable, the relay serves the last state, which it saves for the next
+//! While the operator is unreachable or silent, the relay serves the last state, which it saves for the next
 //! agent, and takes the Services from the API server.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Instant;
 
 use crds::feed::{
-    HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, Response, encode,
+    FeedState, HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, Response,
+    encode,
 };
 use crds::pod::ENROLMENT_DIRECTORY;
-use gm_core::feed::{Relay, RelayOutput};
+use gm_core::feed::{Relay, RelayOutput, Save};
 use gm_sidecar_member::feed::Journal;
 use gm_sidecar_member::kernel::host_exemption::HostExemption;
+use gm_sidecar_member::messages;
 use gm_sidecar_member::pod::feed::reconnect_forever;
 use gm_sidecar_member::pod::operator::OperatorClient;
-use runtime::{json_lines, lock};
+use runtime::{clock, json_lines, lock, log_event};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
-use tokio::net::UnixStream;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::ACCEPT_BACKOFF;
 use crate::service_watch::{self, Catalogs};
 
 /// State for relaying one group's updates from the operator to the members. Includes each
@@ -35,7 +38,12 @@ struct RelayState {
     exemption: HostExemption,
     operator: Option<json_lines::Sender>,
     members: BTreeMap<u64, json_lines::Sender>,
-    is_stale: watch::Sender<bool>,
+    /// [`Relay::own_services_from`].
+    own_services_from: watch::Sender<Option<Instant>>,
+}
+
+fn save_in(journal: &mut Journal) -> impl Save {
+    |response: &Response, state: Option<&FeedState>| journal.record(response, || state.cloned())
 }
 
 /// The tasks that relay one group's updates from the operator. All connected members share this
@@ -53,6 +61,8 @@ fn update_relay_and_send_outputs(
 ) {
     let mut streams = lock(streams);
     change(&mut streams);
+    let from = streams.relay.own_services_from();
+    (streams.own_services_from).send_if_modified(|old| std::mem::replace(old, from) != from);
     for output in streams.relay.take_outputs() {
         match output {
             RelayOutput::Operator(request) => {
@@ -73,25 +83,28 @@ fn update_relay_and_send_outputs(
     }
 }
 
-/// Serves the members that connect to `listener`.
-pub(crate) fn serve_members(listener: UnixListener) -> io::Result<()> {
-    listener.set_nonblocking(true)?;
-    gm_sidecar_member::build_runtime()?.block_on(async {
-        let listener = tokio::net::UnixListener::from_std(listener)?;
-        let groups = Arc::<Mutex<BTreeMap<String, Weak<GroupRelay>>>>::default();
-        let catalogs = Catalogs::default();
-        tokio::spawn(service_watch::run_while_subscribed(catalogs.clone()));
-        for id in 0.. {
-            let (stream, _) = listener.accept().await?;
-            let (groups, catalogs) = (Arc::clone(&groups), catalogs.clone());
-            tokio::spawn(async move {
-                if let Err(error) = serve_member(id, stream, &groups, catalogs).await {
-                    tracing::debug!(%error, "a member's feed was closed");
-                }
-            });
-        }
-        Ok(())
-    })
+/// Serves the members that connect to `listener`. Never returns.
+pub(crate) async fn serve_members(listener: UnixListener) {
+    let groups = Arc::<Mutex<BTreeMap<String, Weak<GroupRelay>>>>::default();
+    let catalogs = Catalogs::default();
+    tokio::spawn(service_watch::run_while_subscribed(catalogs.clone()));
+    for id in 0.. {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                log_event!(&messages::NODE_ACCEPT_FAILED, %error);
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
+                continue;
+            }
+        };
+        let groups = Arc::clone(&groups);
+        let catalogs = catalogs.clone();
+        tokio::spawn(async move {
+            if let Err(error) = serve_member(id, stream, &groups, catalogs).await {
+                tracing::debug!(%error, "a member's feed was closed");
+            }
+        });
+    }
 }
 
 async fn serve_member(
@@ -149,23 +162,22 @@ impl GroupRelay {
             exemption: HostExemption::new(&name),
             operator: None,
             members: BTreeMap::new(),
-            is_stale: watch::Sender::new(true),
+            own_services_from: watch::Sender::new(None),
         };
         if let Some(saved) = state.journal.load() {
             state.exemption.update(Some(&saved));
-            state.relay.restore(saved);
+            state.relay.restore(saved, clock::now());
         }
-        let is_stale = state.is_stale.subscribe();
+        let from = state.own_services_from.subscribe();
         let (streams, mut tasks) = (Arc::new(Mutex::new(state)), JoinSet::new());
-        tasks.spawn(refresh_services(Arc::clone(&streams), is_stale, catalogs));
+        tasks.spawn(refresh_services(Arc::clone(&streams), from, catalogs));
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
             let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
             reconnect_forever(&name, || async {
                 let result = relay_subscription(&operator, &name, &shared).await;
                 update_relay_and_send_outputs(&shared, |streams| {
-                    streams.relay.handle_disconnect();
-                    streams.is_stale.send_replace(true);
+                    streams.relay.handle_disconnect(clock::now());
                 });
                 result
             })
@@ -188,32 +200,35 @@ impl GroupRelay {
     }
 }
 
-/// Takes the Services from the API server whenever the feed is stale.
+/// Takes the Services from the API server whenever the relay needs them.
 async fn refresh_services(
     streams: Arc<Mutex<RelayState>>,
-    mut is_stale: watch::Receiver<bool>,
+    mut from: watch::Receiver<Option<Instant>>,
     catalogs: Catalogs,
 ) {
-    while is_stale.wait_for(|it| *it).await.is_ok() {
-        let mut catalogs = catalogs.subscribe();
-        catalogs.mark_changed();
+    loop {
+        let start = *from.borrow_and_update();
         let refresh = async {
+            tokio::time::sleep_until(start?.into()).await;
+            let mut catalogs = catalogs.subscribe();
+            catalogs.mark_changed();
             while catalogs.changed().await.is_ok() {
-                let catalog = catalogs.borrow_and_update().clone();
-                update_relay_and_send_outputs(&streams, |streams| {
-                    let stale = streams.relay.state().filter(|it| it.is_stale);
-                    let update = catalog.zip(stale).map(|(it, stale)| it.refresh(stale));
-                    if let Some(update) = update.filter(|it| !it.is_empty()) {
-                        let response = Response::Update(update.clone());
-                        streams.journal.record(&response, stale);
-                        streams.relay.publish_local_update(update);
-                    }
+                let Some(catalog) = catalogs.borrow_and_update().clone() else {
+                    continue;
+                };
+                update_relay_and_send_outputs(&streams, |RelayState { relay, journal, .. }| {
+                    relay.refresh_services(
+                        |state| catalog.refresh(state),
+                        clock::now(),
+                        save_in(journal),
+                    );
                 });
             }
+            Some(())
         };
         tokio::select! {
-            () = refresh => return,
-            _ = is_stale.wait_for(|it| !*it) => {}
+            Some(()) = refresh => return,
+            changed = from.changed() => if changed.is_err() { return },
         }
     }
 }
@@ -223,7 +238,10 @@ async fn relay_subscription(
     group: &str,
     streams: &Mutex<RelayState>,
 ) -> io::Result<()> {
-    let stream = operator.subscribe(group).await.map_err(io::Error::other)?;
+    let stream = operator
+        .subscribe(group, true)
+        .await
+        .map_err(io::Error::other)?;
     let (sender, outgoing) = json_lines::channel();
     update_relay_and_send_outputs(streams, |streams| {
         streams.operator = Some(sender);
@@ -234,15 +252,15 @@ async fn relay_subscription(
         outgoing,
         MAX_RESPONSE_BYTES,
         IDLE_TIMEOUT,
-        |response| {
+        |message: Option<Response>| {
             update_relay_and_send_outputs(streams, |streams| {
-                if matches!(response, Response::Snapshot(_)) {
-                    streams.is_stale.send_replace(false);
+                let is_heartbeat = message.is_none();
+                streams
+                    .relay
+                    .handle_message(message, clock::now(), save_in(&mut streams.journal));
+                if !is_heartbeat {
+                    streams.exemption.update(streams.relay.state());
                 }
-                let response = response.with_known_keys(streams.relay.state());
-                streams.journal.record(&response, streams.relay.state());
-                streams.relay.handle_response(response);
-                streams.exemption.update(streams.relay.state());
             });
             Ok(())
         },

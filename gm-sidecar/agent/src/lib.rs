@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! kubelet ─▶ container runtime ─▶ CNI plugins ─▶ getvpn plugin ─ socket ─▶ agent ─▶ member
+//!                                                                            └────▶ worker
 //! ```
 //!
 //! A pod's containers start only after the member has keys. To ensure this, the CNI plugin waits
@@ -34,3 +35,8 @@ mod state;
 mod takeover;
 mod uninstall;
 pub mod wait_for_member;
+pub mod worker;
+mod worker_supervisor;
+
+/// Delay after a failed `accept`, which usually lacks file descriptors.
+const ACCEPT_BACKOFF: std::time::Duration = std::time::Duration::from_millis(200);

@@ -10,10 +10,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crds::enrolment::NodeLimitation;
-use crds::member_report::Report;
 use crds::node_member::StartFailure;
 use crds::pod;
-use gm_core::node::{ProcessLifecycle, StartAction, StopAction};
+use gm_core::node::{NewMember, ProcessLifecycle, StartAction, StopAction};
 use gm_sidecar_member::agent_api::Sandbox;
 use gm_sidecar_member::control::client;
 use gm_sidecar_member::pod::probe::{self, Probe};
@@ -180,47 +179,49 @@ impl Member {
     /// Blocks until the member has keys. If `deadline` passes first, returns an error that explains
     /// why the keys are missing.
     pub(crate) fn wait_for_keys(&self, deadline: Instant) -> Result<(), NodeError> {
-        // A pod's own routes or firewall would cut off any other member too.
-        let has_keys =
-            |report: &Report| report.ready || (report.cut_off.is_some() && is_registered(report));
-        self.wait_for_status(has_keys, |_| Instant::now() > deadline)
-    }
-
-    /// Blocks until the member has registered with all its groups. Fails as soon as it crashes.
-    pub(crate) fn wait_for_registration(&self, deadline: Instant) -> Result<(), NodeError> {
-        self.wait_for_status(is_registered, |state| {
-            state.has_crashed || Instant::now() > deadline
-        })
-    }
-
-    fn wait_for_status(
-        &self,
-        is_reached: impl Fn(&Report) -> bool,
-        gives_up: impl Fn(&MemberProcessState) -> bool,
-    ) -> Result<(), NodeError> {
-        let socket = control_socket(&self.sandbox.id);
         loop {
-            // Check that our child process owns the control socket. A member started by the
-            // previous agent may still be listening.
-            let is_ours = client::listener_pid(&socket)
-                .is_some_and(|pid| lock(&self.state).lifecycle.has_pid(pid));
-            let reason = match is_ours.then(|| client::fetch_status(&socket)) {
-                Some(Ok(report)) if is_reached(&report) => return Ok(()),
-                Some(Ok(report)) => report.not_ready.unwrap_or_default(),
-                Some(Err(error)) => error.to_string(),
-                None => "it is not enrolled".to_owned(),
-            };
+            let member = self.observe();
+            if member.has_keys {
+                return Ok(());
+            }
             let state = lock(&self.state);
             if let Some(error) = &state.setup_error {
                 return Err(Arc::clone(error).into());
             }
-            if state.lifecycle.is_restart_disabled() || gives_up(&state) {
-                let reason = state.last_problem.clone().unwrap_or(reason);
-                return Err(NodeError::NoKeys { reason });
+            if state.lifecycle.is_restart_disabled() || Instant::now() > deadline {
+                return Err(NodeError::NoKeys {
+                    reason: member.problem,
+                });
             }
             drop(state);
             thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    pub(crate) fn observe(&self) -> NewMember {
+        let socket = control_socket(&self.sandbox.id);
+        // A member started by the previous agent may still be listening.
+        let is_ours = client::listener_pid(&socket)
+            .is_some_and(|pid| lock(&self.state).lifecycle.has_pid(pid));
+        let mut member = NewMember::default();
+        let reason = match is_ours.then(|| client::fetch_status(&socket)) {
+            Some(Ok(report)) => {
+                member.is_registered = report.groups.iter().all(|group| group.registered);
+                // A pod's own routes or firewall would cut off any other member too.
+                member.has_keys =
+                    report.ready || (report.cut_off.is_some() && member.is_registered);
+                report.not_ready.unwrap_or_default()
+            }
+            Some(Err(error)) => error.to_string(),
+            None => "it is not enrolled".to_owned(),
+        };
+        let state = lock(&self.state);
+        let setup_error = state.setup_error.as_ref().map(ToString::to_string);
+        member.has_crashed = state.has_crashed || setup_error.is_some();
+        member.problem = setup_error
+            .or_else(|| state.last_problem.clone())
+            .unwrap_or(reason);
+        member
     }
 
     /// Moves this thread into the pod's network namespace, then reduces the thread's privileges to
@@ -323,10 +324,6 @@ impl Member {
         };
         runtime::print_error!("{line}");
     }
-}
-
-fn is_registered(report: &Report) -> bool {
-    report.groups.iter().all(|it| it.registered)
 }
 
 /// Checks that the member of sandbox `id` has keys.

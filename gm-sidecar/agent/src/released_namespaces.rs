@@ -3,7 +3,8 @@
 //! The release is a label on the namespace, so it needs neither operator nor key server, and also
 //! reaches a node that returns later. An Event on each pod confirms it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -20,20 +21,17 @@ use runtime::api_timeout::TimeoutLayer;
 use runtime::log_event;
 
 use crate::api_server;
-use crate::error::NodeError;
 use crate::members::Members;
 use crate::state;
+use crate::worker::{AgentClient, Call};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs until this agent stops or is replaced.
-pub(crate) fn watch(members: &Members) -> Result<(), NodeError> {
-    let executor = gm_sidecar_member::build_runtime()
-        .map_err(NodeError::with_operation("create an async runtime"))?;
-    let _context = executor.enter();
+/// In the worker: passes the released namespaces to the agent, and confirms each released pod.
+pub(crate) async fn watch(agent: &AgentClient) -> io::Result<()> {
     let client = match api_server::connect(TimeoutLayer::default()) {
         Ok(client) => client,
-        // Exiting would interrupt the members' traffic.
+        // The relay works without the API server.
         Err(error) => {
             log_event!(&messages::NODE_API_FAILED, %error);
             return Ok(());
@@ -41,35 +39,35 @@ pub(crate) fn watch(members: &Members) -> Result<(), NodeError> {
     };
     let (namespaces, changes) = api_server::watch::<Namespace>(&client, RELEASED_LABEL);
     let mut changes = pin!(changes);
-    let mut unconfirmed = Vec::new();
+    let mut unconfirmed: Vec<PodName> = Vec::new();
+    // Until the first list is complete, the agent keeps what an earlier worker has seen.
+    changes.next().await;
     loop {
-        let _ = executor.block_on(tokio::time::timeout(RETRY_INTERVAL, changes.next()));
-        if members.is_spawning_disabled() {
-            return Ok(());
-        }
         let releases: BTreeMap<String, String> = (namespaces.state().iter())
             .filter_map(|it| Some((it.name_any(), it.labels().get(RELEASED_LABEL)?.clone())))
             .collect();
-        members.set_released_namespaces(releases.keys().cloned().collect());
-        if !releases.is_empty() {
-            unconfirmed.extend(release_pods(members, &releases));
+        let call = Call::Release(releases.keys().cloned().collect());
+        unconfirmed.extend(agent.call::<Vec<PodName>>(&call).await?);
+        for pod in std::mem::take(&mut unconfirmed) {
+            if let Some(release) = releases.get(&pod.namespace)
+                && let Err(error) = confirm(&client, &pod, release).await
+            {
+                log_event!(&messages::NODE_API_FAILED, %pod, %error);
+                unconfirmed.push(pod);
+            }
         }
-        unconfirmed.retain(|pod| {
-            let Some(release) = releases.get(&pod.namespace) else {
-                return false;
-            };
-            let result = executor.block_on(confirm(&client, pod, release));
-            result
-                .inspect_err(|error| log_event!(&messages::NODE_API_FAILED, %pod, %error))
-                .is_err()
-        });
+        let _ = tokio::time::timeout(RETRY_INTERVAL, changes.next()).await;
     }
 }
 
 /// Returns the pods whose members, rules and routes were removed.
-fn release_pods(members: &Members, releases: &BTreeMap<String, String>) -> Vec<PodName> {
+pub(crate) fn release_pods(members: &Members, namespaces: &BTreeSet<String>) -> Vec<PodName> {
+    members.set_released_namespaces(namespaces.clone());
+    if namespaces.is_empty() {
+        return Vec::new();
+    }
     let mut pods: Vec<PodName> = state::sandboxes().map(|it| it.pod).collect();
-    pods.retain(|it| releases.contains_key(&it.namespace));
+    pods.retain(|pod| namespaces.contains(&pod.namespace));
     pods.sort();
     pods.dedup();
     let release = |pod: PodName| match members.remove_protection(&pod) {

@@ -1,5 +1,6 @@
 //! Adds and removes the members of running pods, as directed by the operator.
 
+use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -17,41 +18,32 @@ use crate::error::NodeError;
 use crate::members::Members;
 use crate::netns::{self, Netns};
 use crate::state;
+use crate::worker::{AgentClient, Call};
 
 /// Minimum interval between long-poll requests to the operator.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between requests to the operator after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Long-polls the operator for pods that join or leave a group, until this agent stops or is
-/// replaced. No pod joins or leaves while the operator is unreachable.
-pub(crate) fn sync_with_operator(members: &Members) -> Result<(), NodeError> {
-    let executor = gm_sidecar_member::build_runtime()
-        .map_err(NodeError::with_operation("create an async runtime"))?;
+/// In the worker: long-polls the operator for pods that join or leave a group. No pod does while
+/// the operator is unreachable.
+pub(crate) async fn sync_with_operator(agent: &AgentClient) -> io::Result<()> {
     let operator = OperatorClient::for_agent(Path::new(ENROLMENT_DIRECTORY));
     let wait = Duration::from_secs(CHANGES_WAIT_SECONDS);
     let mut logged = Vec::new();
-    while !members.is_spawning_disabled() {
+    loop {
         let started = Instant::now();
-        members.remove_orphaned_members();
-        client_tags::update();
-        // systemd restores the kubelet's value when it reloads.
-        members.write_cpu_weight();
-        let request = RunningPods {
-            pods: state::sandboxes().map(|sandbox| sandbox.pod).collect(),
-            start_failures: members.list_start_failures(),
+        let Some(request) = agent.call::<Option<RunningPods>>(&Call::ListPods).await? else {
+            tokio::time::sleep(MIN_POLL_INTERVAL).await;
+            continue;
         };
-        let response = executor.block_on(async {
-            tokio::select! {
-                response = operator.post(CHANGES, &request, wait) => response,
-                () = wait_for_new_failure(members, &request.start_failures) => Ok(None),
-            }
-        });
+        let response = tokio::select! {
+            response = operator.post(CHANGES, &request, wait) => response,
+            result = wait_for_new_failure(agent, &request.start_failures) => Ok(result.map(|()| None)?),
+        };
         let errors = match response {
-            Ok(Some(changes)) if !members.is_spawning_disabled() => {
-                apply_membership_changes(members, changes)
-            }
-            Ok(_) => Vec::new(),
+            Ok(Some(changes)) => agent.call(&Call::Apply(changes)).await?,
+            Ok(None) => Vec::new(),
             Err(error) => vec![error.to_string()],
         };
         for error in errors.iter().filter(|error| !logged.contains(*error)) {
@@ -62,25 +54,37 @@ pub(crate) fn sync_with_operator(members: &Members) -> Result<(), NodeError> {
         } else {
             RETRY_INTERVAL
         };
-        std::thread::sleep(interval.saturating_sub(started.elapsed()));
+        tokio::time::sleep_until((started + interval).into()).await;
         logged = errors;
     }
-    Ok(())
 }
 
-async fn wait_for_new_failure(members: &Members, known: &[StartFailure]) {
-    let is_known = |new: &StartFailure| known.iter().any(|it| it.pod == new.pod);
+async fn wait_for_new_failure(agent: &AgentClient, known: &[StartFailure]) -> io::Result<()> {
+    let is_known = |new: &StartFailure| known.iter().any(|failure| failure.pod == new.pod);
     loop {
         tokio::time::sleep(RETRY_INTERVAL).await;
-        if !members.list_start_failures().iter().all(is_known) {
-            return;
+        let failures: Vec<StartFailure> = agent.call(&Call::ListStartFailures).await?;
+        if !failures.iter().all(is_known) {
+            return Ok(());
         }
+    }
+}
+
+/// Cleans up after deleted pods, and returns the others.
+pub(crate) fn list(members: &Members) -> RunningPods {
+    members.remove_orphaned_members();
+    client_tags::update();
+    // systemd restores the kubelet's value when it reloads.
+    members.write_cpu_weight();
+    RunningPods {
+        pods: state::sandboxes().map(|sandbox| sandbox.pod).collect(),
+        start_failures: members.list_start_failures(),
     }
 }
 
 /// Starts members for joining pods and stops those of leaving pods. Returns an error message for
 /// each pod that failed.
-fn apply_membership_changes(members: &Members, mut changes: Changes) -> Vec<String> {
+pub(crate) fn apply_membership_changes(members: &Members, mut changes: Changes) -> Vec<String> {
     let mut errors = Vec::new();
     for pod in changes.leave {
         match members.remove_protection(&pod) {

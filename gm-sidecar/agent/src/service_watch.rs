@@ -1,6 +1,6 @@
-//! Keeps Service endpoints current while the operator's feed is stale.
+//! Keeps Service endpoints current while the operator is away.
 //!
-//! The agent then watches what kube-proxy watches. While the feed is current, it watches nothing.
+//! The agent then watches what kube-proxy watches. Otherwise, it watches nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,14 +17,10 @@ use operator_core::pods::services::ServiceCatalog;
 use runtime::api_timeout::TimeoutLayer;
 use runtime::log_event;
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 use crate::api_server;
 
-/// Time for which the feed may be stale before the agents add their load to the API server. It
-/// covers an orderly change of the operator's leader.
-const START_DELAY: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum interval between updates, as in the operator's feed.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -34,7 +30,7 @@ pub(crate) type Catalogs = watch::Sender<Option<Arc<ServiceCatalog>>>;
 /// Never returns.
 pub(crate) async fn run_while_subscribed(catalogs: Catalogs) {
     loop {
-        if timeout(START_DELAY, catalogs.closed()).await.is_ok() {
+        if catalogs.is_closed() {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }

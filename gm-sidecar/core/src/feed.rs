@@ -1,11 +1,13 @@
 //! The client side of the feed, the operator's stream of group member and Service updates
 //! ([`crds::feed`]).
 //!
+//! * A [`MemberFeed`] makes all of a member's decisions that follow from the feed.
 //! * A [`GroupReplica`] holds a member's copy of one group's state.
 //! * A [`DnatTable`] derives Service DNAT entries from that state.
 //! * A [`Relay`] forwards one stream to all members on a node.
 
 mod key_ring;
+mod member;
 mod relay;
 mod replica;
 mod service_dnat;
@@ -14,7 +16,11 @@ mod traffic_report;
 
 pub use crate::shared_map::SharedMap;
 pub use key_ring::KeyRing;
-pub use relay::{Relay, RelayOutput};
+pub use member::{
+    Action, Adoption, DesiredState, Flush, Inherited, MemberFeed, Observation, OpenConnection,
+    PodInfo,
+};
+pub use relay::{Relay, RelayOutput, Save};
 pub use replica::{GroupReplica, HELLO_PORT, LEARNED_MEMBER_TIMEOUT, Peer, ReplicaChanges};
 pub use service_dnat::{DnatEntry, DnatTable, ServiceFrontend};
 pub use traffic_meter::{CounterKind, FlowCounter, TrafficMeter, find_bypass};

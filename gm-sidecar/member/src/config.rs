@@ -191,4 +191,4 @@ impl Config {
 }
 
 #[cfg(test)]
-pub mod tests;
+mod tests;

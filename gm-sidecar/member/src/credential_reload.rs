@@ -117,7 +117,7 @@ fn credential_files(group: &GroupConfig) -> Vec<&PathBuf> {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use std::path::Path;
 
     use gikev2::exchange::authentication::Credentials;

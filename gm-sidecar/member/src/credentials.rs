@@ -193,7 +193,7 @@ fn load_certificates(path: &Path) -> Result<Vec<Vec<u8>>, ConfigError> {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
     use super::*;

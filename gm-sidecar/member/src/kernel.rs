@@ -20,7 +20,7 @@ mod plan;
 mod reconciler;
 mod statistics;
 #[cfg(test)]
-pub mod tests;
+mod tests;
 mod writer;
 
 use std::sync::Arc;

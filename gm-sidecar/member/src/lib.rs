@@ -48,6 +48,20 @@ pub fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
         .build()
 }
 
+/// Runs `work` on another thread, so that the event loop keeps serving IKE. That thread has this
+/// one's network namespace and capabilities.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work)
+        .await
+        .map_err(tokio::task::JoinError::try_into_panic)
+    {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
 /// Awaits `future`, or stays pending forever if it is `None`.
 async fn await_or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
     match future {

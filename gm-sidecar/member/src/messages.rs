@@ -320,6 +320,14 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    NODE_WORKER_FAILED {
+        code: "node_worker_failed",
+        severity: Warning,
+        text: "the node agent's worker process has exited or hangs; starting another",
+        advice: "The members keep running. If this repeats, check the agent's CPU and memory, and the lines before this one.",
+        cisco: "",
+        kubernetes: "",
+    }
     NODE_API_FAILED {
         code: "node_api_failed",
         severity: Warning,

@@ -247,7 +247,7 @@ fn count_to_f64(count: u64) -> f64 {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use super::*;
     use crate::control::report::ReplayWindowReport;
 

@@ -30,13 +30,14 @@ use crds::feed::MigrationStep;
 use crds::member_config::{check_interface, default_tun_device};
 use crds::node_member::PodName;
 use crds::pod as pod_layout;
+use gm_core::feed::PodInfo;
 use gm_core::member::TrafficPlan;
 use runtime::shutdown::{Shutdown, ShutdownTrigger};
 
 use crate::await_or_pending;
 use crate::config::{FailureMode, NetworkConfig};
 use crate::control::client;
-use crate::feed::{Feed, PodInfo};
+use crate::feed::Feed;
 use crate::kernel::netfilter::layout::{Mark, TableId};
 use crate::kernel::netfilter::nft::{FirewallError, remove_table};
 use crate::kernel::network::remove_stale_routing;
@@ -290,12 +291,14 @@ pub async fn run(
     let has_grace_period =
         pod_env.failure_mode == FailureMode::FailClosed && !rules.plan.closed && !is_inbound_only;
     let saved = SavedEnrolment::load(&pod_env.state_dir);
-    let feed = Feed::new(PodInfo {
-        has_started: saved.is_some(),
-        name: format!("{}/{}", pod_env.namespace, pod_env.name),
-        uid_on_node: pod_env.on_node.as_ref().map(|it| it.pod.uid.clone()),
-        is_joining: is_inbound_only || has_grace_period,
-    });
+    let feed = Feed::new(
+        PodInfo {
+            has_started: saved.is_some(),
+            name: format!("{}/{}", pod_env.namespace, pod_env.name),
+            is_joining: is_inbound_only || has_grace_period,
+        },
+        pod_env.on_node.as_ref().map(|it| it.pod.uid.clone()),
+    );
     feed.set_private_key(state::load_or_generate_pair_key(&pod_env.state_dir)?);
     let mut enrolment = Enrolment::new(pod_env.clone(), operator, feed.clone(), latest.clone())?;
     let mut open_until = has_grace_period.then(|| runtime::clock::now() + PLAINTEXT_GRACE_PERIOD);
@@ -393,7 +396,7 @@ pub(crate) fn read_endpoint(directory: &Path) -> Result<SocketAddr, PodError> {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use super::*;
 
     #[test]

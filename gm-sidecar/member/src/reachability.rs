@@ -235,7 +235,7 @@ fn ignore_transient_errors(result: io::Result<usize>) -> io::Result<usize> {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use super::*;
     use std::net::TcpListener;
 

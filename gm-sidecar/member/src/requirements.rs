@@ -189,7 +189,7 @@ fn build_sample(role: Role) -> Rules {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use super::*;
 
     #[test]

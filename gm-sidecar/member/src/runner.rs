@@ -17,6 +17,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use gm_core::data_plane::Direction;
+use gm_core::feed::MemberFeed;
 use gm_core::member::{GroupMember, GroupSettings, Membership, TrafficPlan};
 use runtime::health::Health;
 use runtime::shutdown::Shutdown;
@@ -298,8 +299,9 @@ impl Runner {
     }
 
     fn update_forced_open(&mut self) {
-        self.open_until
-            .take_if(|until| *until <= clock::now() && !self.feed.is_inbound_only());
+        self.open_until.take_if(|until| {
+            *until <= clock::now() && !self.feed.read(MemberFeed::is_inbound_only)
+        });
         self.member.set_forced_open(self.open_until.is_some());
     }
 

@@ -2,11 +2,21 @@
 //! group members on the node.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
 
 use crds::feed::{
     EncodedMessage, FeedState, JoinRequest, Publisher, Request, Response, TrafficReport, Update,
     encode,
 };
+
+/// Time without the operator after which the agent adds its own watches to the API server's load.
+/// It covers two lost fast heartbeats, and an orderly change of the leader.
+const OWN_SERVICES_DELAY: Duration = Duration::from_secs(3);
+
+/// Stores a message before it applies. It also gets the state to which the message applies.
+pub trait Save: FnMut(&Response, Option<&FeedState>) {}
+
+impl<F: FnMut(&Response, Option<&FeedState>)> Save for F {}
 
 /// A message that a [`Relay`] sends to a member or to the operator.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,6 +46,11 @@ pub struct Relay {
     /// The stream's sequence number at the previous heartbeat tick. If the number has not advanced
     /// by the next tick, the stream is idle and the relay sends a keepalive.
     heartbeat: u64,
+    /// Whether the present connection has carried a fast heartbeat. An older operator sends none.
+    has_fast_heartbeats: bool,
+    own_services_from: Option<Instant>,
+    /// The state as a connected but silent operator last sent it, once the published one differs.
+    operator_state: Option<FeedState>,
     outputs: Vec<RelayOutput>,
 }
 
@@ -109,8 +124,24 @@ impl Relay {
         self.outputs.extend(joins.map(RelayOutput::Operator));
     }
 
-    /// Handles a message from the operator.
-    pub fn handle_response(&mut self, response: Response) {
+    /// Handles a line from the operator. `None` is a fast heartbeat.
+    pub fn handle_message(&mut self, message: Option<Response>, now: Instant, mut save: impl Save) {
+        self.has_fast_heartbeats |= message.is_none();
+        // The operator's updates apply to the state that it has sent.
+        if let Some(sent) = self.operator_state.take() {
+            self.refresh(|published| Update::diff(published, &sent), &mut save);
+        }
+        if let Some(response) = message {
+            let response = response.with_known_keys(self.state());
+            save(&response, self.state());
+            self.handle_response(response);
+        }
+        if self.state().is_some_and(|state| !state.is_stale) {
+            self.own_services_from = self.has_fast_heartbeats.then(|| now + OWN_SERVICES_DELAY);
+        }
+    }
+
+    fn handle_response(&mut self, response: Response) {
         let line = match response {
             Response::Snapshot(items) => Some(self.publisher.publish_snapshot(items)),
             Response::Update(update) => self.publisher.publish_update(update),
@@ -142,14 +173,19 @@ impl Relay {
     }
 
     /// Handles the loss of the connection to the operator.
-    pub fn handle_disconnect(&mut self) {
+    pub fn handle_disconnect(&mut self, now: Instant) {
+        self.has_fast_heartbeats = false;
+        self.operator_state = None;
+        self.own_services_from
+            .get_or_insert(now + OWN_SERVICES_DELAY);
         if self.state().is_some_and(|it| !it.is_stale) {
             self.publish_local_update(Update::stale());
         }
     }
 
     /// Starts from the state that a previous agent saved. Call this before the first connection.
-    pub fn restore(&mut self, state: FeedState) {
+    pub fn restore(&mut self, state: FeedState, now: Instant) {
+        self.own_services_from = Some(now + OWN_SERVICES_DELAY);
         let line = self.publisher.publish_snapshot(FeedState {
             is_stale: true,
             ..state
@@ -161,8 +197,45 @@ impl Relay {
         self.publisher.published_state()
     }
 
+    /// Returns the time from which the caller must watch the Services itself, and pass each change
+    /// to [`Self::refresh_services`].
+    ///
+    /// A silent operator keeps its connection, and the roster stays current. If the agent gave up
+    /// on it early, the operator would admit new members without waiting for this node.
+    pub fn own_services_from(&self) -> Option<Instant> {
+        self.own_services_from
+    }
+
+    /// Publishes the update that `refresh` builds from the present state, if the operator is still
+    /// away.
+    pub fn refresh_services(
+        &mut self,
+        refresh: impl FnOnce(&FeedState) -> Update,
+        now: Instant,
+        save: impl Save,
+    ) {
+        if self.own_services_from.is_none_or(|from| now < from) {
+            return;
+        }
+        if self.operator_state.is_none() {
+            self.operator_state = self.state().filter(|state| !state.is_stale).cloned();
+        }
+        self.refresh(refresh, save);
+    }
+
+    fn refresh(&mut self, refresh: impl FnOnce(&FeedState) -> Update, mut save: impl Save) {
+        if let Some(update) = self
+            .state()
+            .map(refresh)
+            .filter(|update| !update.is_empty())
+        {
+            save(&Response::Update(update.clone()), self.state());
+            self.publish_local_update(update);
+        }
+    }
+
     /// Sends the members an update that does not come from the operator.
-    pub fn publish_local_update(&mut self, update: Update) {
+    fn publish_local_update(&mut self, update: Update) {
         if let Some(line) = self.publisher.publish_update(update) {
             self.broadcast(&line);
         }
@@ -201,53 +274,4 @@ impl Relay {
 }
 
 #[cfg(test)]
-mod tests {
-    use crds::enrolment::RejectionBody;
-    use crds::feed::ConfigurationWatch;
-
-    use super::*;
-
-    #[test]
-    fn updates_without_the_operator_are_stale_and_not_acknowledged_to_it() {
-        let mut relay = Relay::default();
-        relay.subscribe(1);
-        relay.handle_response(Response::Snapshot(FeedState::default()));
-        relay.take_outputs();
-        relay.handle_disconnect();
-        relay.handle_disconnect();
-        relay.handle_request(1, Request::Ack);
-        let stale = encode(&Response::Update(Update::stale()));
-        assert_eq!(relay.take_outputs(), [RelayOutput::Member(1, stale)]);
-        assert!(relay.state().is_some_and(|it| it.is_stale));
-        relay.handle_response(Response::Snapshot(FeedState::default()));
-        assert!(relay.state().is_some_and(|it| !it.is_stale));
-    }
-
-    #[test]
-    fn a_configuration_goes_only_to_the_member_that_requested_it() {
-        let mut relay = Relay::default();
-        for (id, uid) in [(1, "a"), (2, "b")] {
-            let mut watch = Box::<ConfigurationWatch>::default();
-            watch.pod.uid = uid.to_owned();
-            relay.subscribe(id);
-            relay.handle_request(id, Request::Watch(watch.clone()));
-            assert_eq!(
-                relay.take_outputs(),
-                [RelayOutput::Operator(Request::Watch(watch))]
-            );
-        }
-        let response = Response::Configured {
-            pod: "b".to_owned(),
-            result: Err(RejectionBody {
-                reason: "NotSelected".to_owned(),
-                message: String::new(),
-            }),
-        };
-        relay.handle_response(response.clone());
-        relay.handle_response(response.clone());
-        assert_eq!(
-            relay.take_outputs(),
-            [RelayOutput::Member(2, encode(&response))]
-        );
-    }
-}
+mod tests;

@@ -85,9 +85,6 @@ pub struct ReplicaChanges {
     pub everything: bool,
     /// The addresses whose [`Peer`] may have changed.
     pub peers: BTreeSet<IpAddr>,
-    /// Addresses of former members that may now get plaintext. Connections that are left from the
-    /// member must be reset first.
-    pub vacated: BTreeSet<IpAddr>,
     /// The networks whose public key may have changed, in addition to `peers`.
     pub keys: BTreeSet<IpNet>,
     /// The identifiers of the Service ports that changed.
@@ -141,14 +138,12 @@ impl GroupReplica {
         match response {
             Response::Snapshot(items) => {
                 let old = self.items.replace(items).unwrap_or_default();
-                let mut changes = ReplicaChanges::new_full_resync();
                 for address in &old.members {
                     self.record_departure(*address, old.steps.get(address).copied(), now);
                 }
                 self.record_releases(&old.must_encrypt, now);
-                self.record_delisted(&old.former_members, now);
-                changes.vacated = self.forget_reused(Vec::from_iter(self.departed.keys().copied()));
-                Some(changes)
+                self.forget_reused(Vec::from_iter(self.departed.keys().copied()));
+                Some(ReplicaChanges::new_full_resync())
             }
             Response::Update(update) => {
                 self.items.as_mut()?.apply(&update);
@@ -156,7 +151,6 @@ impl GroupReplica {
                     self.record_departure(*address, update.remove.steps.get(address).copied(), now);
                 }
                 self.record_releases(&update.remove.must_encrypt, now);
-                self.record_delisted(&update.remove.former_members, now);
                 let mut changes = ReplicaChanges::default();
                 for mut items in [update.remove, update.add] {
                     changes.addresses |= !(items.nodes.is_empty()
@@ -179,7 +173,7 @@ impl GroupReplica {
                     changes.frontends |= items.ports.values().any(|it| !it.frontends.is_empty());
                     changes.ports.extend(items.ports.into_keys());
                 }
-                changes.vacated = self.forget_reused(changes.peers.iter().copied());
+                self.forget_reused(changes.peers.iter().copied());
                 Some(changes)
             }
             Response::Admitted { behind, .. } => {
@@ -205,12 +199,12 @@ impl GroupReplica {
     }
 
     /// Treats `addresses` as former members unless the feed names their owner. A new process passes
-    /// the addresses that its predecessor protected. Returns [`ReplicaChanges::vacated`].
-    pub fn inherit(&mut self, addresses: &BTreeSet<IpAddr>, now: Instant) -> BTreeSet<IpAddr> {
+    /// the addresses that its predecessor protected.
+    pub fn inherit(&mut self, addresses: &BTreeSet<IpAddr>, now: Instant) {
         for address in addresses {
             self.record_departure(*address, None, now);
         }
-        self.forget_reused(addresses.iter().copied())
+        self.forget_reused(addresses.iter().copied());
     }
 
     fn record_departure(&mut self, address: IpAddr, step: Option<MigrationStep>, now: Instant) {
@@ -219,22 +213,6 @@ impl GroupReplica {
             Some(MigrationStep::InboundOnly) => (Peer::Released, now + LEARNED_MEMBER_TIMEOUT),
             _ => (Peer::Former, now + FORMER_MEMBER_TIMEOUT),
         };
-        self.insert_departed(address, peer, until);
-    }
-
-    /// Lets the blocks that the feed no longer lists expire like those of departures that this pod
-    /// saw, so that the connections to these addresses are reset too.
-    fn record_delisted(&mut self, listed: &BTreeSet<IpAddr>, now: Instant) {
-        for address in listed {
-            // A node's address was not blocked.
-            let is_node = self.items.iter().any(|it| it.nodes.contains(address));
-            if self.peer(*address) < Some(Peer::Former) && !is_node {
-                self.insert_departed(*address, Peer::Former, now);
-            }
-        }
-    }
-
-    fn insert_departed(&mut self, address: IpAddr, peer: Peer, until: Instant) {
         self.departed.insert(address, (peer, until));
         self.next_expiry = self.next_expiry.into_iter().chain([until]).min();
     }
@@ -251,20 +229,18 @@ impl GroupReplica {
         }
     }
 
-    /// Forgets the departure of those `addresses` that have a new owner, and returns those whose
-    /// owner is an outsider.
-    fn forget_reused(&mut self, addresses: impl IntoIterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
-        let mut vacated = BTreeSet::new();
+    /// Forgets the departure of those `addresses` that have had a new owner since.
+    fn forget_reused(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
         for address in addresses {
             let is_former = matches!(self.departed.get(&address), Some((Peer::Former, _)));
-            if self.contains_member(address) {
+            let is_outdated = match is_former {
+                true => self.has_outside_owner(address),
+                false => (self.items.iter()).any(|items| items.former_members.contains(&address)),
+            };
+            if self.contains_member(address) || is_outdated {
                 self.departed.remove(&address);
-            } else if is_former && self.has_outside_owner(address) {
-                self.departed.remove(&address);
-                vacated.insert(address);
             }
         }
-        vacated
     }
 
     fn has_outside_owner(&self, address: IpAddr) -> bool {
@@ -380,19 +356,14 @@ impl GroupReplica {
 
     /// Forgets the members that left long enough ago. Does nothing while the feed is stale, because
     /// a new member may have the address by now.
-    pub fn remove_expired_members(&mut self, now: Instant) -> ReplicaChanges {
-        let mut changes = ReplicaChanges::default();
+    pub fn remove_expired_members(&mut self, now: Instant) -> Vec<IpAddr> {
         if self.is_stale() {
-            return changes;
+            return Vec::new();
         }
-        for (address, (peer, _)) in self.departed.extract_if(.., |_, (_, until)| *until <= now) {
-            changes.peers.insert(address);
-            changes
-                .vacated
-                .extend((peer == Peer::Former).then_some(address));
-        }
+        let expired = self.departed.extract_if(.., |_, (_, until)| *until <= now);
+        let expired = expired.map(|(address, _)| address).collect();
         self.next_expiry = self.departed.values().map(|(_, until)| *until).min();
-        changes
+        expired
     }
 
     /// Returns the time at which [`Self::remove_expired_members`] must next be called.

@@ -1,6 +1,10 @@
 //! The 5-tuple that identifies a flow. Used to look up policy and to batch packets of the same
 //! flow.
 
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
 use super::header::{FragmentKind, Header};
 use crate::ip::Family;
 use std::net::IpAddr;
@@ -71,5 +75,22 @@ impl Flow {
             | u64::from(self.has_ports) << 1
             | u64::from(self.later_fragment));
         (state ^ (state >> 32)).wrapping_mul(HASH_MULTIPLIER)
+    }
+}
+
+/// Source and destination socket addresses for one direction of a flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SocketPair {
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
+}
+
+impl SocketPair {
+    #[must_use]
+    pub fn reversed(self) -> Self {
+        Self {
+            source: self.destination,
+            destination: self.source,
+        }
     }
 }

@@ -68,6 +68,10 @@ impl PeerTable {
         self.revision += 1;
     }
 
+    pub fn key(&self, group_id: u32, address: IpAddr) -> Option<PublicKey> {
+        self.find(group_id, address).map(|peer| peer.key)
+    }
+
     pub(crate) fn find(&self, group_id: u32, address: IpAddr) -> Option<&Arc<PairPeer>> {
         let mut longest_first = self.prefix_lengths.iter().rev();
         longest_first.find_map(|length| {

@@ -90,7 +90,7 @@ fn unexpected_response(socket: &Path, problem: impl ToString) -> ClientError {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixListener;
 

@@ -173,7 +173,7 @@ fn format_or_dash(value: Option<impl ToString>) -> String {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use super::*;
     use crate::control::report::FirewallReport;
 

@@ -56,12 +56,12 @@ impl Journal {
         })
     }
 
-    /// Saves `response`, which has not been applied to `state` yet. If that fails, deletes the file,
+    /// Saves `response`, which has not been applied to the `state` yet. If that fails, deletes the file,
     /// because an outdated roster could lack a member.
-    pub fn record(&mut self, response: &Response, state: Option<&FeedState>) {
-        let result = match (response, state) {
-            (Response::Snapshot(_), _) => self.rewrite(response),
-            (Response::Update(update), Some(state)) if !update.is_empty() && !self.has_failed => {
+    pub fn record(&mut self, response: &Response, state: impl FnOnce() -> Option<FeedState>) {
+        let result = match response {
+            Response::Snapshot(_) => self.rewrite(response),
+            Response::Update(update) if !update.is_empty() && !self.has_failed => {
                 self.append(response, state)
             }
             _ => return,
@@ -74,14 +74,18 @@ impl Journal {
         }
     }
 
-    fn append(&mut self, update: &Response, state: &FeedState) -> io::Result<()> {
+    fn append(
+        &mut self,
+        update: &Response,
+        state: impl FnOnce() -> Option<FeedState>,
+    ) -> io::Result<()> {
         // During an upgrade, the other node agent may have replaced the file.
         let is_usable = |(file, limit): &&(File, u64)| {
             file.metadata()
                 .is_ok_and(|it| it.nlink() > 0 && it.len() < *limit)
         };
         if self.open.as_ref().filter(is_usable).is_none() {
-            self.rewrite(&Response::Snapshot(state.clone()))?;
+            self.rewrite(&Response::Snapshot(state().ok_or(io::ErrorKind::NotFound)?))?;
         }
         let (file, _) = self.open.as_mut().ok_or(io::ErrorKind::NotFound)?;
         file.write_all(&encode(update))
@@ -117,7 +121,9 @@ mod tests {
             members: members.collect(),
             ..FeedState::default()
         };
-        journal.record(&Response::Update(Update::diff(state, &new)), Some(state));
+        journal.record(&Response::Update(Update::diff(state, &new)), || {
+            Some(state.clone())
+        });
         *state = new;
     }
 
@@ -142,7 +148,7 @@ mod tests {
         assert!(journal.path.metadata().expect("a file").len() < 2 * MIN_UPDATE_BYTES);
 
         let mut other_agent = Journal::new(directory.path(), "shop/wan", 1 << 20);
-        other_agent.record(&Response::Snapshot(state.clone()), None);
+        other_agent.record(&Response::Snapshot(state.clone()), || None);
         change_roster(&mut journal, &mut state, 500);
         assert_eq!(load(directory.path()), Some(state));
     }
@@ -167,7 +173,7 @@ mod tests {
         let mut state = FeedState::default();
         change_roster(&mut journal, &mut state, 1);
         assert!(load(directory.path()).is_some());
-        journal.record(&Response::Snapshot(state.clone()), None);
+        journal.record(&Response::Snapshot(state.clone()), || None);
         change_roster(&mut journal, &mut state, 2);
         assert_eq!(load(directory.path()), None);
     }

@@ -1,17 +1,18 @@
 //! Applies the decisions of [`KeyRing`] to the data path and the kernel.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 
 use crds::feed::CountedFlow;
 use crds::member_config::network_policies::NetworkPolicies;
-use crds::pair_keys::PublicKey;
 use gm_core::esp::pair_keys::PrivateKey;
-use gm_core::feed::{KeyRing, ReplicaChanges};
+use gm_core::feed::KeyRing;
 use gm_core::ip::Family;
 use gm_core::ip::flow::Flow;
 use gm_core::sad::PeerTable;
 
-use super::{Feed, State};
+use super::{Feed, Running, State};
 use crate::datapath::Handle;
 use crate::kernel::Kernel;
 use crate::kernel::netfilter::conntrack;
@@ -20,25 +21,14 @@ use crate::kernel::netfilter::layout::ENCRYPTED_FLOW;
 impl Feed {
     /// Call this before the member starts.
     pub(crate) fn set_private_key(&self, key: PrivateKey) {
-        self.lock_state().keys = KeyRing::new(PeerTable::new(key));
+        self.lock_state().feed.keys = KeyRing::new(PeerTable::new(key));
     }
 
     /// Gives the data path the known keys. In a handover, it handles packets before the feed starts.
     pub(crate) fn preload_keys(&self, data_path: &Handle) {
-        let State { keys, replicas, .. } = &mut *self.lock_state();
-        keys.update(
-            replicas,
-            &ReplicaChanges {
-                everything: true,
-                ..ReplicaChanges::default()
-            },
-        );
-        keys.install(keys.revision());
-        data_path.peer_handle().store(keys.table());
-    }
-
-    pub(crate) fn public_key(&self) -> Option<PublicKey> {
-        self.lock_state().keys.table().own_key()
+        let feed = &mut self.lock_state().feed;
+        feed.preload_keys();
+        data_path.peer_handle().store(feed.keys.table());
     }
 
     /// Returns whether the kernel's rules change.
@@ -54,46 +44,30 @@ impl Feed {
 }
 
 impl State {
-    fn publish_network_policies(&self, kernel: &Kernel) -> bool {
+    pub(super) fn publish_network_policies(&self, kernel: &Kernel) -> bool {
         let policies = self
             .network_policies
             .clone()
-            .map(|it| self.keys.restrict(it));
+            .map(|it| self.feed.keys.restrict(it));
         kernel.update_rules(|it| it.network_policies = policies)
     }
+}
 
-    pub(super) fn derive_keys(&mut self, changes: &ReplicaChanges) {
-        let before = self.keys.revision();
-        self.keys.update(&self.replicas, changes);
-        if let Some(running) = &self.running {
-            running.peers.store(self.keys.table());
-            if self.network_policies.is_some()
-                && (changes.everything || self.keys.revision() != before)
-            {
-                self.publish_network_policies(&running.kernel);
-            }
-        }
-    }
+/// See [`gm_core::feed::Action::ForgetFlows`]. Blocks.
+pub(super) fn forget_flows(addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+    conntrack::delete_matching(|entry| {
+        let mut ends = [entry.original.source, entry.reply.source]
+            .into_iter()
+            .flatten();
+        entry.mark & ENCRYPTED_FLOW != 0 && ends.any(|end| addresses.contains(&end))
+    })?;
+    Ok(())
+}
 
-    pub(super) fn install_keys(&mut self, revision: u64) -> io::Result<()> {
-        let reused = self.keys.reused_addresses();
-        if !reused.is_empty() {
-            // NetworkPolicies accept every packet of a known flow.
-            conntrack::delete_matching(|it| {
-                let mut ends = [it.original.source, it.reply.source].into_iter().flatten();
-                it.mark & ENCRYPTED_FLOW != 0 && ends.any(|it| reused.contains(&it))
-            })?;
-        }
-        self.keys.install(revision);
-        if let Some(running) = &self.running {
-            running.peers.store(self.keys.table());
-        }
-        Ok(())
-    }
-
+impl Running {
     /// Returns whether the data path accepts only pair keys for the requests and the responses.
     pub(super) fn has_pair_keys(&self, counted: &CountedFlow) -> bool {
-        let Some((running, peer)) = self.running.as_ref().zip(counted.peer) else {
+        let Some(peer) = counted.peer else {
             return false;
         };
         [(0, counted.port), (counted.port, 0)]
@@ -109,7 +83,7 @@ impl State {
                     has_ports: counted.port != 0,
                     later_fragment: false,
                 };
-                running.peers.requires_pair_keys(&flow, peer)
+                self.peers.requires_pair_keys(&flow, peer)
             })
     }
 }

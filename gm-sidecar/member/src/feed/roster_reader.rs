@@ -8,7 +8,7 @@ use std::time::Duration;
 use crds::feed::{CountedFlow, ExposureReason, Flow, FlowDirection, Treatment};
 use gm_core::feed::{CounterKind, FlowCounter};
 
-use crate::kernel::netfilter::conntrack_table::SocketPair;
+use crate::kernel::netfilter::conntrack_table::{SocketPair, set_key};
 use crate::kernel::netfilter::layout::TableId;
 use crate::kernel::netfilter::messages::ListedElement;
 use crate::kernel::netfilter::set_elements::{SetElementClient, encode_fields};
@@ -46,7 +46,7 @@ impl RosterReader {
         );
         let open = open_connections::list_on_wire()?.into_keys();
         Ok(open
-            .filter(|it| keys.contains(&encode_fields(&it.to_set_key())))
+            .filter(|it| keys.contains(&encode_fields(&set_key(*it))))
             .collect())
     }
 

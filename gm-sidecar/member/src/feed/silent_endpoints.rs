@@ -9,9 +9,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use gm_core::feed::ReplicaChanges;
 use netlink_packet_netfilter::conntrack::Protocol;
-use runtime::log_event;
+use runtime::{clock, log_event};
 use tokio::time::sleep;
 
 use super::Feed;
@@ -19,7 +18,7 @@ use super::stuck_attempts::{
     abort_attempts_to_unreachable_hosts, abort_exhausted_attempts, keep_if_accepting,
 };
 use crate::kernel::netfilter::conntrack::{self, ConntrackEntry};
-use crate::messages;
+use crate::{messages, run_blocking};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval for testing whether a skipped endpoint accepts connections again, and for finding
@@ -34,7 +33,9 @@ impl Feed {
             sleep(RECHECK_INTERVAL).await;
             let count = count_syn_retransmissions();
             if std::mem::replace(&mut retransmissions, count) != count || has_attempts {
-                has_attempts = self.forget_attempts_to_removed_endpoints();
+                let feed = self.clone();
+                has_attempts =
+                    run_blocking(move || feed.forget_attempts_to_removed_endpoints()).await;
                 let (exhausted, unreachable) = (
                     abort_exhausted_attempts().await,
                     abort_attempts_to_unreachable_hosts().await,
@@ -60,6 +61,7 @@ impl Feed {
             Some(
                 !self
                     .lock_state()
+                    .feed
                     .tcp_endpoints(service.into())?
                     .contains(&endpoint),
             )
@@ -73,9 +75,9 @@ impl Feed {
     /// Never returns.
     pub(crate) async fn skip_silent_endpoints(self) {
         loop {
-            self.wait_until(|state| state.stale_since.is_some()).await;
+            self.wait_until(|feed| feed.stale_since().is_some()).await;
             tokio::select! {
-                () = self.wait_until(|state| state.stale_since.is_none()) => {}
+                () = self.wait_until(|feed| feed.stale_since().is_none()) => {}
                 () = self.find_silent_endpoints() => {}
                 () = self.recheck_silent_endpoints() => {}
             }
@@ -92,9 +94,9 @@ impl Feed {
             if std::mem::replace(&mut retransmissions, count) == count {
                 continue;
             }
-            let before = list_unanswered_attempts();
+            let before = run_blocking(list_unanswered_attempts).await;
             sleep(POLL_INTERVAL).await;
-            let unanswered = &before & &list_unanswered_attempts();
+            let unanswered = &before & &run_blocking(list_unanswered_attempts).await;
             let silent = BTreeSet::from_iter(unanswered.iter().map(|(_, endpoint)| *endpoint));
             if silent.is_empty() {
                 continue;
@@ -104,9 +106,12 @@ impl Feed {
             }
             // Without its entry, the next retransmission is translated again.
             if self.flush().await.is_ok() {
-                let _ = conntrack::delete_matching(|entry| {
-                    unanswered_attempt(entry).is_some_and(|(_, it)| silent.contains(&it))
-                });
+                let _ = run_blocking(move || {
+                    conntrack::delete_matching(|entry| {
+                        unanswered_attempt(entry).is_some_and(|(_, it)| silent.contains(&it))
+                    })
+                })
+                .await;
             }
         }
     }
@@ -114,7 +119,7 @@ impl Feed {
     async fn recheck_silent_endpoints(&self) {
         loop {
             sleep(RECHECK_INTERVAL).await;
-            let silent = self.lock_state().translations.silent_endpoints.clone();
+            let silent = self.read(|feed| feed.silent_endpoints().clone());
             join_all(silent.into_iter().map(async |endpoint| {
                 if keep_if_accepting(endpoint).await.is_some() {
                     self.change_silent_endpoints(|it| _ = it.remove(&endpoint));
@@ -126,18 +131,7 @@ impl Feed {
 
     /// Returns whether the set has changed.
     fn change_silent_endpoints(&self, change: impl FnOnce(&mut BTreeSet<SocketAddr>)) -> bool {
-        let mut has_changed = false;
-        self.update(|state| {
-            let silent = &mut state.translations.silent_endpoints;
-            let before = silent.clone();
-            change(silent);
-            has_changed = before != *silent;
-            ReplicaChanges {
-                everything: has_changed,
-                ..ReplicaChanges::default()
-            }
-        });
-        has_changed
+        self.update(|state| state.feed.change_silent_endpoints(change, clock::now()))
     }
 }
 

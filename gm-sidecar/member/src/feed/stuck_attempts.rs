@@ -17,9 +17,10 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use crate::kernel::netfilter::conntrack::{self, ConntrackEntry};
-use crate::kernel::netfilter::conntrack_table::SocketPair;
+use crate::kernel::netfilter::conntrack_table::{SocketPair, socket_pair};
 use crate::kernel::netfilter::layout::{ENCRYPTED_FLOW, Mark};
 use crate::kernel::open_connections::{abort_attempts, list_exhausted_attempts};
+use crate::run_blocking;
 
 /// Linux gives up resolving a neighbour after three seconds.
 const ERROR_TIMEOUT: Duration = Duration::from_secs(4);
@@ -30,16 +31,19 @@ const NAT_KEEPALIVE: [u8; 1] = [0xff];
 
 /// Aborts attempts that an outage has exhausted, if their server now accepts connections.
 pub(super) async fn abort_exhausted_attempts() -> io::Result<()> {
-    let exhausted = list_exhausted_attempts()?;
+    let exhausted = run_blocking(list_exhausted_attempts).await?;
     if exhausted.is_empty() {
         return Ok(());
     }
-    let mut attempts = list_encrypted_attempts()?;
+    let mut attempts = run_blocking(list_encrypted_attempts).await?;
     attempts.retain(|attempt, _| exhausted.contains(attempt));
     let servers = BTreeSet::from_iter(attempts.values().copied()).into_iter();
     let probes = servers.take(MAX_PROBED_HOSTS).map(keep_if_accepting);
     let working = BTreeSet::from_iter(join_all(probes).await.into_iter().flatten());
-    abort_attempts(|it| attempts.get(&it).is_some_and(|it| working.contains(it)))
+    run_blocking(move || {
+        abort_attempts(|it| attempts.get(&it).is_some_and(|it| working.contains(it)))
+    })
+    .await
 }
 
 /// Returns whether the pod had unanswered attempts that are encrypted.
@@ -47,18 +51,21 @@ pub(super) async fn abort_exhausted_attempts() -> io::Result<()> {
 /// The ICMP error for an encrypted SYN quotes ESP, so the kernel cannot pass it to the socket. A
 /// sidecar may not read ICMP, so this sends a datagram and waits for the error about that.
 pub(super) async fn abort_attempts_to_unreachable_hosts() -> io::Result<bool> {
-    let attempts = list_encrypted_attempts()?;
+    let attempts = run_blocking(list_encrypted_attempts).await?;
     let hosts = BTreeSet::from_iter(attempts.values().map(SocketAddr::ip)).into_iter();
     let probes = hosts.take(MAX_PROBED_HOSTS).map(keep_if_unreachable);
     let unreachable = BTreeSet::from_iter(join_all(probes).await.into_iter().flatten());
     if !unreachable.is_empty() {
         // An attempt may have moved to another endpoint in the meantime.
-        let attempts = list_encrypted_attempts()?;
-        abort_attempts(|it| {
-            attempts
-                .get(&it)
-                .is_some_and(|it| unreachable.contains(&it.ip()))
-        })?;
+        let attempts = run_blocking(list_encrypted_attempts).await?;
+        run_blocking(move || {
+            abort_attempts(|it| {
+                attempts
+                    .get(&it)
+                    .is_some_and(|it| unreachable.contains(&it.ip()))
+            })
+        })
+        .await?;
     }
     Ok(!attempts.is_empty())
 }
@@ -68,8 +75,8 @@ fn list_encrypted_attempts() -> io::Result<BTreeMap<SocketPair, SocketAddr>> {
     let parse = |entry: &ConntrackEntry| {
         let is_attempt = entry.original.protocol == Some(Protocol::Tcp) && !entry.has_seen_reply;
         let attempt = (
-            SocketPair::from_tuple(&entry.original)?,
-            SocketPair::from_tuple(&entry.reply)?.source,
+            socket_pair(&entry.original)?,
+            socket_pair(&entry.reply)?.source,
         );
         (is_attempt && entry.mark & ENCRYPTED_FLOW != 0).then_some(attempt)
     };

@@ -5,14 +5,14 @@ mod containers;
 mod pair_keys;
 mod services;
 
+use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
-use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 
 use crds::feed::MigrationStep::{InboundOnly, InboundOptional};
 use crds::feed::{ExposureReason, FORMER_MEMBER_TIMEOUT, Flow, FlowDirection};
 use crds::services::ServiceProtocol::{Tcp, Udp};
 use gm_core::member::traffic_plan::RuleOrigin;
-use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 use test_support::wait_until;
 
 use super::*;
@@ -38,8 +38,9 @@ fn an_encrypted_flow_outlasts_the_block_of_a_former_member() {
     let ends: [End; 3] = [
         |pod, peer| pod.change(|it| it.reassigned = [peer].into()),
         |pod, _| {
-            pod.feed
-                .update(|it| it.handle_timeout(clock::now() + FORMER_MEMBER_TIMEOUT))
+            _ = pod
+                .feed
+                .update(|it| it.feed.handle_timeout(clock::now() + FORMER_MEMBER_TIMEOUT))
         },
         |pod, peer| {
             pod.change(|it| {
@@ -166,10 +167,16 @@ fn connect(pod: &TestPod, to: &str) -> (TcpStream, TcpStream) {
     )
 }
 
+fn finish_resets(pod: &TestPod) {
+    if let Some(vacated) = pod.feed.read(MemberFeed::poll_listing) {
+        pod.feed.reset_connections(&vacated);
+    }
+}
+
 /// Waits for the reset of `client`, and asserts that `server` has received no data.
 fn expect_reset(pod: &TestPod, (client, server): &(TcpStream, TcpStream)) {
     wait_until("the reset", || {
-        pod.feed.lock_state().finish_resets();
+        finish_resets(pod);
         client.take_error().expect("a socket").is_some()
     });
     server.set_nonblocking(true).expect("a socket");
@@ -205,7 +212,7 @@ fn connections_that_the_node_translates_are_reset_when_encryption_starts() {
         busy.0.write_all(b"secret").expect("queued");
         expect_reset(&pod, &busy);
         expect_reset(&pod, &idle);
-        pod.feed.lock_state().finish_resets();
+        finish_resets(&pod);
         assert!(pod.feed.lock_state().elements.resets.is_empty());
     });
 }
@@ -284,28 +291,8 @@ fn an_unencrypted_connection_to_an_address_that_the_feed_blocks_sends_no_more_pl
         pod.change(|it| it.former_members = [address(PEER)].into());
         (&dead.0).write_all(b"secret").expect("queued");
         pod.change(|it| it.former_members.clear());
-        pod.feed.update(|it| it.handle_timeout(clock::now()));
-        pod.flush();
         expect_reset(&pod, &dead);
         assert_eq!(pod.send(&socket(), PEER), Plaintext);
-    });
-}
-
-#[test]
-#[ignore = "needs root"]
-fn old_connections_are_reset_even_if_listing_them_fails_at_first() {
-    in_new_netns(|| {
-        let pod = TestPod::start(&[]);
-        let old = connect(&pod, PEER);
-        let all = capabilities(None).expect("read");
-        let effective = all.effective - CapabilitySet::NET_ADMIN;
-        set_capabilities(None, CapabilitySets { effective, ..all }).expect("dropped");
-        pod.feed
-            .lock_state()
-            .reset_connections_to(&[address(PEER)].into());
-        set_capabilities(None, all).expect("restored");
-        assert!(pod.feed.lock_state().elements.resets.is_empty());
-        expect_reset(&pod, &old);
     });
 }
 
@@ -332,10 +319,6 @@ fn roster_is_installed_only_while_a_rule_needs_it() {
         assert!(!has_table(&TableId::Roster.name("pod")));
         assert_eq!(pod.send(&socket(), PEER), Plaintext);
         assert!(pod.feed.prepare_policy(&plan));
-        assert!(
-            !pod.feed.lock_state().can_send_control_datagrams,
-            "hellos would be unencrypted"
-        );
         plan.entries[0].origin = RuleOrigin::Group(GROUP + 1);
         assert!(!pod.feed.prepare_policy(&plan), "this group has no feed");
     });
@@ -352,7 +335,7 @@ fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
             for port in ports {
                 client.send_to(b"", (to, port)).expect("sent");
             }
-            pod.feed.lock_state().update_report(true);
+            pod.feed.update_report(true);
             pod.feed.poll_new_report(&mut None).expect("a report")
         };
         let report = send(member, 7..8);
@@ -376,33 +359,5 @@ fn reports_plaintext_flows_and_outsider_overflow_keeps_member_flows() {
         assert!(report.seconds_since_overflow.is_some());
         assert_eq!(report.flows.len() + report.omitted_flows as usize, 512 + 1);
         assert_eq!(send(member, 8..9).omitted_flows, report.omitted_flows + 1);
-    });
-}
-
-#[test]
-#[ignore = "needs root"]
-fn a_member_that_is_not_ready_holds_the_migration() {
-    in_new_netns(|| {
-        let mut pod = TestPod::start(&[]);
-        pod.change(|it| it.steps = [(address(OWN), InboundOnly)].into());
-        pod.feed
-            .lock_state()
-            .settings
-            .as_mut()
-            .expect("subscribed")
-            .is_migrating = true;
-        let probe_rounds = || {
-            (0..3).for_each(|_| pod.feed.lock_state().handle_tick(None, false));
-            pod.feed
-                .poll_new_report(&mut None)
-                .expect("a report")
-                .probe_rounds
-        };
-        pod.health.unblock_readiness(ROSTER_READINESS_CHECK);
-        pod.health
-            .block_readiness("activation", "waiting for other members");
-        assert_eq!(probe_rounds(), 0);
-        pod.health.unblock_readiness("activation");
-        assert!(probe_rounds() >= 3, "{:?}", pod.health.check_readiness());
     });
 }

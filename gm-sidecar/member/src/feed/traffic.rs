@@ -1,21 +1,19 @@
 //! Counts the member's traffic for the operator.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::time::{Duration, Instant};
 
 use crds::feed::{CountedFlow, FlowDirection, MigrationStep, TrafficCounts, Treatment};
 use crds::member_config::FlowEntry;
 use crds::pod::KUBELET_PROBES_FLOW_PREFIX;
-use gm_core::feed::{CounterKind, FlowCounter, ReplicaChanges, TrafficMeter, find_bypass};
+use gm_core::feed::{CounterKind, FlowCounter, TrafficMeter, find_bypass};
 use gm_core::recent_drops::DroppedPackets;
 use gm_core::spd::Selector;
 use runtime::clock;
 
-use super::{Feed, State};
+use super::{Feed, Running, State};
 use crate::config::{Config, build_selectors};
 use crate::kernel::nftables::drops::Reason;
-use crate::kernel::nftables::flow_sets::FlowSet;
 
 /// Time after a migration or an outage in which every reading is sent, to fill a new period.
 const HURRY_TIME: Duration = Duration::from_secs(15);
@@ -40,26 +38,13 @@ impl Feed {
     }
 
     pub(crate) fn set_kubelet_probes(&self, probes: Vec<Selector>) {
-        if self.lock_state().rules.kubelet_probes != probes {
-            self.update(|state| {
-                state.rules.kubelet_probes = probes;
-                ReplicaChanges::default()
-            });
-        }
+        self.update(|state| state.rules.kubelet_probes = probes);
     }
 
     /// Waits for the next counts. Only one group's feed carries them.
     pub(crate) async fn next_traffic_counts(&self, group_id: u32) -> Vec<TrafficCounts> {
-        self.wait_until(|state| {
-            let group = state
-                .replicas
-                .get(&group_id)
-                .and_then(|it| it.group_state());
-            state.traffic.is_fresh
-                && state.roster_groups.first() == Some(&group_id)
-                && group.is_some_and(|it| it.sums_traffic && !it.is_stale)
-        })
-        .await;
+        self.wait_for_state(|state| state.traffic.is_fresh && state.feed.carries_counts(group_id))
+            .await;
         let traffic = &mut self.lock_state().traffic;
         traffic.is_fresh = false;
         traffic.meter.poll_messages(clock::now())
@@ -67,20 +52,20 @@ impl Feed {
 }
 
 impl State {
-    /// Reads the roster's counters, and adds them and the `drops` to the meter.
+    /// Adds the roster's `counters` and the `drops` to the meter. Returns those for the report.
     pub(super) fn count_traffic(
         &mut self,
+        running: &Running,
+        mut counters: Vec<FlowCounter>,
         drops: &[DroppedPackets],
         now: Instant,
-    ) -> io::Result<Vec<FlowCounter>> {
-        let running = self.running.as_mut().ok_or(io::ErrorKind::NotFound)?;
-        let mut counters = running.roster.read_counters(FlowSet::all())?;
+    ) -> Vec<FlowCounter> {
         counters.extend(drops.iter().filter_map(|flow| count_drop(flow, now)));
         let mut meter = std::mem::take(&mut self.traffic.meter);
         meter.record(counters.clone(), self.rules.inherited_roster, now, |it| {
-            self.explain(it)
+            self.explain(running, it)
         });
-        if self.stale_since.is_some() || self.settings.as_ref().is_some_and(|it| it.is_migrating) {
+        if self.feed.stale_since().is_some() || self.feed.is_migrating() {
             self.traffic.last_unsettled = Some(now);
         }
         if self
@@ -91,12 +76,13 @@ impl State {
             meter.hurry();
         }
         (self.traffic.meter, self.traffic.is_fresh) = (meter, true);
-        Ok(counters)
+        self.remove_probes_that_hide_outsiders(&mut counters);
+        counters
     }
 
     /// Removes the probes that share their address and port with an outsider. A report keeps only
     /// the latest record of a flow, which would nearly always be the probe.
-    pub(super) fn remove_probes_that_hide_outsiders(&self, counters: &mut Vec<FlowCounter>) {
+    fn remove_probes_that_hide_outsiders(&self, counters: &mut Vec<FlowCounter>) {
         let key = |flow: &CountedFlow| (flow.direction, flow.peer, flow.protocol, flow.port);
         let flows = counters.iter().map(|counter| &counter.flow);
         let outsiders = BTreeSet::from_iter(
@@ -118,14 +104,14 @@ impl State {
         });
     }
 
-    fn explain(&self, flow: &mut CountedFlow) {
+    fn explain(&self, running: &Running, flow: &mut CountedFlow) {
         if matches!(
             flow.treatment,
             Treatment::Exception | Treatment::Unclassified
         ) {
             flow.bypass = find_bypass(&self.traffic.bypass, flow).map(str::to_owned);
         }
-        flow.pair_keys = flow.treatment == Treatment::Encrypted && self.has_pair_keys(flow);
+        flow.pair_keys = flow.treatment == Treatment::Encrypted && running.has_pair_keys(flow);
         flow.treatment = match (flow.treatment, flow.peer) {
             (Treatment::Outsider, _)
                 if self.rules.denies_outsiders && flow.direction == FlowDirection::Inbound =>
@@ -134,7 +120,7 @@ impl State {
             }
             // These are responses to requests that were encrypted, or not recorded.
             (Treatment::Unclassified, _) if flow.bypass.is_some() => Treatment::Exception,
-            (Treatment::Unclassified, Some(peer)) => match self.step_with(peer) {
+            (Treatment::Unclassified, Some(peer)) => match self.feed.step_with(peer) {
                 None => Treatment::Outsider,
                 Some(step) if step < MigrationStep::Bidirectional => Treatment::Migrating,
                 Some(_) => Treatment::NoRule,

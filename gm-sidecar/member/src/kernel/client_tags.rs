@@ -54,7 +54,7 @@ fn render() -> String {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use std::net::{TcpListener, TcpStream};
     use std::time::Duration;
 

@@ -527,4 +527,4 @@ impl RoutingManager {
 }
 
 #[cfg(test)]
-pub mod tests;
+mod tests;

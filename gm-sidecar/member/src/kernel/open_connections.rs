@@ -10,7 +10,7 @@
 mod keepalive;
 mod sockets;
 #[cfg(test)]
-pub mod tests;
+mod tests;
 pub mod udp_flows;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use gm_core::ip::Family;
 
-use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow};
+use crate::kernel::netfilter::conntrack_table::{ConntrackTable, SocketPair, TrackedFlow, set_key};
 use crate::kernel::netfilter::has_table;
 use crate::kernel::netfilter::layout::{Hook, PAUSED_CONNECTIONS_TABLE, TableId, TableName};
 use crate::kernel::netfilter::nft::{FirewallError, remove_table, replace_table};
@@ -206,8 +206,8 @@ fn move_nat_entries(
         let (mut pause, mut resume) = (SetElementBatch::default(), SetElementBatch::default());
         for (outgoing, _) in chunk {
             let set = set_for_address("paused", outgoing.source.ip());
-            pause.add_or_remove(set.clone(), outgoing.to_set_key(), true);
-            resume.add_or_remove(set, outgoing.to_set_key(), false);
+            pause.add_or_remove(set.clone(), set_key(*outgoing), true);
+            resume.add_or_remove(set, set_key(*outgoing), false);
         }
         writer.commit(&[(table, &pause)])?;
         for &(outgoing, after_pod_nat) in chunk {

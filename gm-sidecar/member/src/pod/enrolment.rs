@@ -8,6 +8,7 @@ use crds::enrolment::{
 };
 use crds::feed::IDLE_TIMEOUT;
 use crds::pod as pod_layout;
+use gm_core::feed::MemberFeed;
 use gm_core::member::FailureKind;
 use rcgen::{CertificateParams, DistinguishedName};
 use tokio::sync::mpsc;
@@ -164,7 +165,7 @@ impl Enrolment {
             }
         }
         if !self.wait_for_current_feed(timeout).await {
-            let has_saved_feed = self.feed.wait_for_initial_sync();
+            let has_saved_feed = self.feed.wait_until(MemberFeed::is_synchronized);
             tokio::time::timeout(INITIAL_SYNC_TIMEOUT, has_saved_feed)
                 .await
                 .map_err(|_| "the member addresses and Services were not saved")?;
@@ -175,7 +176,9 @@ impl Enrolment {
 
     /// Returns `false` on timeout.
     async fn wait_for_current_feed(&self, timeout: Duration) -> bool {
-        let current = self.feed.wait_until_current();
+        let current = self
+            .feed
+            .wait_until(|feed| feed.is_synchronized() && feed.stale_since().is_none());
         tokio::time::timeout(timeout, current).await.is_ok()
     }
 
@@ -289,7 +292,7 @@ impl Enrolment {
         let _ = tokio::time::timeout(STARTUP_GRACE_PERIOD, self.latest.wait_until_ready()).await;
         let mut backoff = INITIAL_BACKOFF;
         loop {
-            let stream = self.feed.configuration_stream();
+            let stream = self.feed.read(MemberFeed::configuration_stream);
             let now = runtime::clock::now();
             let due = self.renew_at.is_none_or(|at| now >= at)
                 || should_renew_early(&self.latest.get(), now.duration_since(self.enrolled_at));
@@ -313,7 +316,9 @@ impl Enrolment {
                         problem = problem.to_string(),
                         "cannot reach the operator; keeping the current configuration"
                     );
-                    let reconnected = self.feed.wait_for_other_stream(stream);
+                    let reconnected = self
+                        .feed
+                        .wait_until(move |feed| feed.configuration_stream() != stream);
                     let _ = tokio::time::timeout(backoff, reconnected).await;
                     backoff = (backoff * 2).min(MAX_BACKOFF);
                     None
@@ -329,7 +334,7 @@ impl Enrolment {
                         "exiting, so that the service restarts with this change"
                     );
                 }
-                let synchronized = self.feed.wait_for_initial_sync();
+                let synchronized = self.feed.wait_until(MemberFeed::is_synchronized);
                 let _ = tokio::time::timeout(INITIAL_SYNC_TIMEOUT, synchronized).await;
                 if updates.send(update).await.is_err() {
                     return;
@@ -390,7 +395,7 @@ impl Enrolment {
                 return self.subscriptions.watch(&request, wait).await;
             }
             // While the operator elects a leader, long polls of all members would only slow it.
-            if let Some(since) = self.feed.stale_since() {
+            if let Some(since) = self.feed.read(MemberFeed::stale_since) {
                 tokio::time::sleep_until((since + IDLE_TIMEOUT).into()).await;
             }
             self.operator.post(WATCH, &request, wait).await
@@ -398,15 +403,19 @@ impl Enrolment {
         let response = tokio::select! {
             response = exchange => response?,
             () = outdated => None,
-            () = self.feed.wait_for_other_stream(stream) => None,
+            () = self.feed.wait_until(move |feed| feed.configuration_stream() != stream) => None,
         };
         let Some(response) = response.filter(|it| it.revision != self.revision) else {
             return Ok(None);
         };
         // Enrol again if a group was added or recreated. A recreated group may have different CAs.
         let host = response.feed.as_ref().and_then(|it| it.host.as_ref());
-        let has_new_lifetime =
-            host.is_some_and(|it| it.certificate_seconds != self.feed.certificate_seconds());
+        let has_new_lifetime = host.is_some_and(|host| {
+            Some(host.certificate_seconds)
+                != self
+                    .feed
+                    .read(|feed| Some(feed.settings()?.host.as_ref()?.certificate_seconds))
+        });
         if has_new_lifetime
             || self.lacks_certificate(&response)
             || !self.find_recreated_groups(&response).is_empty()

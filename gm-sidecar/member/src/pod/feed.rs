@@ -15,19 +15,23 @@ use crds::feed::{
     ConfigurationWatch, IDLE_TIMEOUT, JoinRequest, MAX_RESPONSE_BYTES, Request, Response,
     SubscriptionSettings, Update, encode,
 };
+use gm_core::feed::MemberFeed;
 use runtime::{json_lines, lock};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::operator::{OperatorClient, OperatorError, read_next_hops};
 use super::{NodeModePod, PodEnvironment};
 use crate::feed::{Feed, Journal};
+use crate::run_blocking;
 
 /// Space for the journals of all groups in a sidecar's state directory, which holds 8 MiB.
 const MAX_JOURNAL_BYTES: u64 = 6 << 20;
 
+/// Number of messages that may wait for the journal. The stream is then opened again.
+const MAX_QUEUED_RESPONSES: usize = 2048;
 /// Delay before the first reconnection attempt.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
@@ -115,11 +119,16 @@ impl Subscriptions {
                     let max_bytes = MAX_JOURNAL_BYTES / groups.len() as u64;
                     Journal::new(&self.state_dir, &group.name, max_bytes)
                 });
-                if let Some(saved) = journal.as_ref().and_then(Journal::load) {
-                    self.feed.restore(group.group_id, saved);
+                if self
+                    .feed
+                    .read(|feed| feed.group_state(group.group_id).is_none())
+                    && let Some(saved) = journal.as_ref().and_then(Journal::load)
+                {
+                    self.feed
+                        .handle_response(group.group_id, Response::Snapshot(saved));
                 }
                 let subscription = Subscription {
-                    journal: journal.map(Mutex::new),
+                    journal: journal.map(|journal| Arc::new(tokio::sync::Mutex::new(journal))),
                     watches: Arc::clone(&self.watches),
                     group: group.clone(),
                     feed: self.feed.clone(),
@@ -156,7 +165,7 @@ impl Subscriptions {
         {
             let mut watches = lock(&self.watches);
             watches.response = Some(sender);
-            let stream = self.feed.first_group_id();
+            let stream = self.feed.read(MemberFeed::first_group_id);
             let stream = stream.and_then(|it| watches.streams.get(&it));
             if stream.is_none_or(|it| it.try_send(line).is_err()) {
                 return Err(OperatorError::Unreachable("the feed is closed".to_owned()));
@@ -177,7 +186,7 @@ struct Subscription {
     feed: Feed,
     operator: OperatorClient,
     on_node: Option<NodeModePod>,
-    journal: Option<Mutex<Journal>>,
+    journal: Option<Arc<tokio::sync::Mutex<Journal>>>,
     watches: Arc<Mutex<Watches>>,
 }
 
@@ -190,7 +199,7 @@ impl Subscription {
     }
 
     /// Returns whether the message must be acknowledged.
-    fn handle_response(&self, response: Response) -> bool {
+    async fn handle_response(&self, response: Response) -> bool {
         if let Response::Configured { result, .. } = response {
             if let Some(sender) = lock(&self.watches).response.take() {
                 let _ = sender.send(result);
@@ -198,19 +207,27 @@ impl Subscription {
             return false;
         }
         let group_id = self.group.group_id;
-        let response = self
+        let mut response = self
             .feed
-            .read_group(group_id, |state| response.with_known_keys(state));
-        if let Some(journal) = &self.journal {
-            self.feed
-                .read_group(group_id, |state| lock(journal).record(&response, state));
+            .read(|feed| response.with_known_keys(feed.group_state(group_id)));
+        let is_heartbeat = matches!(&response, Response::Update(update) if update.is_empty());
+        if let Some(journal) = self.journal.clone().filter(|_| !is_heartbeat) {
+            let mut journal = journal.lock_owned().await;
+            let feed = self.feed.clone();
+            let save = move || {
+                journal.record(&response, || {
+                    feed.read(|feed| feed.group_state(group_id).cloned())
+                });
+                response
+            };
+            response = run_blocking(save).await;
         }
         self.feed.handle_response(group_id, response)
     }
 
     async fn connect(&self) -> io::Result<()> {
         let Some(on_node) = &self.on_node else {
-            let stream = self.operator.subscribe(&self.group.name).await;
+            let stream = self.operator.subscribe(&self.group.name, false).await;
             return self
                 .process_updates(stream.map_err(io::Error::other)?, JoinRequest::default())
                 .await;
@@ -242,18 +259,22 @@ impl Subscription {
             report.map_or(Ok(()), |it| send(&Request::Report(it)))
         };
         let (received, mut unapplied) = watch::channel(0_u64);
+        let (queue, mut responses) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let exchange = json_lines::run_stream(
             stream,
             outgoing,
             MAX_RESPONSE_BYTES,
             IDLE_TIMEOUT,
-            |response| {
-                if self.handle_response(response) {
+            |response| queue.try_send(response).map_err(io::Error::other),
+        );
+        let apply = async {
+            while let Some(response) = responses.recv().await {
+                if self.handle_response(response).await {
                     received.send_modify(|count| *count += 1);
                 }
-                Ok(())
-            },
-        );
+            }
+            Ok(())
+        };
         let acknowledge = async {
             let mut sent = 0;
             while let Ok(count) = unapplied.wait_for(|it| *it > sent).await.map(|it| *it) {
@@ -270,12 +291,16 @@ impl Subscription {
         // nftables.
         let join = async {
             acknowledged.notified().await;
-            self.feed.wait_until_started().await;
+            self.feed
+                .wait_until(|feed| feed.desired_state().is_some())
+                .await;
             self.feed.flush().await?;
-            let confirmed = self.feed.is_confirmed_by_all_members(group_id);
+            let confirmed = self
+                .feed
+                .read(|feed| feed.is_known_to_all_members(group_id));
             send(&Request::Join(JoinRequest {
                 confirmed,
-                public_key: self.feed.public_key(),
+                public_key: self.feed.read(|feed| feed.keys.table().own_key()),
                 ..join
             }))?;
             // Force the status report to be resent. The operator ignored any report sent before the
@@ -285,7 +310,7 @@ impl Subscription {
                 send_report()?;
                 let last = *lock(&last_report);
                 tokio::select! {
-                    () = self.feed.wait_for_report(last) => {}
+                    () = self.feed.wait_until(|feed| feed.report().is_some_and(|(_, number)| Some(number) != last)) => {}
                     all = self.feed.next_traffic_counts(group_id) => {
                         all.into_iter().try_for_each(|it| send(&Request::Traffic(it)))?;
                     }
@@ -294,6 +319,7 @@ impl Subscription {
         };
         tokio::select! {
             result = exchange => result,
+            result = apply => result,
             result = acknowledge => result,
             result = join => result,
         }

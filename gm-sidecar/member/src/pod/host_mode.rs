@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crds::host::REMOVED_REASON;
+use gm_core::feed::MemberFeed;
 
 use super::operator::OperatorError;
 use super::state::SavedEnrolment;
@@ -41,7 +42,8 @@ pub(crate) fn load_saved_config(directory: &Path, detected: &[String]) -> Option
 }
 
 pub(super) async fn finish_joining(directory: PathBuf, feed: Feed) {
-    feed.wait_until_encrypting().await;
+    feed.wait_until(|feed| feed.settings().is_some() && !feed.is_inbound_only())
+        .await;
     // The file is missing after the first start.
     let _ = std::fs::remove_file(directory.join(JOINING_FILE));
 }
@@ -50,6 +52,6 @@ pub(super) async fn finish_joining(directory: PathBuf, feed: Feed) {
 /// that a GroupMember that is deleted by mistake turns no encryption off.
 pub(super) fn record_removal(directory: &Path, feed: &Feed, error: &OperatorError) -> bool {
     matches!(error, OperatorError::Rejected { reason, .. } if reason == REMOVED_REASON)
-        && feed.is_inbound_only()
+        && feed.read(MemberFeed::is_inbound_only)
         && crate::replace_file(&directory.join(REMOVED_FILE), b"").is_ok()
 }

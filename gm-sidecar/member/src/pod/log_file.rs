@@ -28,7 +28,7 @@ pub(super) fn read(directory: &Path) -> String {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -150,14 +150,21 @@ impl OperatorClient {
     }
 
     /// Subscribes to the operator's stream of member address and Service updates for a group.
-    pub async fn subscribe(&self, group: &str) -> Result<TokioIo<Upgraded>, OperatorError> {
+    pub async fn subscribe(
+        &self,
+        group: &str,
+        has_fast_heartbeats: bool,
+    ) -> Result<TokioIo<Upgraded>, OperatorError> {
         let subscribe = async {
             for _ in 0..MAX_LEADER_CONNECT_ATTEMPTS {
-                let request = Request::builder()
+                let mut request = Request::builder()
                     .uri(feed::ENDPOINT_PATH)
                     .header(header::CONNECTION, "upgrade")
                     .header(header::UPGRADE, feed::UPGRADE_PROTOCOL)
                     .header(feed::GROUP_HEADER, group);
+                if has_fast_heartbeats {
+                    request = request.header(feed::FAST_HEARTBEATS_HEADER, "1");
+                }
                 let response = self.send(request, Vec::new()).await?;
                 let status = response.status();
                 if status == StatusCode::SWITCHING_PROTOCOLS {
@@ -364,7 +371,7 @@ fn parse_response<A: DeserializeOwned>(
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use axum::Router;
 
     use super::*;

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use crds::member_report::BlockedFlow;
+use gm_core::feed::MemberFeed;
 use gm_core::recent_drops::DroppedPackets;
 use runtime::clock;
 
@@ -65,7 +66,7 @@ impl Runner {
         let counters = self.data_path.counters();
         let statistics = self.data_path.sa_statistics();
         let mut offenders = self.data_path.replayed_packet_senders();
-        let stale_since = self.feed.stale_since();
+        let stale_since = self.feed.read(MemberFeed::stale_since);
         let kernel = self.kernel.status();
         offenders.extend(kernel.statistics.plaintext_senders());
         let mut drops = self.data_path.drop_counters().recent();

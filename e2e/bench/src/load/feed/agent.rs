@@ -155,7 +155,7 @@ async fn follow_feed(
     watches: HashMap<String, ConfigurationWatch>,
 ) -> Result<()> {
     let stream = operator
-        .subscribe(&format!("{OPERATOR_NAMESPACE}/cluster"))
+        .subscribe(&format!("{OPERATOR_NAMESPACE}/cluster"), false)
         .await?;
     let respond = |response| {
         let request = match response {

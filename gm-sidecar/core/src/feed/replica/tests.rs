@@ -66,28 +66,23 @@ fn an_address_stays_blocked_until_it_is_released_or_has_a_new_owner() {
         steps: [(PEER, step)].into(),
         ..member.clone()
     };
-    for (states, expected, is_vacated) in [
-        (&[member, none][..], Some(Peer::Former), false),
-        (&[&at(InboundOptional), none], Some(Peer::Former), false),
-        (
-            &[member, &at(InboundOnly), pod],
-            Some(Peer::Released),
-            false,
-        ),
-        (&[former], Some(Peer::Former), false),
-        (&[former, none], Some(Peer::Former), false),
-        (&[former, pod], None, true),
-        (&[former, member], Some(Peer::Member(Bidirectional)), false),
-        (&[&at(InboundOnly), former, pod], None, true),
-        (&[member, former, none], Some(Peer::Former), false),
-        (&[member, former, pod], None, true),
-        (&[member, pod], None, true),
-        (&[member, none, node], None, true),
-        (&[member, pod, none], None, false),
+    for (states, expected) in [
+        (&[member, none][..], Some(Peer::Former)),
+        (&[&at(InboundOptional), none], Some(Peer::Former)),
+        (&[member, &at(InboundOnly), pod], Some(Peer::Released)),
+        (&[former], Some(Peer::Former)),
+        (&[former, none], None),
+        (&[former, pod], None),
+        (&[former, member], Some(Peer::Member(Bidirectional))),
+        (&[&at(InboundOnly), former, pod], None),
+        (&[member, former, none], Some(Peer::Former)),
+        (&[member, former, pod], None),
+        (&[member, pod], None),
+        (&[member, none, node], None),
+        (&[member, pod, none], None),
     ] {
-        for (replica, changes) in follow(states, Instant::now()) {
+        for (replica, _) in follow(states, Instant::now()) {
             assert_eq!(replica.peer(PEER), expected, "{states:?}");
-            assert_eq!(changes.vacated.contains(&PEER), is_vacated, "{states:?}");
         }
     }
 }
@@ -99,7 +94,7 @@ fn the_block_ends_after_the_timeout() {
         replica.remove_expired_members(now + FORMER_MEMBER_TIMEOUT / 2);
         assert_eq!(replica.peer(PEER), Some(Peer::Former));
         let due = replica.next_member_expiry().expect("a deadline");
-        assert_eq!(replica.remove_expired_members(due).vacated, [PEER].into());
+        assert_eq!(replica.remove_expired_members(due), [PEER]);
         assert_eq!(
             (replica.peer(PEER), replica.next_member_expiry()),
             (None, None)

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+pub use gm_core::ip::flow::SocketPair;
 use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute as Attribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP,
@@ -10,7 +11,6 @@ use netlink_packet_netfilter::conntrack::{
 };
 use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
 use netlink_sys::Socket;
-use serde::{Deserialize, Serialize};
 
 use super::conntrack::{ConntrackEntry, ConntrackTuple, for_each_in, to_netfilter_family};
 use super::set_elements::ElementField;
@@ -34,54 +34,38 @@ const ESTABLISHED_TIMEOUT_SECONDS: u32 = 5 * 24 * 3600;
 /// For UDP streams and closing TCP connections.
 const SHORT_TIMEOUT_SECONDS: u32 = 120;
 
-/// Source and destination socket addresses for one direction of a flow.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SocketPair {
-    pub(crate) source: SocketAddr,
-    pub(crate) destination: SocketAddr,
+/// Returns the key of an outgoing connection in a set of `daddr . dport . sport`.
+pub(crate) fn set_key(pair: SocketPair) -> Vec<ElementField> {
+    vec![
+        ElementField::Address(pair.destination.ip()),
+        ElementField::Port(pair.destination.port()),
+        ElementField::Port(pair.source.port()),
+    ]
 }
 
-impl SocketPair {
-    pub(crate) fn reversed(self) -> Self {
-        Self {
-            source: self.destination,
-            destination: self.source,
-        }
-    }
+fn encode(pair: SocketPair, protocol: Protocol) -> Vec<Tuple> {
+    vec![
+        Tuple::Ip(vec![
+            IPTuple::SourceAddress(pair.source.ip()),
+            IPTuple::DestinationAddress(pair.destination.ip()),
+        ]),
+        Tuple::Proto(vec![
+            ProtoTuple::Protocol(protocol),
+            ProtoTuple::SourcePort(pair.source.port()),
+            ProtoTuple::DestinationPort(pair.destination.port()),
+        ]),
+    ]
+}
 
-    /// Returns the key of an outgoing connection in a set of `daddr . dport . sport`.
-    pub(crate) fn to_set_key(self) -> Vec<ElementField> {
-        vec![
-            ElementField::Address(self.destination.ip()),
-            ElementField::Port(self.destination.port()),
-            ElementField::Port(self.source.port()),
-        ]
-    }
+fn decode(tuples: &[Tuple]) -> Option<SocketPair> {
+    socket_pair(&ConntrackTuple::parse(tuples))
+}
 
-    fn encode(self, protocol: Protocol) -> Vec<Tuple> {
-        vec![
-            Tuple::Ip(vec![
-                IPTuple::SourceAddress(self.source.ip()),
-                IPTuple::DestinationAddress(self.destination.ip()),
-            ]),
-            Tuple::Proto(vec![
-                ProtoTuple::Protocol(protocol),
-                ProtoTuple::SourcePort(self.source.port()),
-                ProtoTuple::DestinationPort(self.destination.port()),
-            ]),
-        ]
-    }
-
-    fn decode(tuples: &[Tuple]) -> Option<Self> {
-        Self::from_tuple(&ConntrackTuple::parse(tuples))
-    }
-
-    pub(crate) fn from_tuple(tuple: &ConntrackTuple) -> Option<Self> {
-        Some(Self {
-            source: (tuple.source?, tuple.source_port?).into(),
-            destination: (tuple.destination?, tuple.destination_port?).into(),
-        })
-    }
+pub(crate) fn socket_pair(tuple: &ConntrackTuple) -> Option<SocketPair> {
+    Some(SocketPair {
+        source: (tuple.source?, tuple.source_port?).into(),
+        destination: (tuple.destination?, tuple.destination_port?).into(),
+    })
 }
 
 /// A conntrack entry for a TCP connection or a UDP flow.
@@ -125,8 +109,8 @@ impl TrackedFlow {
         let mut mark = 0;
         for attribute in attributes {
             match attribute {
-                Attribute::CtaTupleOrig(tuples) => original = SocketPair::decode(&tuples),
-                Attribute::CtaTupleReply(tuples) => reply = SocketPair::decode(&tuples),
+                Attribute::CtaTupleOrig(tuples) => original = decode(&tuples),
+                Attribute::CtaTupleReply(tuples) => reply = decode(&tuples),
                 Attribute::CtaStatus(bits) => status = Some(bits),
                 Attribute::CtaMark(bits) => mark = bits,
                 Attribute::CtaProtoInfo(info) => {
@@ -175,7 +159,7 @@ impl ConntrackTable {
         let mut found = Vec::new();
         for_each_in(&self.socket, |entry| {
             if entry.original.protocol == Some(self.protocol) && matches(&entry) {
-                found.extend(SocketPair::from_tuple(&entry.original));
+                found.extend(socket_pair(&entry.original));
             }
         })?;
         Ok(found)
@@ -229,7 +213,7 @@ impl ConntrackTable {
         mark: Option<u32>,
     ) -> io::Result<()> {
         let mut attributes = vec![
-            Attribute::CtaTupleReply(original.reversed().encode(self.protocol)),
+            Attribute::CtaTupleReply(encode(original.reversed(), self.protocol)),
             Attribute::CtaStatus(Status::Confirmed | Status::SeenReply | Status::Assured),
             Attribute::CtaTimeout(match tcp_state {
                 Some(TCP_CONNTRACK_ESTABLISHED) => ESTABLISHED_TIMEOUT_SECONDS,
@@ -253,7 +237,7 @@ impl ConntrackTable {
         mut attributes: Vec<Attribute>,
         flags: u16,
     ) -> io::Result<Option<TrackedFlow>> {
-        attributes.push(Attribute::CtaTupleOrig(connection.encode(self.protocol)));
+        attributes.push(Attribute::CtaTupleOrig(encode(connection, self.protocol)));
         super::send(
             &self.socket,
             to_netfilter_family(connection.source.ip()),

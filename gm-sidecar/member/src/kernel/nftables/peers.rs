@@ -20,6 +20,7 @@ use ipnet::IpNet;
 use super::drops::Reason;
 use super::match_expressions::{FAMILIES, ND_AND_MLD_TYPES, format_set};
 use super::{Elements, Rules};
+use crate::kernel::netfilter::conntrack_table::set_key;
 use crate::kernel::netfilter::layout::{
     ENCRYPTED_FLOW, Mark, NEW_OWNER_FLOW, RELAYED_FLOW, TableId,
 };
@@ -67,10 +68,7 @@ pub(super) fn diff_elements(batch: &mut SetElementBatch, old: &Elements, new: &E
 
 pub(super) fn diff_resets(batch: &mut SetElementBatch, old: &Elements, new: &Elements) {
     batch.diff(&old.resets, &new.resets, |it| {
-        (
-            set_for_address("resets", it.destination.ip()),
-            it.to_set_key(),
-        )
+        (set_for_address("resets", it.destination.ip()), set_key(*it))
     });
 }
 

@@ -146,7 +146,7 @@ fn render_zone_rules(flows: &[SocketPair]) -> String {
 }
 
 #[cfg(test)]
-pub mod tests {
+mod tests {
     use std::net::UdpSocket;
 
     use super::*;

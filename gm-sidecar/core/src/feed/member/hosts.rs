@@ -4,47 +4,43 @@ use std::net::IpAddr;
 
 use crds::feed::MigrationStep;
 use crds::host::single_address;
-use gm_core::feed::Peer;
+use ipnet::IpNet;
 
-use super::{Feed, State};
+use super::MemberFeed;
+use crate::feed::replica::Peer;
 
 /// Number of members that a host probes even without traffic.
 const PROBE_SAMPLE_LEN: usize = 32;
 
-impl Feed {
-    pub(crate) fn certificate_seconds(&self) -> i32 {
-        self.lock_state().rules.hosts.own.certificate_seconds
+impl MemberFeed {
+    /// Returns nothing in a pod.
+    fn own_networks(&self) -> &[IpNet] {
+        let host = self
+            .settings
+            .as_ref()
+            .and_then(|settings| settings.host.as_ref());
+        host.map_or(&[], |host| &host.addresses)
     }
 
-    pub(crate) async fn wait_until_encrypting(&self) {
-        self.wait_until(|it| {
-            it.settings.is_some() && it.own_step(it.replicas.values()) > MigrationStep::InboundOnly
-        })
-        .await;
-    }
-}
-
-impl State {
     pub(super) fn derive_hosts(&mut self) {
-        let rules = &mut self.rules.hosts;
         let groups = self
             .roster_groups
             .iter()
-            .filter_map(|id| self.replicas.get(id)?.group_state());
-        let others = groups
-            .flat_map(|it| &it.hosts)
-            .filter(|(network, _)| !rules.own.addresses.contains(network));
+            .filter_map(|id| self.group_state(*id));
+        let others = (groups.flat_map(|state| &state.hosts))
+            .filter(|(network, _)| !self.own_networks().contains(network));
         self.hosts = others.map(|(network, host)| (*network, *host)).collect();
+
         let networks = self
             .hosts
             .iter()
             .filter(|(network, _)| single_address(network).is_none());
-        let with_step = networks.map(|(network, host)| match self.elements.peers.get(host) {
+        let with_step = networks.map(|(network, host)| match self.peers.get(host) {
             Some(Peer::Member(step)) => (*network, *step),
             _ => (*network, MigrationStep::Bidirectional),
         });
-        rules.networks = with_step.collect();
-        rules.is_stale = rules.is_host() && self.stale_since.is_some();
+        self.desired.host_networks = with_step.collect();
+        self.desired.is_stale_host = !self.own_networks().is_empty() && self.stale_since.is_some();
     }
 
     /// Returns the host that has `address`, or has it in a network behind it.
@@ -56,7 +52,7 @@ impl State {
 
     /// Returns the address that stands for `address` on the roster.
     pub(super) fn member_for(&self, address: IpAddr) -> IpAddr {
-        match self.elements.peers.get(&address) {
+        match self.peers.get(&address) {
             Some(Peer::Member(_)) => address,
             _ => self.host_for(address).unwrap_or(address),
         }
@@ -65,11 +61,11 @@ impl State {
     /// Returns pods from all over the roster if this is a host. Between a host and a node, a missing
     /// route or masquerading is too common to wait for traffic.
     pub(super) fn sample_pods(&self) -> Vec<IpAddr> {
-        let own = &self.rules.hosts.own.addresses;
+        let own = self.own_networks();
         if own.is_empty() {
             return Vec::new();
         }
-        let pods = Vec::from_iter(self.elements.peers.iter().map(|it| it.0).filter(|address| {
+        let pods = Vec::from_iter(self.peers.iter().map(|it| it.0).filter(|address| {
             own.iter()
                 .any(|it| it.addr().is_ipv4() == address.is_ipv4())
                 && own.iter().all(|it| !it.contains(address))
