@@ -17,6 +17,16 @@ jobs:
       command: xtask/setup --all-tests && cargo xtask test --all
       timeout-minutes: 300
 
+  soak:
+    strategy:
+      fail-fast: false
+      matrix:
+        shape: [--placement node, --placement sidecar, --keying pairs]
+    uses: ./.github/workflows/tier.yml
+    with:
+      name: soak
+      command: xtask/setup --all-tests && cargo xtask soak --seed "$(shuf -i 1000-999999 -n 1)" ${{ matrix.shape }}
+
   search:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
@@ -25,6 +35,7 @@ jobs:
       matrix:
         command:
           - cargo run --locked --bin getvpn-sim -- --minutes 30
+          - cargo run --locked --bin getvpn-cluster-sim -- --minutes 30
           - cargo xtask fuzz --minutes 30
           # Without `cargo xtask test`, the property tests draw new cases.
           - cargo test --workspace --locked

@@ -1,14 +1,32 @@
 //! Derives from the faults when the manual allows traffic to fail.
 
+use crds::feed::IDLE_TIMEOUT;
+
 use crate::application::{Node, Tier, Workload};
+use crate::flow::Flow;
 use crate::history::{Dependency, Fault, History, Request, Span, State};
 use crate::windows::Window;
 
 /// Seconds by which the observed objects can lag behind the API server's.
 pub(crate) const WATCH_DELAY: f64 = 2.0;
+/// Seconds that a probe needs to find that something is down.
+const PROBE_DELAY: f64 = 4.0;
+
+/// Why protected traffic may fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    Window(Window),
+    /// An interruption cannot end, because this is down.
+    WaitsFor(Dependency),
+    /// A controller has not yet tried again to create a pod that was refused.
+    CreationBackoff,
+    StaleEndpoints,
+    MarkedUnready,
+}
 
 /// A time in which traffic may fail if it passes `workload`, and a pod on `node` if there is one.
 struct Allowance {
+    cause: Cause,
     span: Span,
     workload: Workload,
     node: Option<Node>,
@@ -23,52 +41,70 @@ impl Allowances {
             match fault {
                 Fault::Interruption(workloads, window) => {
                     for workload in workloads {
-                        this.add(
-                            extend(history, *workload, *window, *span),
-                            &[*workload],
-                            None,
-                        );
+                        this.add_interruption(history, *workload, *window, *span);
                     }
                 }
-                Fault::Loss(workloads) => this.add(
-                    span.widen(0.0, Window::PodReplaced.seconds()),
-                    workloads,
-                    None,
-                ),
-                Fault::Outage(Dependency::Agent(node)) => {
-                    this.add_stale_endpoints(history, *span, Some(*node));
+                Fault::Loss(workloads) => {
+                    let span = span.widen(0.0, Window::PodReplaced.seconds());
+                    this.add(Cause::Window(Window::PodReplaced), span, workloads, None);
+                }
+                Fault::CutOff(node) => {
+                    this.add_stale_endpoints(
+                        history,
+                        span.widen(0.0, Window::Failover.seconds()),
+                        Some(*node),
+                    );
                     this.add_skipped_members(history, *span, *node);
                 }
-                Fault::Outage(Dependency::Operator) if history.has_sidecars => {
-                    this.add_stale_endpoints(history, *span, None);
+                Fault::Outage(Dependency::Agent(node)) => {
+                    this.add_skipped_members(history, *span, *node)
                 }
                 Fault::Outage(_) => {}
             }
         }
         for workload in Workload::ALL {
             for span in history.spans(&State::MarkedUnready(workload)) {
-                this.add(span.widen(WATCH_DELAY, WATCH_DELAY), &[workload], None);
+                this.add(
+                    Cause::MarkedUnready,
+                    span.widen(WATCH_DELAY, WATCH_DELAY),
+                    &[workload],
+                    None,
+                );
             }
         }
         if history.has_sidecars {
             this.add_restarts(history);
+            for outage in downtimes(history, Dependency::Operator) {
+                // A sidecar may follow a leader that hangs until its stream times out.
+                this.add_stale_endpoints(
+                    history,
+                    outage.widen(0.0, IDLE_TIMEOUT.as_secs_f64()),
+                    None,
+                );
+            }
         }
         this
     }
 
-    pub(crate) fn cover(&self, request: &Request) -> bool {
-        let (flow, span) = (
-            request.flow,
-            request.span.widen(request.flow.kind.recovery(), 0.0),
-        );
-        let passes = |node: Node| node.workloads().into_iter().any(|it| flow.passes(it));
-        { self.0.iter() }.any(|it| {
-            it.span.overlaps(span) && flow.passes(it.workload) && it.node.is_none_or(passes)
-        })
+    /// Returns the causes that allow `flow` to fail in `span`, the most recent last.
+    pub(crate) fn find_causes(&self, flow: Flow, span: Span) -> Vec<Cause> {
+        let span = span.widen(flow.kind.recovery(), 0.0);
+        let mut open = Vec::from_iter(self.0.iter().filter(|allowance| {
+            allowance.span.overlaps(span)
+                && flow.passes(allowance.workload)
+                && allowance.node.is_none_or(|node| flow.passes_node(node))
+        }));
+        open.sort_by(|a, b| a.span.start.total_cmp(&b.span.start));
+        open.into_iter().map(|allowance| allowance.cause).collect()
     }
 
-    fn add(&mut self, span: Span, workloads: &[Workload], node: Option<Node>) {
+    pub(crate) fn cover(&self, request: &Request) -> bool {
+        !self.find_causes(request.flow, request.span).is_empty()
+    }
+
+    fn add(&mut self, cause: Cause, span: Span, workloads: &[Workload], node: Option<Node>) {
         self.0.extend(workloads.iter().map(|&workload| Allowance {
+            cause,
             span,
             workload,
             node,
@@ -86,21 +122,22 @@ impl Allowances {
                 && (workload.is_stateful() || workload == Workload::Echo)
             {
                 let restart = Span::new(time - WATCH_DELAY, time);
-                self.add(
-                    extend(history, workload, Window::SidecarsChanged, restart),
-                    &[workload],
-                    None,
-                );
+                self.add_interruption(history, workload, Window::SidecarsChanged, restart);
             }
         }
     }
 
     /// Members keep their endpoints while nothing updates them.
     fn add_stale_endpoints(&mut self, history: &History, outage: Span, node: Option<Node>) {
-        let stale = outage.widen(WATCH_DELAY, Window::Failover.seconds());
+        let stale = outage.widen(WATCH_DELAY, 0.0);
         for (workload, _, time) in &history.endpoint_changes {
             if stale.contains(Span::at(*time)) {
-                self.add(Span::new(time - WATCH_DELAY, stale.end), &[*workload], node);
+                self.add(
+                    Cause::StaleEndpoints,
+                    Span::new(time - WATCH_DELAY, stale.end),
+                    &[*workload],
+                    node,
+                );
             }
         }
     }
@@ -118,45 +155,110 @@ impl Allowances {
             .fold(f64::INFINITY, f64::min);
         if migration < outage.end {
             let end = outage.end + Window::SkippedMember.seconds();
-            self.add(Span::new(migration, end), &node.workloads(), None);
+            self.add(
+                Cause::Window(Window::SkippedMember),
+                Span::new(migration, end),
+                &node.workloads(),
+                None,
+            );
+        }
+    }
+
+    /// The window begins again whenever something that it waits for is observed to be back.
+    fn add_interruption(
+        &mut self,
+        history: &History,
+        workload: Workload,
+        window: Window,
+        interruption: Span,
+    ) {
+        let node = workload.node();
+        let restart = [Dependency::KeyServers, Dependency::Agent(node)];
+        let start = [
+            Dependency::ApiServer,
+            Dependency::Operator,
+            Dependency::Kubelet(node),
+            Dependency::Label(workload.tier()),
+        ];
+        let dependencies = match window {
+            Window::FirewallOpened | Window::SkippedMember | Window::Failover => vec![],
+            Window::MemberKilled | Window::MemberHung | Window::ContainerRestarted => {
+                restart.to_vec()
+            }
+            Window::PodReplaced | Window::NodeBooted | Window::SidecarsChanged => {
+                [&restart[..], &start].concat()
+            }
+        };
+        let mut waits = Vec::from_iter(dependencies.into_iter().flat_map(|dependency| {
+            downtimes(history, dependency)
+                .into_iter()
+                .map(move |wait| (dependency, wait))
+        }));
+        waits.sort_by(|a, b| a.1.start.total_cmp(&b.1.start));
+        let mut open = interruption.widen(0.0, window.seconds());
+        self.add(Cause::Window(window), open, &[workload], None);
+        for (dependency, wait) in waits {
+            // A pod that has recovered waits for nothing.
+            let has_recovered = history
+                .endpoint_changes
+                .iter()
+                .rfind(|(other, _, time)| *other == workload && *time < wait.start);
+            if !wait.overlaps(open)
+                || has_recovered
+                    .is_some_and(|(_, is_ready, time)| *is_ready && *time > interruption.end)
+            {
+                continue;
+            }
+            let waiting = Span::new(wait.start.max(open.start), wait.end + window.seconds());
+            self.add(Cause::WaitsFor(dependency), waiting, &[workload], None);
+            open.end = open.end.max(waiting.end);
+
+            let refuses_pods = matches!(dependency, Dependency::Operator | Dependency::Label(_));
+            let created = history
+                .creations
+                .iter()
+                .find(|(other, time)| *other == workload && *time >= interruption.start);
+            // The delay doubles, so it is at most as long as the refusals lasted.
+            let retry = Span::new(wait.end, 2.0 * wait.end - waiting.start);
+            if let Some((_, time)) =
+                created.filter(|(_, time)| refuses_pods && retry.contains(Span::at(*time)))
+            {
+                self.add(
+                    Cause::CreationBackoff,
+                    Span::new(wait.end, time + window.seconds()),
+                    &[workload],
+                    None,
+                );
+                open.end = open.end.max(time + window.seconds());
+            }
         }
     }
 }
 
-/// Adds the window to an interruption, and the time that it waits for its dependencies.
-fn extend(history: &History, workload: Workload, window: Window, interruption: Span) -> Span {
-    let node = workload.node();
-    let restart = [Dependency::KeyServers, Dependency::Agent(node)];
-    let start = [
-        Dependency::Operator,
-        Dependency::Kubelet(node),
-        Dependency::Label(workload.tier()),
-    ];
-    let dependencies = match window {
-        Window::FirewallOpened | Window::SkippedMember | Window::Failover => vec![],
-        Window::MemberKilled | Window::MemberHung | Window::ContainerRestarted => restart.to_vec(),
-        Window::PodReplaced | Window::NodeBooted | Window::SidecarsChanged => {
-            [&restart[..], &start].concat()
-        }
-    };
-    let mut waits = Vec::from_iter(dependencies.iter().flat_map(|it| downtimes(history, *it)));
-    waits.sort_by(|a, b| a.start.total_cmp(&b.start));
-    let mut span = interruption.widen(0.0, window.seconds());
-    for wait in waits {
-        if wait.overlaps(span) {
-            let waited = wait.end - wait.start.max(span.start);
-            let retry_delay = (waited - Window::Failover.seconds()).max(0.0);
-            span.end = span.end.max(wait.end + retry_delay + window.seconds());
-        }
-    }
-    span
-}
-
-/// Returns when a dependency was down or recovering.
-pub(crate) fn downtimes(history: &History, dependency: Dependency) -> impl Iterator<Item = Span> {
-    let outages = history
+/// Returns when a fault kept a dependency down. One that is down for another reason, or for too
+/// long after its fault, excuses nothing.
+pub(crate) fn downtimes(history: &History, dependency: Dependency) -> Vec<Span> {
+    let faults = history
         .faults
         .iter()
-        .filter(move |(fault, _)| *fault == Fault::Outage(dependency));
-    outages.map(|(_, span)| span.widen(0.0, Window::Failover.seconds()))
+        .filter(|(fault, _)| *fault == Fault::Outage(dependency));
+    let mut found = Vec::new();
+    for (_, fault) in faults {
+        // No probe sees that an agent hangs, and these faults end when their end is observed.
+        if !matches!(dependency, Dependency::Operator | Dependency::KeyServers) {
+            found.push(*fault);
+        }
+        let limit = fault.widen(0.0, Window::Failover.seconds());
+        let observed = history
+            .spans(&State::Down(dependency))
+            .iter()
+            .filter(|down| down.overlaps(limit));
+        found.extend(observed.map(|down| {
+            Span::new(
+                (down.start - PROBE_DELAY).max(limit.start),
+                down.end.min(limit.end),
+            )
+        }));
+    }
+    found
 }

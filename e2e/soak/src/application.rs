@@ -43,10 +43,16 @@ pub(crate) enum Tier {
 
 impl Tier {
     pub(crate) const ALL: [Self; 3] = [Self::Front, Self::Shop, Self::Data];
+
+    pub(crate) fn from_protected_namespace(namespace: &str) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .find(|tier| Twin::Protected.namespace(*tier) == namespace)
+    }
 }
 
 /// A node, by its number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "u8")]
 pub(crate) struct Node(pub(crate) u8);
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::application::{Tier, Workload};
+use crate::application::{Node, Tier, Workload};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
@@ -96,6 +96,12 @@ impl Flow {
 
     pub(crate) fn passes(self, workload: Workload) -> bool {
         self.client == Some(workload) || self.kind.servers().contains(&workload)
+    }
+
+    pub(crate) fn passes_node(self, node: Node) -> bool {
+        node.workloads()
+            .into_iter()
+            .any(|workload| self.passes(workload))
     }
 
     /// Returns whether a failure of `plain` shows that this flow would fail without getvpn.

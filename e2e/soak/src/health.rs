@@ -109,7 +109,7 @@ pub(crate) fn wait_for_convergence(world: &World, since: f64) -> Result<()> {
         let mut problems = history
             .states
             .keys()
-            .filter(|it| matches!(it, State::Alert(_) | State::Condition(_)));
+            .filter(|it| matches!(it, State::Alert(..) | State::Condition(..)));
         match problems.find(|state| history.holds(state)) {
             Some(problem) => bail!("{problem:?}"),
             None => Ok(Some(())),

@@ -54,13 +54,12 @@ pub(crate) struct Plaintext {
 }
 
 /// What a member or a new pod needs to start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Dependency {
     ApiServer,
     Operator,
     KeyServers,
     Kubelet(Node),
-    /// The node's agent, and the connection of its members to the operator.
     Agent(Node),
     Label(Tier),
 }
@@ -72,7 +71,9 @@ pub(crate) enum Fault {
     Interruption(Vec<Workload>, Window),
     /// These workloads lose their pods as the plain ones do, and nothing replaces them yet.
     Loss(Vec<Workload>),
-    /// Interruptions that need the dependency last longer.
+    /// The node's members can reach neither the operator nor the API server.
+    CutOff(Node),
+    /// Interruptions that need the dependency last for as long as it is observed to be down.
     Outage(Dependency),
 }
 
@@ -90,9 +91,22 @@ pub(crate) enum State {
     /// Kubernetes has emptied this protected workload's Service, because it considers a node dead.
     /// It does so pod by pod, and can reach the plain twin much later or never.
     MarkedUnready(Workload),
+    /// A probe finds that nothing provides the dependency.
+    Down(Dependency),
     /// A condition that reports a problem.
-    Condition(String),
-    Alert(String),
+    Condition(String, Subject),
+    Alert(String, Subject),
+}
+
+/// What a condition or an alert is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Subject {
+    Pod(Workload),
+    Namespace(Tier),
+    /// The alert names no node.
+    Agents,
+    Operator,
+    KeyServers,
 }
 
 /// A connection that must not succeed.
@@ -120,6 +134,8 @@ pub(crate) struct History {
     pub(crate) faults: Vec<(Fault, Span)>,
     /// The times at which a protected pod became an endpoint (`true`) or stopped being one.
     pub(crate) endpoint_changes: Vec<(Workload, bool, f64)>,
+    /// The times at which a protected pod was created.
+    pub(crate) creations: Vec<(Workload, f64)>,
     /// When each pod address was last seen.
     pub(crate) addresses: BTreeMap<IpAddr, f64>,
     pub(crate) states: BTreeMap<State, Vec<Span>>,

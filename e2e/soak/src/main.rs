@@ -9,6 +9,7 @@ mod allowances;
 mod application;
 mod capture;
 
+mod dependencies;
 mod flow;
 mod health;
 mod history;

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::application::{Tier, Twin, Workload};
 use crate::flow::Flow;
-use crate::history::{Request, Span, State};
+use crate::history::{Request, Span, State, Subject};
 use crate::world::{World, addresses, is_endpoint, label, phase};
 
 /// Watches until the run is over.
@@ -113,6 +113,10 @@ fn on_pod(world: &World, old: Option<&Pod>, new: Option<&Pod>) {
         _ => {}
     }
     if let (Some(Twin::Protected), Some(workload)) = (twin, workload) {
+        world
+            .history()
+            .creations
+            .extend(old.is_none().then_some((workload, now)));
         record_marked_pods(world, workload);
     }
 }
@@ -165,21 +169,18 @@ fn on_status(world: &World, old: Option<&DynamicObject>, new: Option<&DynamicObj
     let problems = conditions
         .iter()
         .filter(|it| it["type"] == "Ready" && it["status"] != "True");
-    let problems = problems.map(|it| {
-        State::Condition(format!(
-            "{namespace}: {}",
-            it["reason"].as_str().unwrap_or_default()
-        ))
+    let tier = Tier::from_protected_namespace(&namespace);
+    let subject = tier.map_or(Subject::KeyServers, Subject::Namespace);
+    let problems = problems.map(|condition| {
+        State::Condition(
+            condition["reason"].as_str().unwrap_or_default().to_owned(),
+            subject,
+        )
     });
-    let is_own =
-        |state: &State| matches!(state, State::Condition(it) if it.starts_with(&namespace));
+    let is_own = |state: &State| matches!(state, State::Condition(_, other) if *other == subject);
     let mut history = world.history();
     history.replace(is_own, &Vec::from_iter(problems), now);
-
-    let Some(tier) = Tier::ALL
-        .into_iter()
-        .find(|it| Twin::Protected.namespace(*it) == namespace)
-    else {
+    let Some(tier) = tier else {
         *lock(&world.primary_key_server) =
             status["keyServers"]["primary"].as_str().map(str::to_owned);
         return;

@@ -13,7 +13,8 @@ use kube::ResourceExt as _;
 use processes::Daemon;
 use serde_json::{Value, json};
 
-use crate::history::State;
+use crate::application::{Tier, Workload};
+use crate::history::{State, Subject};
 use crate::world::{World, addresses, label, phase};
 use crate::{requests, windows};
 
@@ -64,7 +65,7 @@ pub(crate) fn watch(world: &World) -> Result<()> {
             written = targets;
         }
         if let Ok(alerts) = firing_alerts() {
-            let is_alert = |state: &State| matches!(state, State::Alert(_));
+            let is_alert = |state: &State| matches!(state, State::Alert(..));
             world.history().replace(is_alert, &alerts, world.now());
         }
     }
@@ -72,7 +73,7 @@ pub(crate) fn watch(world: &World) -> Result<()> {
 }
 
 /// Returns the scrape target that the chart's monitors would create for a pod.
-fn target(pod: &Pod) -> Option<Value> {
+pub(crate) fn target(pod: &Pod) -> Option<Value> {
     let (job, port) = match (
         label(pod, "getvpn.dev/role"),
         label(pod, "app.kubernetes.io/component"),
@@ -95,9 +96,31 @@ fn firing_alerts() -> Result<Vec<State>> {
     let response = requests::http(ADDRESS.into(), "GET /api/v1/alerts HTTP/1.0\r\n\r\n")?;
     let response: Value = serde_json::from_str(&response)?;
     let alerts = response["data"]["alerts"].as_array().into_iter().flatten();
-    let names = alerts
-        .filter(|it| it["state"] == "firing")
-        .filter_map(|it| it["labels"]["alertname"].as_str());
-    let names = names.filter(|name| windows::reports_outages(name));
-    Ok(names.map(|name| State::Alert(name.to_owned())).collect())
+    let firing = alerts.filter(|alert| alert["state"] == "firing");
+    Ok(firing
+        .filter_map(|alert| parse_alert(&alert["labels"]))
+        .collect())
+}
+
+/// Returns `None` unless the alert reports an outage.
+fn parse_alert(labels: &Value) -> Option<State> {
+    let name = labels["alertname"]
+        .as_str()
+        .filter(|name| windows::reports_outages(name))?;
+    let pod = labels["pod"].as_str().unwrap_or_default();
+    let subject = match labels["namespace"]
+        .as_str()
+        .and_then(Tier::from_protected_namespace)
+    {
+        Some(tier) => {
+            let workload = Workload::ALL
+                .into_iter()
+                .find(|workload| pod.starts_with(&workload.name()));
+            workload.map_or(Subject::Namespace(tier), Subject::Pod)
+        }
+        None if name == "GetVpnNodeAgentMissing" => Subject::Agents,
+        None if name.starts_with("GetVpnOperator") => Subject::Operator,
+        None => Subject::KeyServers,
+    };
+    Some(State::Alert(name.to_owned(), subject))
 }

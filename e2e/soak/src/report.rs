@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::allowances::Allowances;
 use crate::application::Twin;
+use crate::flow::Flow;
 use crate::history::{History, Span};
 use crate::verdict::{self, Violation};
 use crate::world::World;
@@ -82,6 +83,21 @@ pub(crate) fn summary(history: &History) -> String {
         let (failed, all) = (history.failures(twin).count(), requests(twin).count());
         format!("{}: {failed} of {all} requests failed", twin.name())
     }));
+    let mut extra = Vec::from_iter(verdict::count_extra_outage(history));
+    extra.sort_by_key(|(_, seconds)| std::cmp::Reverse(*seconds));
+    let [protected, plain] = Twin::BOTH.map(|twin| verdict::list_failed_seconds(history, twin));
+    lines.push(format!(
+        "outage, summed over {} flows: {} s of both copies, {} s of only the plain one, {} s of only the protected one:",
+        Flow::continuous().count(),
+        protected.intersection(&plain).count(),
+        plain.difference(&protected).count(),
+        protected.difference(&plain).count(),
+    ));
+    lines.extend(
+        extra
+            .into_iter()
+            .map(|(cause, seconds)| format!("{seconds:>7} s  {cause}")),
+    );
     let allowances = Allowances::new(history);
     // Count the plain requests, whose rate does not drop while protected ones time out.
     let outside = requests(Twin::Plain).filter(|it| !allowances.cover(it));

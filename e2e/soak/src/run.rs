@@ -16,7 +16,7 @@ use crate::manifests::{self, Services};
 use crate::plan::{Action, Event};
 use crate::usage::Usage;
 use crate::world::{World, wait_for};
-use crate::{capture, health, load, observer, prometheus, report, verdict};
+use crate::{capture, dependencies, health, load, observer, prometheus, report, verdict};
 
 /// Seconds after which nothing can explain a failed request any more.
 const SETTLED: f64 = 30.0;
@@ -47,6 +47,7 @@ fn start_threads<'a>(
     scope.spawn(|| observer::keep_logs(world));
     scope.spawn(|| announce_failures(world));
     scope.spawn(|| prometheus::watch(world).map_err(|error| world.fail(&error)));
+    scope.spawn(|| dependencies::watch(world).map_err(|error| world.fail(&error)));
     for node in Node::ALL {
         scope.spawn(move || capture::watch(world, node).map_err(|error| world.fail(&error)));
     }

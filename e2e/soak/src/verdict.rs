@@ -3,16 +3,16 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::allowances::{Allowances, WATCH_DELAY, downtimes};
-use crate::application::{Tier, Twin};
+use crate::allowances::{Allowances, Cause, WATCH_DELAY, downtimes};
+use crate::application::{Node, Tier, Twin};
 use crate::flow::Flow;
-use crate::history::{Denied, Dependency, History, Request, Span, State};
+use crate::history::{Denied, Dependency, History, Request, Span, State, Subject};
 use crate::windows::Window;
 
 /// Seconds by which a protected request can fail before a plain one. Kubernetes acts on the two
-/// copies one after the other.
+/// copies one after the other. A shorter outage of the plain copy excuses less.
 const LEAD: f64 = 10.0;
 /// Failures with at most this many seconds between them form one outage.
 const MAX_GAP: f64 = 10.0;
@@ -89,7 +89,10 @@ fn is_encrypted(history: &History, tier: Tier, span: Span) -> bool {
 
 fn status_says(history: &History, state: &State, span: Span) -> bool {
     let span = span.widen(0.0, WATCH_DELAY);
-    let is_stale = downtimes(history, Dependency::ApiServer).any(|it| it.overlaps(span));
+    // The watch and the operator need some time after the API server is back.
+    let mut outages = downtimes(history, Dependency::ApiServer).into_iter();
+    let is_stale =
+        outages.any(|outage| outage.widen(0.0, Window::Failover.seconds()).overlaps(span));
     !is_stale && history.spans(state).iter().any(|it| it.contains(span))
 }
 
@@ -118,13 +121,12 @@ fn denied(history: &History) -> Vec<Violation> {
 }
 
 fn outages(history: &History) -> Vec<Violation> {
-    let plain = Vec::from_iter(history.failures(Twin::Plain));
-    let lag = Window::PodReplaced.seconds();
-    let own = Vec::from_iter(history.failures(Twin::Protected).filter(|request| {
-        let nearby = request.span.widen(lag + request.flow.kind.recovery(), LEAD);
-        !{ plain.iter() }
-            .any(|it| request.flow.is_comparable_to(it.flow) && it.span.overlaps(nearby))
-    }));
+    let plain = group_failures(history.failures(Twin::Plain));
+    let own = Vec::from_iter(
+        history
+            .failures(Twin::Protected)
+            .filter(|request| !is_beside_twin(&plain, request.flow, request.span)),
+    );
     let allowances = Allowances::new(history);
     let unexpected = own.iter().copied().filter(|it| !allowances.cover(it));
     let unexpected = group_failures(unexpected)
@@ -147,24 +149,97 @@ fn outages(history: &History) -> Vec<Violation> {
             description: format!(
                 "{} failed, but no {} showed it",
                 outage.key,
-                missing_report(history, outage.span)?
+                missing_report(history, &allowances, outage.key, outage.span)?
             ),
         })
     });
     unexpected.chain(unreported).collect()
 }
 
-fn missing_report(history: &History, outage: Span) -> Option<&'static str> {
-    let states = history.states.iter();
-    let during = states.filter(|(_, spans)| spans.iter().any(|it| it.overlaps(outage)));
-    let during = Vec::from_iter(during.map(|(state, _)| state));
-    let has_operator = !downtimes(history, Dependency::Operator).any(|it| it.overlaps(outage));
-    if !during.iter().any(|state| matches!(state, State::Alert(_))) {
-        Some("alert")
-    } else if has_operator
-        && !during
+/// Returns whether one of the `plain` outages explains a failure of the protected `flow`.
+fn is_beside_twin(plain: &[Series<Flow>], flow: Flow, span: Span) -> bool {
+    plain
+        .iter()
+        .filter(|outage| flow.is_comparable_to(outage.key))
+        .any(|outage| {
+            let length = outage.span.end - outage.span.start + WATCH_DELAY;
+            let lag = length.min(Window::PodReplaced.seconds()) + flow.kind.recovery();
+            outage.span.widen(length.min(LEAD), lag).overlaps(span)
+        })
+}
+
+/// Returns, by cause, the seconds in which a protected flow failed and its twin did not. They are
+/// summed over the flows that run all the time.
+pub(crate) fn count_extra_outage(history: &History) -> BTreeMap<String, usize> {
+    let allowances = Allowances::new(history);
+    let plain = group_failures(history.failures(Twin::Plain));
+    let mut seconds = BTreeMap::new();
+    for (flow, second) in
+        &list_failed_seconds(history, Twin::Protected) - &list_failed_seconds(history, Twin::Plain)
+    {
+        let span = Span::at(second.into()).widen(0.0, 1.0);
+        let cause = match allowances.find_causes(flow, span).pop() {
+            Some(Cause::Window(window)) => format!("{window:?}"),
+            Some(cause) => format!("{cause:?}"),
+            None if is_beside_twin(&plain, flow, span) => {
+                "before or after an outage of the twin".to_owned()
+            }
+            None => "unexplained".to_owned(),
+        };
+        *seconds.entry(cause).or_default() += 1;
+    }
+    seconds
+}
+
+pub(crate) fn list_failed_seconds(history: &History, twin: Twin) -> BTreeSet<(Flow, u32)> {
+    let failures = history
+        .failures(twin)
+        .filter(|request| request.flow != Flow::JOB);
+    let seconds = |request: &Request| {
+        let flow = request.flow;
+        (request.span.start as u32..=request.span.end as u32).map(move |second| (flow, second))
+    };
+    failures.flat_map(seconds).collect()
+}
+
+fn missing_report(
+    history: &History,
+    allowances: &Allowances,
+    flow: Flow,
+    outage: Span,
+) -> Option<&'static str> {
+    let causes = allowances.find_causes(flow, outage);
+    let was_down = |dependency| {
+        downtimes(history, dependency)
             .iter()
-            .any(|state| matches!(state, State::Condition(_)))
+            .any(|down| down.overlaps(outage))
+    };
+    let is_about_flow = |subject: &Subject| match *subject {
+        Subject::Pod(workload) => flow.passes(workload),
+        Subject::Namespace(tier) => flow.kind.tiers().contains(&tier),
+        Subject::Agents => Node::ALL
+            .into_iter()
+            .any(|node| flow.passes_node(node) && was_down(Dependency::Agent(node))),
+        Subject::Operator => {
+            causes.contains(&Cause::WaitsFor(Dependency::Operator))
+                || causes.contains(&Cause::StaleEndpoints)
+        }
+        Subject::KeyServers => causes.contains(&Cause::WaitsFor(Dependency::KeyServers)),
+    };
+    let states = history
+        .states
+        .iter()
+        .filter(|(_, spans)| spans.iter().any(|span| span.overlaps(outage)));
+    let during = Vec::from_iter(states.map(|(state, _)| state));
+    let has_alert = during
+        .iter()
+        .any(|state| matches!(state, State::Alert(_, subject) if is_about_flow(subject)));
+    let has_condition = during
+        .iter()
+        .any(|state| matches!(state, State::Condition(_, subject) if is_about_flow(subject)));
+    if !has_alert {
+        Some("alert")
+    } else if !has_condition && !was_down(Dependency::Operator) && !was_down(Dependency::ApiServer)
     {
         Some("condition")
     } else {

@@ -2,7 +2,7 @@
 
 const PAGE: &str = include_str!("../../../docs/explanation/outages.md");
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Window {
     MemberKilled,
     MemberHung,

@@ -9,7 +9,7 @@ use super::sleep;
 use crate::application::Node;
 use crate::history::{Dependency, Fault};
 use crate::windows::Window;
-use crate::world::{Ongoing, World, is_endpoint, node_name};
+use crate::world::{Ongoing, World};
 
 pub(super) fn drain(world: &World, node: Node, seconds: u32) -> Result<()> {
     let name = CLUSTER_CONFIG.node(node.0).name;
@@ -54,7 +54,7 @@ pub(super) fn partition(world: &World, node: Node, seconds: u32) -> Result<()> {
     let set_attached =
         |is_attached| network::set_attached(&control, &CLUSTER_CONFIG.node(node.0), is_attached);
     let _faults = lose_getvpn_pods(world, node);
-    let _silence = world.begin(Fault::Outage(Dependency::Agent(node)));
+    let _silence = world.begin(Fault::CutOff(node));
     let loss = world.begin(Fault::Loss(node.workloads()));
     set_attached(false)?;
     drop(loss);
@@ -64,18 +64,12 @@ pub(super) fn partition(world: &World, node: Node, seconds: u32) -> Result<()> {
 
 /// Records the outages of getvpn that the loss of a node can cause.
 fn lose_getvpn_pods(world: &World, node: Node) -> Vec<Ongoing<'_>> {
-    let name = CLUSTER_CONFIG.node(node.0).name;
-    let operators = world.pods_with_label("app.kubernetes.io/component", "operator");
-    let mut lost = vec![Dependency::KeyServers, Dependency::Kubelet(node)];
-    if operators
-        .iter()
-        .any(|pod| is_endpoint(pod) && node_name(pod) != name)
-    {
-        drop(world.begin(Fault::Outage(Dependency::Operator)));
-    } else {
-        lost.push(Dependency::Operator);
-    }
-    lost.into_iter()
-        .map(|it| world.begin(Fault::Outage(it)))
-        .collect()
+    let lost = [
+        Dependency::Operator,
+        Dependency::KeyServers,
+        Dependency::Kubelet(node),
+        Dependency::Agent(node),
+    ];
+    lost.map(|dependency| world.begin(Fault::Outage(dependency)))
+        .into()
 }

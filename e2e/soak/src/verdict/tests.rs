@@ -1,5 +1,5 @@
 use super::*;
-use crate::application::{Node, Workload};
+use crate::application::Workload;
 use crate::flow::Kind;
 use crate::history::{Fault, Plaintext};
 
@@ -95,7 +95,17 @@ fn a_failure_passes_only_near_one_of_the_plain_copy() {
     history
         .fail(Twin::Plain, 100..110)
         .fail(Twin::Protected, 95..130);
-    assert_eq!(history.failed(), [(Check::Outage, 125.0)]);
+    assert_eq!(history.failed(), [(Check::Outage, 121.0)]);
+
+    let mut history = protected();
+    history
+        .fail(Twin::Plain, 100..101)
+        .fail(Twin::Protected, 100..110);
+    assert_eq!(
+        history.failed(),
+        [(Check::Outage, 103.0)],
+        "one plain failure"
+    );
 }
 
 #[test]
@@ -114,23 +124,54 @@ fn a_window_covers_only_its_time_and_its_workload() {
 }
 
 #[test]
-fn a_killed_member_may_wait_for_key_servers_but_not_for_the_operator() {
-    let with_outage = |dependency| {
+fn a_killed_member_waits_only_while_the_key_servers_are_observed_to_be_down() {
+    let with_outage = |dependency, down_until| {
         let mut history = protected();
-        history.fault(killed(Workload::Echo), 100.0, 100.0).fault(
-            Fault::Outage(dependency),
-            90.0,
-            120.0,
-        );
-        history.fail(Twin::Protected, 100..140).failed()
+        history.fault(killed(Workload::Echo), 100.0, 100.0);
+        history.fault(Fault::Outage(dependency), 90.0, 120.0);
+        history.state(State::Down(dependency), 92.0, down_until);
+        history.fail(Twin::Protected, 100..150).failed()
     };
-    assert_eq!(with_outage(Dependency::KeyServers), []);
-    assert_eq!(with_outage(Dependency::Operator), [(Check::Outage, 111.0)]);
+    assert_eq!(
+        with_outage(Dependency::KeyServers, 125.0),
+        [(Check::Outage, 136.0)]
+    );
+    assert_eq!(
+        with_outage(Dependency::KeyServers, 95.0),
+        [(Check::Outage, 111.0)]
+    );
+    assert_eq!(
+        with_outage(Dependency::Operator, 125.0),
+        [(Check::Outage, 111.0)]
+    );
 }
 
 #[test]
-fn stale_endpoints_are_allowed_only_for_sidecars_and_the_pods_of_a_hung_agent() {
-    let with_outage = |has_sidecars, dependency| {
+fn the_outage_beyond_the_twin_is_counted_by_cause() {
+    let mut history = protected();
+    history
+        .fault(killed(Workload::Echo), 100.0, 100.0)
+        .fail(Twin::Protected, 100..104);
+    history
+        .fail(Twin::Plain, 200..210)
+        .fail(Twin::Protected, 200..212)
+        .fail(Twin::Protected, 300..301);
+    let expected = [
+        ("MemberKilled", 4),
+        ("before or after an outage of the twin", 2),
+        ("unexplained", 1),
+    ];
+    assert_eq!(
+        count_extra_outage(&history),
+        expected
+            .map(|(cause, seconds)| (cause.to_owned(), seconds))
+            .into()
+    );
+}
+
+#[test]
+fn stale_endpoints_are_allowed_only_for_sidecars_and_a_node_that_is_cut_off() {
+    let with_outage = |has_sidecars, fault| {
         let mut history = History {
             has_sidecars,
             ..protected()
@@ -138,13 +179,19 @@ fn stale_endpoints_are_allowed_only_for_sidecars_and_the_pods_of_a_hung_agent() 
         history
             .endpoint_changes
             .push((Workload::Echo, false, 110.0));
-        history.fault(Fault::Outage(dependency), 100.0, 130.0);
+        history
+            .fault(fault, 100.0, 130.0)
+            .state(State::Down(Dependency::Operator), 100.0, 130.0);
         history.fail(Twin::Protected, 110..130).failed().is_empty()
     };
-    assert!(with_outage(true, Dependency::Operator));
-    assert!(!with_outage(false, Dependency::Operator));
-    assert!(with_outage(false, Dependency::Agent(Node(1))));
-    assert!(!with_outage(false, Dependency::Agent(Node(2))));
+    assert!(with_outage(true, Fault::Outage(Dependency::Operator)));
+    assert!(!with_outage(false, Fault::Outage(Dependency::Operator)));
+    assert!(!with_outage(
+        false,
+        Fault::Outage(Dependency::Agent(Node(1)))
+    ));
+    assert!(with_outage(false, Fault::CutOff(Node(1))));
+    assert!(!with_outage(false, Fault::CutOff(Node(2))));
 }
 
 #[test]
@@ -164,11 +211,22 @@ fn a_lasting_failure_needs_an_alert_and_a_condition() {
             format!("udp from client-1 failed, but no {what} showed it"),
         ))
     };
-    history.state(State::Alert("Earlier".to_owned()), 10.0, 90.0);
+    let alert = |subject| State::Alert("GetVpnMemberDown".to_owned(), subject);
+    let condition = |tier| State::Condition("NotReady".to_owned(), Subject::Namespace(tier));
+    history.state(alert(Subject::Pod(Workload::Echo)), 10.0, 90.0);
+    for other in [
+        Subject::Pod(Workload::Pool),
+        Subject::Agents,
+        Subject::Operator,
+        Subject::KeyServers,
+    ] {
+        history.state(alert(other), 130.0, 200.0);
+    }
     assert_eq!(missing(&history), report("alert"));
-    history.state(State::Alert("GetVpnMemberDown".to_owned()), 130.0, 200.0);
+    history.state(alert(Subject::Pod(Workload::Echo)), 130.0, 200.0);
+    history.state(condition(Tier::Data), 110.0, 200.0);
     assert_eq!(missing(&history), report("condition"));
-    history.state(State::Condition("NotReady".to_owned()), 110.0, 200.0);
+    history.state(condition(Tier::Shop), 110.0, 200.0);
     assert_eq!(missing(&history), None);
 }
 
