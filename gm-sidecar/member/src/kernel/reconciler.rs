@@ -120,6 +120,9 @@ impl Reconciler {
             RulesetWatcher::subscribe(&firewall.member).map_err(FirewallError::Netlink)?;
         let network_events = NetworkEvents::subscribe().map_err(NetworkError::Open)?;
         let mut network = RoutingManager::open(&options.network, firewall).await?;
+        let may_redirect_inbound = options.redirect == Redirect::Both
+            && (options.inherited.is_none()
+                || network.can_redirect_without_loss(options.tun_index).await?);
         if let Some(previous) = options.inherited {
             network.take_over_routing(previous);
         }
@@ -159,7 +162,7 @@ impl Reconciler {
             network_events,
             firewall_check: FirewallCheck::default(),
             firewall_cut_off: None,
-            may_redirect_inbound: options.redirect == Redirect::Both,
+            may_redirect_inbound,
         };
         this.observe_nat()?;
         if !kernel.desired_rules().has(TableId::Redirect) {

@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::datapath;
 use crate::feed::Feed;
 use crate::kernel::netfilter::{connect, messages};
+use crate::kernel::network::RoutingIdsInUse;
 use crate::kernel::nftables::Rules;
 use crate::kernel::{Kernel, ReconcilerHandle, ReconcilerOptions, Redirect};
 
@@ -55,6 +56,7 @@ pub(crate) struct TestPod {
     pub(crate) own: Namespace,
     /// Applies from the next restart.
     pub(crate) redirect: Redirect,
+    inherited: Option<RoutingIdsInUse>,
     far: Namespace,
     items: FeedState,
     reconciler: Option<ReconcilerHandle>,
@@ -133,6 +135,7 @@ impl TestPod {
             health: Health::new(),
             own,
             redirect: Redirect::Both,
+            inherited: None,
             far,
             items: FeedState::default(),
             reconciler: None,
@@ -150,6 +153,19 @@ impl TestPod {
                 .block_on(reconciler.stop(false))
                 .expect("stopped");
         }
+    }
+
+    /// Hands over to an older release, and takes over again after `in_between`.
+    pub(crate) fn roll_back_and_upgrade(&mut self, in_between: impl FnOnce()) {
+        let reconciler = self.reconciler.take().expect("it runs");
+        reconciler.stop_redirecting();
+        self.inherited = Some(
+            self.runtime
+                .block_on(reconciler.stop(true))
+                .expect("stopped"),
+        );
+        in_between();
+        self.restart(|_| ());
     }
 
     /// Starts again like a new process. The feed goes through `change` in between.
@@ -176,7 +192,7 @@ impl TestPod {
         let started = self.kernel.start(ReconcilerOptions {
             network: Default::default(),
             tun_index: self.data_path.tun_index(),
-            inherited: None,
+            inherited: self.inherited.take(),
             redirect: self.redirect,
             health: self.health.clone(),
         });

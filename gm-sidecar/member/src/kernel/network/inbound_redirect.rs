@@ -12,6 +12,15 @@ impl RoutingManager {
         is_ethernet.then(|| interface.clone())
     }
 
+    /// Returns whether the redirect can begin while the TUN device carries traffic. A device drops
+    /// outgoing packets for some milliseconds when it gets an ingress qdisc.
+    pub(crate) async fn can_redirect_without_loss(
+        &self,
+        tun_index: u32,
+    ) -> Result<bool, NetworkError> {
+        self.kernel.has_ingress_qdisc(tun_index).await
+    }
+
     pub(crate) fn redirects_inbound(&self) -> bool {
         self.redirects_inbound == Some(true)
     }

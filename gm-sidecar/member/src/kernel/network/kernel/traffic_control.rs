@@ -57,14 +57,29 @@ impl RtnetlinkClient {
         check_netlink_result(async { filter?.execute().await }.await, &[], action)
     }
 
+    /// The qdisc stays, because the device would drop packets while it is removed.
     pub(in crate::kernel::network) async fn remove_ingress_redirect(
         &self,
         from: u32,
     ) -> Result<(), NetworkError> {
-        let mut request = self.handle.qdisc().del(from.cast_signed());
-        request.message_mut().header.parent = TcHandle::INGRESS;
+        let request = self
+            .handle
+            .traffic_filter(from.cast_signed())
+            .del()
+            .parent(INGRESS_QDISC);
         check_netlink_result(request.execute().await, &[ENOENT, EINVAL, ENODEV], || {
             format!("stop redirecting packets from device {from}")
         })
+    }
+
+    pub(in crate::kernel::network) async fn has_ingress_qdisc(
+        &self,
+        device: u32,
+    ) -> Result<bool, NetworkError> {
+        let all =
+            super::collect_netlink_dump(self.handle.qdisc().get().execute(), "show qdiscs").await?;
+        Ok(all.iter().any(|qdisc| {
+            qdisc.header.index == device.cast_signed() && qdisc.header.parent == TcHandle::INGRESS
+        }))
     }
 }

@@ -113,3 +113,28 @@ fn multicast_follows_the_migration_step_and_reaches_the_own_pod() {
         assert_eq!(receive(&server), b"leaving");
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_handover_neither_adds_nor_removes_the_qdisc_because_that_drops_packets() {
+    let tc = |arguments: &str| {
+        let output = std::process::Command::new("tc")
+            .args(arguments.split(' '))
+            .output()
+            .expect("tc");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    in_new_netns(move || {
+        let mut pod = TestPod::start(&[MEMBER]);
+        pod.roll_back_and_upgrade(|| {
+            assert_eq!(tc("filter show dev getvpn0 ingress"), "");
+            assert!(tc("qdisc show dev getvpn0").contains("ingress"));
+        });
+        assert!(pod.kernel.redirects_inbound());
+
+        pod.roll_back_and_upgrade(|| drop(tc("qdisc delete dev getvpn0 ingress")));
+        assert!(!pod.kernel.redirects_inbound());
+        assert!(!tc("qdisc show dev getvpn0").contains("ingress"));
+    });
+}
