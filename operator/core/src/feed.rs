@@ -57,6 +57,8 @@ pub struct NamespaceState {
     /// The `heldBack` entries of the namespace's GroupMembers, each with the group's
     /// `NAMESPACE/NAME`.
     pub held_back: Vec<(String, HeldBackNamespace)>,
+    /// The groups in which a migration has made the namespace's pods encrypt, even if it has none.
+    pub encrypting_groups: Vec<String>,
     /// Version number of `pods`, used to skip unchanged namespaces. If `None`, the pods are always
     /// processed again.
     pub revision: Option<u64>,

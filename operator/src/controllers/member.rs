@@ -13,7 +13,9 @@ use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::cluster::View;
-use operator_core::cluster::member::{MemberInputs, has_observed, plan_host, plan_member};
+use operator_core::cluster::member::{
+    MemberInputs, SCHEDULED_PODS, has_observed, plan_host, plan_member,
+};
 use operator_core::objects::decode::Decoded;
 use operator_core::objects::labels;
 use operator_core::resources::group_member::events::build_status_change_events;
@@ -130,20 +132,20 @@ fn decide<T>(
     })
 }
 
-/// Waits until the index has every running pod that `member` selects. A watch can lag for minutes
+/// Waits until the index has every scheduled pod that `member` selects. A watch can lag for minutes
 /// without any error.
 async fn catch_up_with_pods(context: &Context, member: &GroupMember) -> Result<(), Error> {
     let Some(selector) = &member.spec.pod_selector else {
         return Ok(());
     };
     let namespace = member.namespace().unwrap_or_default();
-    let running = ListParams::default()
-        .fields("status.phase=Running")
+    let scheduled = ListParams::default()
+        .fields(SCHEDULED_PODS)
         .labels(&labels::format_pod_selector(selector));
     let api =
         Api::<Decoded<PartialObjectMeta<Pod>>>::namespaced(context.client.clone(), &namespace);
     let listed = api
-        .list(&running)
+        .list(&scheduled)
         .await
         .api_context(|| format!("list the pods of {namespace}"))?;
     let listed = Vec::from_iter(

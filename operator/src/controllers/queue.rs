@@ -216,6 +216,7 @@ mod tests {
             queues
                 .groups
                 .follow(ObjectRef::new("voice").within("wan"), reads);
+            queues.wake();
             let start = Instant::now();
             for name in ["a", "b", "c"] {
                 apply(Object::Pod(Box::new(Pod {

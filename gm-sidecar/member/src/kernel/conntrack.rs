@@ -13,7 +13,7 @@ use netlink_packet_netfilter::conntrack::Protocol;
 
 use crate::agent_api::{self, ADOPTION_TIMEOUT, Request};
 use crate::kernel::netfilter::conntrack::{self, ConntrackEntry, ConntrackTuple};
-use crate::kernel::netfilter::layout::{CHAINED_FLOW, ENCRYPTED_FLOW, TableId};
+use crate::kernel::netfilter::layout::{CHAINED_FLOW, ENCRYPTED_FLOW, NEW_OWNER_FLOW, TableId};
 use crate::kernel::nftables::Ruleset;
 use crate::kernel::open_connections::udp_flows;
 
@@ -56,8 +56,23 @@ fn release_flows(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
         )
     };
     let networks = &plain_networks(new) - &old.map(plain_networks).unwrap_or_default();
+    let is_first = old.is_none();
     let old = old.map(|it| it.elements.peers.clone()).unwrap_or_default();
-    let changes = old.diff(&new.elements.peers).into_iter();
+    let changes = old.diff(&new.elements.peers);
+    // An outsider that opened flows from a former member's address has gone too.
+    let blocked = changes.iter().filter(|(_, before, after)| {
+        *before < Some(&Peer::Former) && *after == Some(&Peer::Former)
+    });
+    let blocked = BTreeSet::from_iter(blocked.map(|(address, ..)| **address));
+    if !blocked.is_empty() && !is_first {
+        conntrack::clear_mark(NEW_OWNER_FLOW, |entry| {
+            entry
+                .original
+                .source
+                .is_some_and(|source| blocked.contains(&source))
+        })?;
+    }
+    let changes = changes.into_iter();
     let released = changes.filter(|(_, before, after)| match (before, after) {
         // The flows were with the address's previous owner.
         (Some(Peer::Former), _) => false,

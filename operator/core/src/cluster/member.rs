@@ -71,13 +71,17 @@ pub struct MemberPlan {
     pub resync_interval: Duration,
 }
 
-/// Returns whether the index has caught up with `running`, a consistent list of running pods.
-pub fn has_observed(view: &View<'_>, namespace: &str, running: &[ObjectMeta]) -> bool {
-    running.iter().all(|listed| {
+/// The field selector for the pods that a migration must know.
+pub const SCHEDULED_PODS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed";
+
+/// Returns whether the index has caught up with `scheduled`, a consistent list of
+/// [`SCHEDULED_PODS`].
+pub fn has_observed(view: &View<'_>, namespace: &str, scheduled: &[ObjectMeta]) -> bool {
+    scheduled.iter().all(|listed| {
         view.pod(namespace, listed.name.as_deref().unwrap_or_default())
             .is_some_and(|pod| {
                 listed.uid.as_ref() == Some(&pod.uid)
-                    && (pod.is_running || pod.is_finished)
+                    && pod.node.is_some()
                     && labels::get_all(listed) == &*pod.labels
             })
     })
@@ -108,10 +112,10 @@ pub fn plan_member(
     let selected = selected.into_iter().map(AsRef::as_ref);
     let (members, others): (Vec<&Workload>, Vec<_>) =
         selected.partition(|pod: &&Workload| pod.is_member_pod());
-    let others = others
-        .into_iter()
-        .filter(|pod| !pod.is_finished && !pod.is_terminating);
-    let (uninjectable, unjoined): (Vec<_>, Vec<_>) = others.partition(|pod| pod.uses_host_network);
+    let others = others.into_iter().filter(|pod| !pod.is_finished);
+    let (terminating, others): (Vec<_>, Vec<_>) = others.partition(|pod| pod.is_terminating);
+    let (uninjectable, unjoined): (Vec<_>, Vec<_>) =
+        others.into_iter().partition(|pod| pod.uses_host_network);
     let (mut pods, addresses) = evaluate_pods(view, &members, &name, registered.is_some());
     let injection = build_injection_condition(view, inputs, &pods, &uninjectable);
 
@@ -124,6 +128,7 @@ pub fn plan_member(
             policy,
             pods: &members,
             unjoined: &unjoined,
+            terminating: &terminating,
         });
     let plugin_policies = accepted
         .as_ref()

@@ -16,7 +16,7 @@ use crate::objects::labels;
 use crate::pods::admissions::current_step;
 use crate::pods::injection::{build_group_leave_patch, build_label_repair_patch};
 use crate::resources::group_member::pods::{
-    REASON_NODE_AGENT_UNAVAILABLE, is_ready, uses_node_agent,
+    REASON_NODE_AGENT_UNAVAILABLE, has_readiness_gate, is_ready, uses_node_agent,
 };
 use crate::resources::group_member::status::REASON_POD_CUT_OFF;
 use crate::resources::pod_selection::PodLabels;
@@ -154,11 +154,7 @@ pub fn plan_pod_updates(view: &View<'_>, namespace: &str) -> Vec<(PodName, PodUp
 /// removes the pod from Service endpoints while its agent or its member is down. A sidecar has a
 /// readiness probe instead.
 fn read_readiness_gate<'a>(workload: &'a Workload, pod: &Pod) -> Option<(&'a str, Option<bool>)> {
-    let mut gates = pod.spec.as_ref()?.readiness_gates.iter().flatten();
-    if workload.is_finished
-        || workload.is_terminating
-        || gates.all(|gate| gate.condition_type != READINESS_GATE)
-    {
+    if workload.is_finished || workload.is_terminating || !has_readiness_gate(pod) {
         return None;
     }
     let mut conditions = pod

@@ -68,6 +68,7 @@ pub struct MembershipTopic {
     /// The group's member pods, by namespace.
     namespaces: BTreeMap<String, member_pods::NamespaceMemberPods>,
     former_members: FormerMembers,
+    encrypting_namespaces: BTreeSet<String>,
     tenants: tenants::Tenants,
     /// `None` until the group needs pair keys.
     keys: Option<pair_keys::Keys>,
@@ -148,6 +149,7 @@ impl MembershipTopic {
             pods: BTreeMap::new(),
             namespaces: BTreeMap::new(),
             former_members: FormerMembers::new(elected + POD_START_DELAY_AFTER_ELECTION),
+            encrypting_namespaces: BTreeSet::new(),
             tenants: tenants::Tenants::default(),
             keys: None,
             changed: Vec::new(),

@@ -88,8 +88,10 @@ pub struct MemberMigrationInputs<'a> {
     pub members: &'a [&'a GroupMember],
     /// The member pods of the migrating GroupMember, or its host.
     pub pods: &'a [&'a Workload],
-    /// Names of the running pods that the GroupMember selects but that are not members yet.
+    /// Names of the scheduled pods that the GroupMember selects but that are not members yet.
     pub not_joined: &'a [String],
+    /// Names of the selected pods that are being deleted, and send plaintext until they stop.
+    pub terminating: &'a [String],
     /// Service endpoints of the namespace whose pods are gone. They would get plaintext.
     pub stale_endpoints: &'a BTreeSet<IpAddr>,
     /// All pods of the group.
@@ -102,6 +104,8 @@ pub struct MemberMigrationInputs<'a> {
     pub plugin_policies: Option<&'a str>,
     /// Whether the GroupMember's `spec.rehearsal` is `Enabled`.
     pub is_rehearsal: bool,
+    /// Whether the group's `status.admissions` says that the GroupMember's pods encrypt.
+    pub is_recorded: bool,
 }
 
 /// The GroupMember's pods that the migration waits for.
@@ -127,8 +131,9 @@ impl MemberMigrationInputs<'_> {
         }
         let held_back = self.follow_held_back(&own, &findings);
         if status.step == self.controller.goal {
-            blockers.not_applied =
-                (blockers.not_applied).or_else(|| held_back::describe(&held_back));
+            blockers.not_applied = (blockers.not_applied)
+                .or_else(|| held_back::describe(&held_back))
+                .or_else(|| self.find_blocker_before_completing());
         }
         let mut next = self.controller.advance_migration(status, || blockers);
         if next.step > InboundOnly {
@@ -188,12 +193,7 @@ impl MemberMigrationInputs<'_> {
             InboundOptional => (self.describe_breakage(&findings.own, InboundOptional))
                 .or_else(|| self.describe_pods_without_probes(own))
                 .or_else(|| findings.own.describe_pending_probes())
-                .or_else(|| {
-                    format_problem_and_affected_objects(
-                        "Services still list deleted pods; check kube-controller-manager",
-                        self.stale_endpoints.iter().map(|it| format!("`{it}`")),
-                    )
-                }),
+                .or_else(|| self.describe_stale_endpoints()),
             Bidirectional | Strict => self.find_strict_mode_blocker(&own.states),
         };
         let plugin_policies = self
@@ -219,13 +219,10 @@ impl MemberMigrationInputs<'_> {
         own: &OwnPods<'_>,
         findings: &Findings<'_>,
     ) -> Option<String> {
-        let not_joined = format_problem_and_affected_objects(
-            "pods have no member yet (a sidecar needs a restart)",
-            self.not_joined.iter().map(|name| format!("`{name}`")),
-        );
         // The operator may not yet have seen every pod that has just joined the group.
         let is_early = self.seconds_in_step() < MIN_PROBE_ROUNDS.into();
-        let starting = not_joined
+        let starting = self
+            .describe_pods_without_member()
             .or_else(|| is_early.then(|| "waiting for the pods to join".to_owned()))
             .or_else(|| self.describe_pods_without_probes(own));
         let duration = self.controller.spec.hold_seconds.max(FLOW_REPORT_SECONDS);
@@ -257,6 +254,40 @@ impl MemberMigrationInputs<'_> {
                     true => REHEARSAL_PASSED_MESSAGE.to_owned(),
                     false => format!("{REHEARSAL_FAILED_PREFIX}{}", failures.join("; ")),
                 }),
+        )
+    }
+
+    /// Returns why the condition `Migrated` would be wrong at the last step.
+    fn find_blocker_before_completing(&self) -> Option<String> {
+        if self.is_turning_off() {
+            // With that record, the next GroupMember would skip its migration.
+            return (self.is_recorded && self.status.step == InboundOnly)
+                .then(|| "waiting for the group's status".to_owned());
+        }
+        let terminating = self.terminating.iter().map(|name| format!("`{name}`"));
+        self.describe_pods_without_member()
+            .or_else(|| {
+                format_problem_and_affected_objects(
+                    "pods that do not encrypt are still terminating",
+                    terminating,
+                )
+            })
+            .or_else(|| self.describe_stale_endpoints())
+    }
+
+    fn describe_pods_without_member(&self) -> Option<String> {
+        format_problem_and_affected_objects(
+            "pods have no member yet (a sidecar needs a restart)",
+            self.not_joined.iter().map(|name| format!("`{name}`")),
+        )
+    }
+
+    fn describe_stale_endpoints(&self) -> Option<String> {
+        format_problem_and_affected_objects(
+            "Services still list deleted pods; check kube-controller-manager",
+            self.stale_endpoints
+                .iter()
+                .map(|address| format!("`{address}`")),
         )
     }
 

@@ -149,6 +149,8 @@ impl Simulation {
             members: &self.members.each_ref(),
             pods: &[&self.workload(index)],
             not_joined: &[],
+            is_recorded: false,
+            terminating: &[],
             stale_endpoints: &self.stale_endpoints,
             roster: &self
                 .topic

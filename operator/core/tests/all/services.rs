@@ -572,7 +572,7 @@ fn service_that_lost_its_last_member_is_translated_until_an_outsider_serves_it()
 fn a_pod_is_a_fallback_only_if_nothing_but_its_member_is_unready() {
     const GATE: &str = crds::node_member::READINESS_GATE;
     for (unready, expected) in [
-        (&[][..], false),
+        (&[][..], true),
         (&["getvpn"], true),
         (&[GATE], true),
         (&["main"], false),

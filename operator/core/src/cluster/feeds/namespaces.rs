@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
+use crds::feed::MigrationStep;
+
 use crate::cluster::Now;
 use crate::cluster::index::{Index, Reads, Selection, ValidatedNamespace, View};
 use crate::cluster::services::list_dnat_candidates;
@@ -173,7 +175,16 @@ fn build_state(
             .flat_map(|status| &status.held_back);
         all.map(|entry| (GroupKey::from_member(member).to_string(), entry.clone()))
     });
+    let encrypting = settings.resources().members.iter().filter(|member| {
+        member.spec.host.is_none()
+            && member
+                .migration()
+                .is_some_and(|status| status.step > MigrationStep::InboundOnly)
+    });
     let state = NamespaceState {
+        encrypting_groups: encrypting
+            .map(|member| GroupKey::from_member(member).to_string())
+            .collect(),
         held_back: held_back.collect(),
         pods,
         services,

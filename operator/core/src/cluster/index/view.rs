@@ -131,6 +131,20 @@ impl<'a> View<'a> {
             })
     }
 
+    /// Returns whether the group's `status.admissions` has an entry for `member`.
+    pub fn is_recorded(&self, key: GroupKey<'_>, member: &GroupMember) -> bool {
+        self.read(Key::Admissions(key.namespace, key.name));
+        let group = self.objects(key.namespace).groups.get(key.name);
+        let mut entries = group
+            .into_iter()
+            .flat_map(|group| &group.admissions)
+            .flatten();
+        entries.any(|entry| {
+            Some(&entry.namespace) == member.metadata.namespace.as_ref()
+                && Some(&entry.group_member) == member.metadata.name.as_ref()
+        })
+    }
+
     /// Returns the namespaces that have a GroupMember for the group, each with its labels if the
     /// group allows it.
     pub fn referring_namespaces(

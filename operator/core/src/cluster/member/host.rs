@@ -94,6 +94,7 @@ pub fn plan_host(
             policy,
             pods: &own,
             unjoined: &[],
+            terminating: &[],
         });
     let mut migration = member.migration().cloned();
     if let Some(accepted) = &accepted {

@@ -20,11 +20,15 @@ use crate::objects::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, Conditio
 use crate::objects::labels;
 use crate::pods::node_context::pod_location_for_node;
 use crate::pods::services::find_stale_endpoints;
+use crate::resources::group_member::pods::has_readiness_gate;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::host;
 use crate::traffic::exposure;
 use crate::traffic::ledgers::Ledgers;
-use crate::workload::Workload;
+use crate::workload::{Kind, Workload};
+
+/// Age at which a pod that still has no network no longer holds a migration.
+const NETWORK_TIMEOUT_SECONDS: i64 = 30;
 
 /// A GroupMember that passed validation against its group.
 pub(super) struct AcceptedMember<'a> {
@@ -37,6 +41,8 @@ pub(super) struct AcceptedMember<'a> {
     pub(super) pods: &'a [&'a Workload],
     /// The pods that it selects, but that have no member.
     pub(super) unjoined: &'a [&'a Workload],
+    /// Those among such pods that are being deleted. `unjoined` lacks them.
+    pub(super) terminating: &'a [&'a Workload],
 }
 
 impl AcceptedMember<'_> {
@@ -118,14 +124,19 @@ impl AcceptedMember<'_> {
             goal: pods::target_step(group, member),
             now: &view.now.time(),
         };
-        // A pod on an unready node counts too. It may still run, and would join without steps.
-        let not_joined = self.unjoined.iter().filter(|pod| pod.is_running);
-        let not_joined = Vec::from_iter(not_joined.map(|pod| pod.name.clone()));
+        let not_joined = self.list_pods_without_member();
+        let terminating = self.list_terminating_pods();
         let is_released = self.is_released();
         let is_rehearsal = member.spec.rehearsal == Rehearsal::Enabled;
         let plugin_policies =
             plugin_policies.filter(|condition| condition.reason == REASON_NOT_ENFORCED);
         let key = GroupKey::from_group(group);
+
+        let list_stale_endpoints =
+            |step| match step > MigrationStep::InboundOnly && for_host.is_none() {
+                true => self.list_stale_endpoints(),
+                false => BTreeSet::new(),
+            };
 
         let Some(status) = member.migration() else {
             if for_host.is_some() {
@@ -136,7 +147,20 @@ impl AcceptedMember<'_> {
             let encrypts = self.pods.iter().any(|pod| pod.is_active())
                 && view.has_encrypted(key, self.namespace());
             let needs_steps = !not_joined.is_empty() || is_rehearsal || plugin_policies.is_some();
-            return Some(planner.initial_status(is_released || (needs_steps && !encrypts)));
+            let mut first = planner.initial_status(is_released || (needs_steps && !encrypts));
+            // Without steps, it is still not complete while any plaintext may remain.
+            let has_pods = self
+                .pods
+                .iter()
+                .any(|pod| pod.is_running && !pod.is_finished);
+            if has_pods
+                || !(not_joined.is_empty()
+                    && terminating.is_empty()
+                    && list_stale_endpoints(first.step).is_empty())
+            {
+                first.from.get_or_insert(first.step);
+            }
+            return Some(first);
         };
         let is_paused = labels::annotation(&group.metadata, labels::RECONCILE_ANNOTATION)
             == Some(labels::RECONCILE_PAUSED);
@@ -151,20 +175,64 @@ impl AcceptedMember<'_> {
             members: &groups::list_members(view, key),
             pods: self.pods,
             not_joined: &not_joined,
-            stale_endpoints: &match status.step {
-                MigrationStep::InboundOptional => self.list_stale_endpoints(),
-                _ => BTreeSet::new(),
-            },
+            terminating: &terminating,
+            stale_endpoints: &list_stale_endpoints(status.step),
             roster: &(self.topic).map_or_else(Vec::new, |topic| topic.pod_states(view.now.instant)),
             unready_nodes: &unready_nodes.map(ResourceExt::name_any).collect(),
             network_policies: &view.network_policies(self.namespace()),
             plugin_policies: plugin_policies.map(|condition| condition.message.as_str()),
             is_rehearsal,
+            is_recorded: for_host.is_none() && view.is_recorded(key, member),
         };
         Some(match is_released {
             true => inputs.follow_release(),
             false => inputs.advance(),
         })
+    }
+
+    fn is_on_ready_node(&self, pod: &Workload) -> bool {
+        let node = pod.node.as_ref().and_then(|name| self.view.node(name));
+        node.is_some_and(|node| is_node_ready(node))
+    }
+
+    /// A pod can run before its status says so. One on an unready node counts too, because it would
+    /// join without steps.
+    fn list_pods_without_member(&self) -> Vec<String> {
+        // An agent finds a pod by its address. One that was injected waits for its member.
+        let unreachable = self.pods.iter().filter(|pod| {
+            let is_injected = pod.member_pod().is_some_and(has_readiness_gate);
+            pod.kind == Kind::OnNode
+                && pod.addresses.is_empty()
+                && !(pod.is_terminating || pod.is_finished)
+                && !(is_injected && self.is_on_ready_node(pod))
+        });
+        let is_stuck = |pod: &Workload| {
+            let age = pod
+                .created
+                .as_ref()
+                .map(|created| self.view.now.seconds() - created.0.as_second());
+            pod.addresses.is_empty()
+                && self.is_on_ready_node(pod)
+                && age > Some(NETWORK_TIMEOUT_SECONDS)
+        };
+        let all = self.unjoined.iter().chain(unreachable);
+        let may_run = all.filter(|pod| pod.node.is_some() && !is_stuck(pod));
+        may_run.map(|pod| pod.name.clone()).collect()
+    }
+
+    /// Lists the pods that are being deleted and may send plaintext until they stop. Deleting those
+    /// of a dead node is how a user lets the migration continue.
+    fn list_terminating_pods(&self) -> Vec<String> {
+        let behind = self.pods.iter().filter(|pod| {
+            pod.is_terminating
+                && pod.holds_addresses()
+                && self
+                    .pod_state(pod)
+                    .is_none_or(|state| state.applied < state.step_since)
+        });
+        let all = self.terminating.iter().chain(behind);
+        let running = all.filter(|pod| !pod.uses_host_network && self.is_on_ready_node(pod));
+        running.map(|pod| pod.name.clone()).collect()
     }
 
     fn list_stale_endpoints(&self) -> BTreeSet<IpAddr> {

@@ -93,13 +93,36 @@ impl MembershipTopic {
                     self.former_members
                         .insert(*address, entry.to_former_member(uid, now));
                 }
+                // The pod may be back before its agent has stopped the member, which joins only once.
+                if let Some(id) = entry.stream {
+                    let join = JoinRequest {
+                        pod: uid.clone(),
+                        addresses: entry.agent_addresses,
+                        confirmed: false,
+                        public_key: entry.public_key,
+                    };
+                    self.joins.insert((id, uid.clone()), join);
+                }
             }
         }
         let migrating = (self.pods.values())
             .filter(|it| it.step == MigrationStep::InboundOptional && !it.is_host)
             .map(|it| &*it.namespace);
+        // A migration can skip that step, or take it under another leader.
+        let encrypting = cluster
+            .namespaces
+            .iter()
+            .filter(|(_, namespace)| namespace.encrypting_groups.contains(&self.group));
+        let before = std::mem::replace(
+            &mut self.encrypting_namespaces,
+            encrypting.map(|(name, _)| name.clone()).collect(),
+        );
+        let begun = self
+            .encrypting_namespaces
+            .difference(&before)
+            .map(String::as_str);
         self.former_members.insert_earlier_pods(
-            &migrating.collect(),
+            &migrating.chain(begun).collect(),
             &cluster.vacant_addresses,
             &cluster.outsiders,
         );

@@ -24,8 +24,10 @@ impl MemberMigrationInputs<'_> {
             return is_dead || pod.silent_for > MAX_SILENCE;
         }
         // The node may only be cut off. Its pods must not count as migrated while they send plaintext.
-        let may_send_plaintext = pod.step == InboundOnly
-            || (pod.step == InboundOptional && pod.applied < pod.step_since);
+        let is_first_step =
+            pod.step == InboundOptional || self.status.from == Some(self.controller.goal);
+        let may_send_plaintext =
+            pod.step == InboundOnly || (is_first_step && pod.applied < pod.step_since);
         is_dead && !(may_send_plaintext && pod.namespace == self.namespace())
     }
 

@@ -99,7 +99,10 @@ pub fn build_streamed_services(
                 port.port,
             ));
             if port.backends.endpoints.is_empty() {
-                unready.extend(port.unready.iter().map(|it| (key.clone(), it.clone())));
+                // Without a selector, it is not the pod that decides whether its endpoint is ready.
+                if service.spec.iter().any(|spec| spec.selector.is_some()) {
+                    unready.extend(port.unready.iter().map(|it| (key.clone(), it.clone())));
+                }
             }
             let frontends = frontends.collect();
             (

@@ -58,6 +58,16 @@ pub fn is_leaving(pod: &Pod) -> bool {
     uses_node_agent(pod) && labels::has_opted_out(&pod.metadata)
 }
 
+/// Returns whether the pod was created for a node agent, instead of joining later.
+pub fn has_readiness_gate(pod: &Pod) -> bool {
+    let mut gates = pod
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.readiness_gates)
+        .flatten();
+    gates.any(|gate| gate.condition_type == READINESS_GATE)
+}
+
 pub fn uses_host_network(pod: &Pod) -> bool {
     pod.spec
         .as_ref()
@@ -194,7 +204,8 @@ pub fn is_ready(pod: &Pod) -> bool {
     conditions.any(|it| it.type_ == "Ready" && it.status == "True")
 }
 
-/// Returns whether the pod's member is all that keeps the pod from being ready.
+/// Returns whether nothing but its member can keep the pod out of its Services. After the member has
+/// recovered, the kubelet and the EndpointSlice controller still have to notice that.
 pub fn is_unready_only_for_member(pod: &Pod) -> bool {
     let (Some(spec), Some(status)) = (&pod.spec, &pod.status) else {
         return false;
@@ -207,10 +218,10 @@ pub fn is_unready_only_for_member(pod: &Pod) -> bool {
         let mut conditions = status.conditions.iter().flatten();
         !conditions.any(|it| it.type_ == **gate && it.status == "True")
     });
-    let unready = Vec::from_iter(containers.chain(gates));
+    let mut unready = containers.chain(gates);
     !is_finished_or_terminating(pod)
         && status.phase.as_deref() == Some("Running")
-        && matches!(unready[..], [name] if name == CONTAINER || name == READINESS_GATE)
+        && unready.all(|name| name == CONTAINER || name == READINESS_GATE)
 }
 
 /// Returns the pod's IP addresses, with the primary address first.
