@@ -128,10 +128,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "gm-core",
             "gm-sidecar-member",
             "keyserver-core",
-            "operator-core",
             "runtime",
         ],
     ),
+    ("cluster-simulation", &["crds", "gm-core", "operator-core"]),
     (
         "fuzz",
         &[

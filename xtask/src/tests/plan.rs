@@ -106,7 +106,7 @@ impl Checker {
 // Nextest filtersets. They name binaries and modules, so renaming a test never moves it.
 const PAGES: &str = "binary_id(e2e::pages)";
 const CHARTS: &str = "binary_id(e2e::chart)";
-const SIMULATION: &str = "binary_id(simulation::worlds)";
+const SIMULATION: &str = "(binary_id(simulation::worlds) | binary_id(cluster-simulation::seeds))";
 const LAB: &str = "binary_id(e2e::lab)";
 const CLUSTER: &str = "binary_id(e2e::cluster)";
 /// Tests that run key servers in real time, and all tests that must run alone.

@@ -1,0 +1,204 @@
+//! A deterministic simulation of a cluster. See `docs/explanation/simulation.md`.
+//!
+//! The operator's index, feeds and migrations, the agents' relays and the members' feeds are the
+//! production code. Kubernetes, the kernel, the key servers and the user are models.
+
+mod agent;
+mod api;
+mod faults;
+mod invariants;
+mod kernel;
+mod kubernetes;
+mod manifests;
+mod member;
+mod operator;
+mod stream;
+mod traffic;
+mod user;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use operator_core::cluster::Now;
+
+use api::Api;
+use kubernetes::{Node, Pod};
+use operator::Operator;
+use user::Namespace;
+
+pub use invariants::Invariant;
+
+const TICK: Duration = Duration::from_millis(250);
+const FAULTS_END: Duration = Duration::from_secs(420);
+/// The time within which everything must work again. It covers the longest fault, and a whole
+/// `unprotect` or `protect`.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(400);
+/// Some runs continue for this long, so that the blocks of former members' addresses end.
+const IDLE_TIME: Duration = Duration::from_secs(700);
+
+/// How often each fault and each rare event has occurred.
+pub type Coverage = BTreeMap<&'static str, u64>;
+
+#[derive(Debug)]
+pub struct Violation {
+    pub at: Duration,
+    pub invariant: Invariant,
+    pub detail: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} at {:?}: {}", self.invariant, self.at, self.detail)
+    }
+}
+
+/// What every part of the simulation uses.
+struct Context {
+    started_at: Instant,
+    now: Instant,
+    rng: Rng,
+    api: Api,
+    has_pair_keys: bool,
+    /// After a key reset, members that register get keys that they may use only from this time.
+    keys_activate_at: Instant,
+    next_id: u64,
+    coverage: Coverage,
+    is_traced: bool,
+    violation: Option<Violation>,
+}
+
+struct World {
+    cx: Context,
+    operator: Operator,
+    nodes: Vec<Node>,
+    /// Includes the host, and the pods that are gone.
+    pods: Vec<Pod>,
+    namespaces: Vec<Namespace>,
+    endpoints: kubernetes::EndpointSlices,
+}
+
+/// Runs one seed. With `is_traced`, prints its events.
+pub fn run(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
+    let mut world = World::new(seed, is_traced);
+    let mut faults = faults::Schedule::new(&mut world.cx);
+    while world.cx.elapsed() < FAULTS_END {
+        faults.inject(&mut world);
+        world.choose_commands();
+        world.tick(TICK)?;
+    }
+    let recovered_by = FAULTS_END + RECOVERY_LIMIT;
+    while let Some(problem) = world.find_divergence() {
+        if world.cx.elapsed() > recovered_by {
+            world.cx.fail(Invariant::Converges, problem);
+        }
+        (0..8).try_for_each(|_| world.tick(TICK))?;
+    }
+    if world.cx.chance(0.3) {
+        world.cx.record("former members expire", "");
+        (0..IDLE_TIME.as_secs()).try_for_each(|_| world.tick(Duration::from_secs(1)))?;
+    }
+    Ok(world.cx.coverage)
+}
+
+impl World {
+    fn new(seed: u64, is_traced: bool) -> Self {
+        let now = Instant::now();
+        let mut rng = Rng::with_seed(seed);
+        let mut cx = Context {
+            started_at: now,
+            now,
+            has_pair_keys: rng.bool(),
+            rng,
+            api: Api::new(now),
+            keys_activate_at: now,
+            next_id: 0,
+            coverage: Coverage::new(),
+            is_traced,
+            violation: None,
+        };
+        let namespaces = Namespace::create_all(&mut cx);
+        let nodes = Node::create_all(&mut cx);
+        Self {
+            operator: Operator::new(&mut cx),
+            endpoints: kubernetes::EndpointSlices::new(now),
+            nodes,
+            pods: Vec::new(),
+            namespaces,
+            cx,
+        }
+    }
+
+    fn tick(&mut self, duration: Duration) -> Result<(), Violation> {
+        self.cx.now += duration;
+        if self.cx.is_api_up() {
+            self.run_commands();
+            self.run_controllers();
+        }
+        self.record_exceptions();
+        self.run_kubelets();
+        self.run_operator();
+        self.run_agents();
+        self.run_members();
+        self.send_traffic();
+        self.check_steps();
+        self.check_services();
+        self.cx.violation.take().map_or(Ok(()), Err)
+    }
+}
+
+impl Context {
+    fn elapsed(&self) -> Duration {
+        self.now - self.started_at
+    }
+
+    fn clock(&self) -> Now {
+        Now {
+            instant: self.now,
+            since_epoch: Duration::from_secs(1_800_000_000) + self.elapsed(),
+        }
+    }
+
+    fn is_api_up(&self) -> bool {
+        self.now >= self.api.down_until
+    }
+
+    fn chance(&mut self, probability: f64) -> bool {
+        self.rng.f64() < probability
+    }
+
+    /// Returns a time between `min` and `max` seconds from now.
+    fn after(&mut self, min: f64, max: f64) -> Instant {
+        self.now + Duration::from_secs_f64(min + self.rng.f64() * (max - min))
+    }
+
+    fn has_passed(&self, since: Instant, seconds: u64) -> bool {
+        self.now >= since + Duration::from_secs(seconds)
+    }
+
+    fn new_id(&mut self) -> u64 {
+        self.next_id += 1;
+        self.next_id
+    }
+
+    fn record(&mut self, event: &'static str, detail: impl fmt::Display) {
+        *self.coverage.entry(event).or_default() += 1;
+        self.trace(format_args!("{event} {detail}"));
+    }
+
+    fn trace(&self, event: impl fmt::Display) {
+        if self.is_traced {
+            println!("{:>8.2}  {event}", self.elapsed().as_secs_f64());
+        }
+    }
+
+    fn fail(&mut self, invariant: Invariant, detail: String) {
+        let at = self.elapsed();
+        self.violation.get_or_insert(Violation {
+            at,
+            invariant,
+            detail,
+        });
+    }
+}

@@ -1,0 +1,62 @@
+//! Runs the simulation of the cluster: many seeds to find a violation, or one seed to debug it.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Parser;
+use cluster_simulation::{Coverage, run};
+
+/// Runs a deterministic simulation of the operator, node agents and members for each seed.
+#[derive(Parser)]
+#[command(
+    after_help = "Examples:\n  getvpn-cluster-sim --minutes 10\n  getvpn-cluster-sim 0 --count 1000\n  getvpn-cluster-sim 17 --trace"
+)]
+struct Arguments {
+    /// The first seed; by default a random number
+    #[arg(required_unless_present = "minutes")]
+    seed: Option<u64>,
+    /// Number of seeds
+    #[arg(long, default_value_t = 1, conflicts_with = "minutes")]
+    count: u64,
+    /// Run seeds for this many minutes
+    #[arg(long)]
+    minutes: Option<u32>,
+    /// Print each event
+    #[arg(long)]
+    trace: bool,
+}
+
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let first = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 40));
+    let started = Instant::now();
+    let is_wanted = |seed: &u64| match arguments.minutes {
+        Some(minutes) => started.elapsed() < Duration::from_secs(60) * minutes,
+        None => seed - first < arguments.count,
+    };
+    println!("starting at seed {first}");
+    let mut total = Coverage::new();
+    let mut passed = 0;
+    let mut failed = 0;
+    for seed in (first..).take_while(is_wanted) {
+        match run(seed, arguments.trace) {
+            Ok(coverage) => {
+                passed += 1;
+                for (event, count) in coverage {
+                    *total.entry(event).or_default() += count;
+                }
+            }
+            Err(violation) => {
+                failed += 1;
+                println!(
+                    "seed {seed}: {violation}\n  repeat: cargo run --bin getvpn-cluster-sim -- {seed} --trace"
+                );
+            }
+        }
+    }
+    for (event, count) in total {
+        println!("{count:>10}  {event}");
+    }
+    println!("{passed} seeds passed, {failed} failed");
+    ExitCode::from(u8::from(failed > 0))
+}
