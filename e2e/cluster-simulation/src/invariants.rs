@@ -53,7 +53,10 @@ impl World {
             }
         }
         for pod in self.pods.iter().filter(|pod| {
-            pod.phase == Phase::Running && pod.has_joined_running && !pod.kernel.has_been_ready
+            pod.phase == Phase::Running
+                && pod.has_joined_running
+                && !pod.kernel.has_been_ready
+                && !pod.is_abandoned
         }) {
             if pod
                 .kernel

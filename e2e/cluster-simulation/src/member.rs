@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use crds::enrolment::{GroupReport, MemberReport};
 use crds::feed::{
-    ExposureReason, FeedState, Flow, FlowDirection, JoinRequest, Request, Response, Update,
+    ExposureReason, FeedState, Flow, FlowDirection, JoinRequest, MigrationStep, Request, Response,
+    Update,
 };
 use crds::pair_keys::PublicKey;
 use gm_core::feed::{Action, Flush, MemberFeed, Observation, PodInfo};
@@ -94,7 +95,9 @@ impl Pod {
         });
         let info = PodInfo {
             name: self.name.to_string(),
-            is_joining: self.kernel.joins_inbound_only,
+            is_joining: (self.kernel.enforced()).map_or(self.kernel.joins_inbound_only, |rules| {
+                rules.step == MigrationStep::InboundOnly
+            }),
             has_started: self.kernel.has_been_ready,
         };
         self.member = Some(Member {

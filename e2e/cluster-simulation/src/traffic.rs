@@ -327,6 +327,12 @@ impl World {
         } else if !self.is_migrated(last_owner.namespace) || (is_gone && receiver.has_lost_address)
         {
             Some("allowed: another pod has got the address")
+        } else if is_gone
+            && sender.kernel.enforced().is_some_and(|rules| {
+                rules.step > InboundOnly && rules.peers.get(&to) == Some(&Peer::Former)
+            })
+        {
+            Some("allowed: an outsider has connected from an address that was still blocked")
         } else if is_gone && is_behind {
             Some("allowed: the sender has not yet learned that an unencrypted pod has gone")
         } else if is_gone && is_forgotten && (peer.is_some() || receiver.kind != Kind::Outsider) {

@@ -224,7 +224,8 @@ impl MemberMigrationInputs<'_> {
         let starting = self
             .describe_pods_without_member()
             .or_else(|| is_early.then(|| "waiting for the pods to join".to_owned()))
-            .or_else(|| self.describe_pods_without_probes(own));
+            .or_else(|| self.describe_pods_without_probes(own))
+            .or_else(|| self.describe_terminating_pods_without_keys());
         let duration = self.controller.spec.hold_seconds.max(FLOW_REPORT_SECONDS);
         let reports = own.states.iter().filter_map(|it| it.report);
         let observed = reports.map(|(it, _)| i64::from(it.observed_seconds)).max();
@@ -279,6 +280,22 @@ impl MemberMigrationInputs<'_> {
         format_problem_and_affected_objects(
             "pods have no member yet (a sidecar needs a restart)",
             self.not_joined.iter().map(|name| format!("`{name}`")),
+        )
+    }
+
+    /// They may still serve requests, which encryption would cut off.
+    fn describe_terminating_pods_without_keys(&self) -> Option<String> {
+        let without_keys = self.roster.iter().filter(|pod| {
+            pod.is_terminating
+                && !pod.is_silent()
+                && pod
+                    .report
+                    .is_some_and(|(report, _)| report.probe_rounds == 0)
+                && self.pods.iter().any(|own| own.uid == pod.uid)
+        });
+        format_problem_and_affected_objects(
+            "waiting for keys",
+            without_keys.map(|pod| self.display_name(pod)),
         )
     }
 

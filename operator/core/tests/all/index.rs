@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crds::feed::FORMER_MEMBER_TIMEOUT;
 use crds::node_member::{ANNOTATION, PodName};
-use crds::v1alpha1::PeerKind;
+use crds::v1alpha1::{GroupMemberStatus, MigrationStep, PeerKind};
 use operator_core::cluster::configuration::{Caller, build_for_pod};
 use operator_core::cluster::member::{MemberInputs, plan_member};
 use operator_core::cluster::node_agents::{compare_members, count_nodes_without_agent, has_left};
@@ -123,6 +123,10 @@ fn build_configuration(view: &View<'_>) {
 }
 
 fn build_status(view: &View<'_>) {
+    plan_status(view);
+}
+
+fn plan_status(view: &View<'_>) -> GroupMemberStatus {
     let inputs = MemberInputs {
         member: &parse(group_member(|_| ())),
         topic: None,
@@ -131,7 +135,7 @@ fn build_status(view: &View<'_>) {
         is_certified: false,
         joined: &[],
     };
-    plan_member(view, &inputs, &mut Ledgers::default());
+    plan_member(view, &inputs, &mut Ledgers::default()).status
 }
 
 #[test]
@@ -273,4 +277,31 @@ fn counts_each_node_whose_member_pods_have_no_agent() {
         pod["status"]["containerStatuses"] = json!([{ "state": { "running": {} } }]);
     }))));
     assert_eq!(count_nodes_without_agent(&cluster.view()), 0);
+}
+
+#[test]
+fn a_new_group_member_starts_with_plaintext_only_for_a_pod_without_a_member() {
+    let first_step = |change: Change| {
+        let mut cluster = Cluster::new();
+        let metadata = json!({ "namespace": "shop", "name": "wan" });
+        let spec = json!({ "groupID": 7, "authentication": { "mode": "Certificate" }, "keyServers": {}, "migration": {} });
+        cluster.apply(Object::Group(parse(
+            json!({ "metadata": metadata, "spec": spec, "status": { "admissions": [] } }),
+        )));
+        let rules = json!([{ "name": "pods", "action": "Permit", "between": "Members" }]);
+        let spec = json!({ "groupRef": { "name": "wan" }, "order": 1, "rules": rules });
+        cluster.apply(Object::Association(parse(
+            json!({ "metadata": metadata, "spec": spec }),
+        )));
+        let mut pending = pod(3, change);
+        pending["status"] = json!({ "phase": "Pending" });
+        cluster.apply(Object::Pod(parse(pending)));
+        let status = plan_status(&cluster.view()).migration.expect("a migration");
+        (status.step, status.from.is_some())
+    };
+    assert_eq!(
+        first_step(|pod| pod["metadata"]["annotations"] = json!({})),
+        (MigrationStep::InboundOnly, true)
+    );
+    assert_eq!(first_step(|_| ()), (MigrationStep::Bidirectional, true));
 }

@@ -47,6 +47,9 @@ struct Simulation {
     /// Each member's report. `None` simulates a member that has stopped following the feed.
     reports: [Option<TrafficReport>; 2],
     unready_nodes: BTreeSet<String>,
+    not_joined: Vec<String>,
+    terminating: Vec<String>,
+    is_recorded: bool,
     stale_endpoints: BTreeSet<IpAddr>,
     network_policies: Vec<NetworkPolicy>,
     plugin_policies: Option<&'static str>,
@@ -88,6 +91,9 @@ impl Simulation {
             pods,
             reports,
             unready_nodes: BTreeSet::new(),
+            not_joined: Vec::new(),
+            terminating: Vec::new(),
+            is_recorded: false,
             stale_endpoints: BTreeSet::new(),
             network_policies: Vec::new(),
             plugin_policies: None,
@@ -148,9 +154,9 @@ impl Simulation {
             group,
             members: &self.members.each_ref(),
             pods: &[&self.workload(index)],
-            not_joined: &[],
-            is_recorded: false,
-            terminating: &[],
+            not_joined: &self.not_joined,
+            terminating: &self.terminating,
+            is_recorded: self.is_recorded,
             stale_endpoints: &self.stale_endpoints,
             roster: &self
                 .topic
@@ -395,4 +401,38 @@ fn an_agent_cannot_report_for_the_pod_of_another_node() {
     sim.report(WEB).pod = "db".to_owned();
     sim.report(WEB).probe_rounds = 0;
     assert_eq!(sim.run(30), [InboundOnly, Bidirectional]);
+}
+
+#[test]
+fn the_last_step_is_not_complete_while_a_pod_may_send_plaintext() {
+    let mut sim = Simulation::new("");
+    sim.terminating = vec!["old".to_owned()];
+    assert_eq!(sim.run(30)[WEB], Bidirectional);
+    assert!(sim.message(WEB).ends_with("still terminating: `old`"));
+
+    sim.not_joined = std::mem::take(&mut sim.terminating);
+    sim.run(3);
+    assert!(sim.message(WEB).contains("no member yet"));
+
+    sim.not_joined.clear();
+    sim.stale_endpoints.insert(address(9));
+    sim.run(3);
+    assert!(sim.message(WEB).contains("Services still list"));
+
+    sim.stale_endpoints.clear();
+    sim.run(1);
+    assert_eq!(sim.status(WEB).from, None);
+}
+
+#[test]
+fn turning_encryption_off_ends_when_the_group_has_dropped_its_record() {
+    let mut sim = Simulation::new("");
+    sim.is_recorded = true;
+    sim.run(30);
+    sim.members[WEB].spec.direction = MemberDirection::InboundOnly;
+    assert_eq!(sim.run(10)[WEB], InboundOnly);
+    assert!(sim.message(WEB).ends_with("the group's status"));
+    sim.is_recorded = false;
+    sim.run(1);
+    assert_eq!(sim.status(WEB).from, None);
 }

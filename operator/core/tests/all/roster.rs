@@ -53,6 +53,7 @@ struct Fixture {
     groups: [GetVpnGroup; 2],
     is_allowed: bool,
     is_released: bool,
+    encrypting_groups: Vec<String>,
     members: Vec<Value>,
     pods: Vec<Value>,
     vacant: Vec<VacantAddress>,
@@ -74,6 +75,7 @@ impl Fixture {
             groups: [("wan", 1), ("lan", 2)].map(group),
             is_allowed: true,
             is_released: false,
+            encrypting_groups: Vec::new(),
             members: vec![group_member("web", "wan"), group_member("db", "lan")],
             pods: Vec::new(),
             vacant: Vec::new(),
@@ -164,6 +166,7 @@ impl Fixture {
                 .filter_map(|pod| AdmittedWorkload::from_pod(&pod, &admissions))
                 .collect(),
             is_released: self.is_released,
+            encrypting_groups: self.encrypting_groups.clone(),
             ..NamespaceState::default()
         };
         let cluster = ClusterState {
@@ -232,6 +235,24 @@ fn pod_with_replaced_labels_stays_and_still_confirms_updates() {
     let states = fixture.topic.pod_states(fixture.now());
     assert!(states.iter().any(|it| it.uid == uid && it.applied == 1));
     fixture.assert_roster(&[1, 2]);
+}
+
+#[test]
+fn pod_that_returns_before_its_member_has_stopped_still_confirms_updates() {
+    let mut fixture = Fixture::new();
+    let uid = fixture.add_member(1, "web");
+    fixture.send(Request::Join(JoinRequest {
+        pod: uid,
+        ..JoinRequest::default()
+    }));
+    fixture.reconcile();
+    let annotations = fixture.pods[0]["metadata"]["annotations"].take();
+    assert!(fixture.reconcile().members.is_empty());
+    fixture.pods[0]["metadata"]["annotations"] = annotations;
+    fixture.reconcile();
+    (0..3).for_each(|_| fixture.send(Request::Ack));
+    let states = fixture.topic.pod_states(fixture.now());
+    assert!(states[0].applied >= states[0].step_since && states[0].applied > 0);
 }
 
 #[test]

@@ -146,7 +146,11 @@ impl AcceptedMember<'_> {
             // it. A member alone proves nothing: `unprotect` leaves sidecars on dead nodes behind.
             let encrypts = self.pods.iter().any(|pod| pod.is_active())
                 && view.has_encrypted(key, self.namespace());
-            let needs_steps = !not_joined.is_empty() || is_rehearsal || plugin_policies.is_some();
+            let has_plain_pods = self
+                .unjoined
+                .iter()
+                .any(|pod| not_joined.contains(&pod.name));
+            let needs_steps = has_plain_pods || is_rehearsal || plugin_policies.is_some();
             let mut first = planner.initial_status(is_released || (needs_steps && !encrypts));
             // Without steps, it is still not complete while any plaintext may remain.
             let has_pods = self
@@ -192,7 +196,7 @@ impl AcceptedMember<'_> {
 
     fn is_on_ready_node(&self, pod: &Workload) -> bool {
         let node = pod.node.as_ref().and_then(|name| self.view.node(name));
-        node.is_some_and(|node| is_node_ready(node))
+        node.is_some_and(is_node_ready)
     }
 
     /// A pod can run before its status says so. One on an unready node counts too, because it would

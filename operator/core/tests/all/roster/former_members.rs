@@ -194,3 +194,16 @@ fn outsider_that_outlasts_a_migration_is_blocked_only_if_it_was_terminating() {
     delete_last_pod(&mut fixture);
     assert_lists(&mut fixture, &[3], &[]);
 }
+
+#[test]
+fn earlier_pods_are_blocked_once_even_if_the_leader_sees_no_migration() {
+    let mut fixture = Fixture::new();
+    fixture.add_outsider(3);
+    delete_last_pod(&mut fixture);
+    assert_lists(&mut fixture, &[], &[]);
+    fixture.encrypting_groups = vec!["platform/wan".to_owned()];
+    assert_lists(&mut fixture, &[3], &[]);
+    fixture.add_outsider(4);
+    delete_last_pod(&mut fixture);
+    assert_lists(&mut fixture, &[3], &[]);
+}
