@@ -4,9 +4,10 @@
 //! member has keys. Other pods do not depend on the node agent or its state files.
 
 use std::io;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crds::node_member::PodName;
 use gm_sidecar_member::agent_api::{self, Request, Sandbox};
@@ -20,6 +21,10 @@ use crate::{netns, state};
 /// Timeout for the node agent's response. It is longer than the agent's own timeout for a member to
 /// get keys, and shorter than the kubelet's timeout for creating a pod sandbox.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(100);
+/// Time for which a new pod waits for an agent that is starting, as after a reboot. If the plugin
+/// failed instead, the kubelet would try again only 10 to 15 seconds later.
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(15);
+const AGENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The `CNI_*` environment variables. An unset variable is empty.
 #[derive(Default)]
@@ -139,9 +144,22 @@ fn handle_add(environment: &CniEnvironment, mut config: CniConfig) -> Result<Cni
     }
     if let Some(annotation) = config.member_annotation() {
         let sandbox = build_sandbox(environment, annotation, &result)?;
+        wait_for_socket(&agent_api::socket_path(), AGENT_START_TIMEOUT);
         agent_api::call_node_agent::<()>(&Request::Add(sandbox), AGENT_TIMEOUT)?;
     }
     Ok(result)
+}
+
+/// Returns whether something has listened at `path` within `timeout`.
+fn wait_for_socket(path: &Path, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
+    while UnixStream::connect(path).is_err() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        std::thread::sleep(AGENT_POLL_INTERVAL);
+    }
+    true
 }
 
 /// Handles the CNI DEL command. Errors are only logged, because the pod is deleted regardless. If
@@ -266,5 +284,17 @@ mod tests {
             serde_json::to_string(&sandbox).expect("JSON"),
             CURRENT_SANDBOX
         );
+    }
+
+    #[test]
+    fn a_new_pod_waits_for_an_agent_that_is_starting() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("agent.sock");
+        assert!(!wait_for_socket(&path, Duration::ZERO));
+        std::thread::scope(|scope| {
+            let waiting = scope.spawn(|| wait_for_socket(&path, AGENT_TIMEOUT));
+            let _agent = std::os::unix::net::UnixListener::bind(&path).expect("bound");
+            assert!(waiting.join().expect("no panic"));
+        });
     }
 }
