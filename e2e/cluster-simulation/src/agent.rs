@@ -11,7 +11,8 @@ use operator_core::feed::Subscriber;
 use operator_core::pods::services::ServiceCatalog;
 use operator_core::workload::Kind;
 
-use crate::kubernetes::{NODES, Phase};
+use crate::manifests::NODES;
+use crate::pod::Phase;
 use crate::stream::{self, Publication, Subscription};
 use crate::{Context, World};
 

@@ -5,7 +5,8 @@ use std::time::Instant;
 use operator_core::cluster::ObjectKind;
 use operator_core::workload::Kind;
 
-use crate::kubernetes::{NODES, Phase};
+use crate::manifests::NODES;
+use crate::pod::Phase;
 use crate::{Context, World};
 
 /// A fault gets the index of a running pod to aim at.

@@ -1,4 +1,4 @@
-//! What must hold in every run. The checks of single packets are in [`crate::traffic`].
+//! What must hold in every run. The checks of single packets are in `traffic.rs`.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -8,8 +8,8 @@ use crds::v1alpha1::GroupMember;
 use operator_core::workload::Kind;
 
 use crate::World;
-use crate::kubernetes::{Phase, Pod};
 use crate::manifests::GROUP_ID;
+use crate::pod::{Phase, Pod};
 use crate::user::State;
 
 /// Time in which a change reaches every member if nothing is wrong.

@@ -6,10 +6,12 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
-use gm_core::feed::{DesiredState, Inherited, LEARNED_MEMBER_TIMEOUT, OpenConnection, Peer};
+use gm_core::feed::{
+    DesiredState, Inherited, LEARNED_MEMBER_TIMEOUT, MemberFeed, OpenConnection, Peer,
+};
 use gm_core::ip::flow::SocketPair;
 
-use crate::traffic::History;
+use crate::manifests::GROUP_ID;
 
 #[derive(Default)]
 pub(crate) struct Kernel {
@@ -166,5 +168,49 @@ impl Kernel {
             self.learned.insert(from, now + LEARNED_MEMBER_TIMEOUT);
         }
         rules.step > InboundOnly && peer != Some(&Peer::Member(InboundOnly))
+    }
+}
+
+/// What the checks know about one end of a connection.
+pub(crate) struct History {
+    /// Index of the pod at the other end.
+    pub(crate) peer: usize,
+    pub(crate) next_packet: Instant,
+    pub(crate) last_delivered: Instant,
+    pub(crate) is_half_closed: bool,
+    /// Whether it was encrypted, and no migration step has released it since.
+    pub(crate) is_protected: bool,
+    pub(crate) was_on_roster: bool,
+    /// Whether the peer has left the roster while it was protected. Nothing releases it then.
+    pub(crate) has_lost_peer: bool,
+}
+
+impl Kernel {
+    /// Follows what the operator has published about the peer of each connection.
+    pub(crate) fn observe_roster(&mut self, feed: &MemberFeed) {
+        let Some((state, settings)) = feed.group_state(GROUP_ID).zip(feed.settings()) else {
+            return;
+        };
+        let is_inbound_only = |address: &IpAddr| {
+            let held_back = state
+                .held_back
+                .get(&settings.namespace)
+                .and_then(|steps| steps.get(address));
+            [state.steps.get(address), held_back].contains(&Some(&InboundOnly))
+        };
+        for Connection { pair, history, .. } in &mut self.connections {
+            let peer = pair.destination.ip();
+            let is_listed = state.members.contains(&peer);
+            history.has_lost_peer |= history.is_protected && history.was_on_roster && !is_listed;
+            history.was_on_roster |= is_listed;
+            // The connection follows the steps of a member that has got the address.
+            history.has_lost_peer &=
+                !is_listed || is_inbound_only(&peer) || is_inbound_only(&pair.source.ip());
+            if !history.has_lost_peer
+                && (is_inbound_only(&peer) || is_inbound_only(&pair.source.ip()))
+            {
+                history.is_protected = false;
+            }
+        }
     }
 }

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
-use crds::feed::SubscriptionSettings;
 use crds::node_member::{PodName, READINESS_GATE};
 use operator_core::cluster::{Object, ObjectKind};
 use operator_core::resources::group_member::pods::{
@@ -16,13 +15,11 @@ use operator_core::workload::Kind;
 use serde_json::json;
 
 use crate::agent::Agent;
-use crate::kernel::Kernel;
-use crate::manifests::{self, is_true, parse, set_condition};
-use crate::member::Member;
+use crate::manifests::{self, NODES, is_true, parse, set_condition};
+use crate::pod::{Phase, Pod};
 use crate::stream::Link;
 use crate::{Context, World};
 
-pub(crate) const NODES: usize = 3;
 /// Few, so that addresses are reused often.
 const ADDRESSES_PER_NODE: u8 = 12;
 
@@ -36,47 +33,6 @@ pub(crate) struct Node {
     /// While the node is not ready: when the node controller marks its pods as unready.
     pub(crate) marks_pods_at: Option<Instant>,
     reports_agent_running: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Phase {
-    Scheduled,
-    HasNetwork,
-    Running,
-    Stopped,
-}
-
-/// A pod as it really is, whatever its object says.
-pub(crate) struct Pod {
-    pub(crate) name: PodName,
-    /// Index into [`World::namespaces`].
-    pub(crate) namespace: usize,
-    pub(crate) node: usize,
-    pub(crate) address: IpAddr,
-    pub(crate) phase: Phase,
-    pub(crate) phase_since: Instant,
-    pub(crate) kind: Kind,
-    /// Whether it got its member while it ran.
-    pub(crate) has_joined_running: bool,
-    pub(crate) member: Option<Member>,
-    /// What a member restarts from.
-    pub(crate) saved_settings: Option<SubscriptionSettings>,
-    pub(crate) kernel: Kernel,
-    /// When the pod first became an endpoint of its Service.
-    pub(crate) serves_since: Option<Instant>,
-    /// Whether it was being deleted while its node was not ready. No migration waits for it then.
-    pub(crate) is_abandoned: bool,
-    /// Whether it has been silent for so long that other migrations have stopped waiting for it.
-    pub(crate) was_skipped: bool,
-    /// When its member was restarted, until it has caught up with the feed.
-    pub(crate) down_since: Option<Instant>,
-    /// Whether another pod has got its address.
-    pub(crate) has_lost_address: bool,
-    has_object: bool,
-    next_sync: Instant,
-    stops_at: Option<Instant>,
-    /// The inputs of the last status that the kubelet wrote.
-    reported: Option<(Phase, bool, bool)>,
 }
 
 pub(crate) struct EndpointSlices {
@@ -122,47 +78,6 @@ impl Node {
 }
 
 impl Pod {
-    pub(crate) fn new(name: PodName, namespace: usize, node: usize, cx: &mut Context) -> Self {
-        Self {
-            name,
-            namespace,
-            node,
-            address: [0; 4].into(),
-            phase: Phase::Scheduled,
-            phase_since: cx.now,
-            kind: Kind::Outsider,
-            has_joined_running: false,
-            member: None,
-            saved_settings: None,
-            kernel: Kernel::default(),
-            serves_since: None,
-            is_abandoned: false,
-            was_skipped: false,
-            has_lost_address: false,
-            down_since: None,
-            has_object: true,
-            next_sync: cx.after(0.0, 2.0),
-            stops_at: None,
-            reported: None,
-        }
-    }
-
-    pub(crate) fn has_network(&self) -> bool {
-        matches!(self.phase, Phase::HasNetwork | Phase::Running)
-    }
-
-    pub(crate) fn set_phase(&mut self, phase: Phase, cx: &Context) {
-        self.phase = phase;
-        self.phase_since = cx.now;
-        if phase == Phase::Stopped {
-            self.member = None;
-        }
-        cx.trace(format_args!(
-            "{} is {phase:?}: {:?} at {} on node {}",
-            self.name.name, self.kind, self.address, self.node
-        ));
-    }
-
     fn write_status(&mut self, is_gate_open: bool, cx: &mut Context) {
         let is_sidecar_ready = self.kind != Kind::Sidecar || self.is_member_ready(cx.now);
         let inputs = Some((self.phase, is_sidecar_ready, is_gate_open));

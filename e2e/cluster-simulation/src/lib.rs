@@ -12,6 +12,7 @@ mod kubernetes;
 mod manifests;
 mod member;
 mod operator;
+mod pod;
 mod stream;
 mod traffic;
 mod user;
@@ -24,8 +25,9 @@ use fastrand::Rng;
 use operator_core::cluster::Now;
 
 use api::Api;
-use kubernetes::{Node, Pod};
+use kubernetes::Node;
 use operator::Operator;
+use pod::Pod;
 use user::Namespace;
 
 pub use invariants::Invariant;

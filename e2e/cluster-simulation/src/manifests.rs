@@ -18,6 +18,7 @@ pub(crate) const GROUP_ID: u32 = 7;
 /// The name of the GroupMember in each namespace.
 pub(crate) const GROUP_MEMBER: &str = "protected";
 pub(crate) const HOST_ADDRESS: [u8; 4] = [192, 0, 2, 50];
+pub(crate) const NODES: usize = 3;
 pub(crate) const PORT: u16 = 80;
 
 pub(crate) fn parse<T: DeserializeOwned>(object: Value) -> T {

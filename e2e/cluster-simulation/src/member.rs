@@ -1,51 +1,19 @@
 //! The member of a pod or of the host. This file makes the calls that `gm-sidecar/member` makes.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crds::enrolment::{GroupReport, MemberReport};
-use crds::feed::{
-    ExposureReason, FeedState, Flow, FlowDirection, JoinRequest, MigrationStep, Request, Response,
-    Update,
-};
-use crds::pair_keys::PublicKey;
-use gm_core::feed::{Action, Flush, MemberFeed, Observation, PodInfo};
+use crds::feed::{FeedState, JoinRequest, Request, Response, Update};
 use gm_core::member::traffic_plan::{FlowAction, KernelPolicyEntry, RuleOrigin, TrafficPlan};
 use gm_core::spd::{AddressRange, Selector};
-use operator_core::cluster::configuration::{Caller, build_for_host, build_for_pod};
-use operator_core::cluster::{Index, Reads, ReportSource};
+use operator_core::cluster::ReportSource;
 use operator_core::feed::Subscriber;
-use operator_core::resources::host;
-use operator_core::workload::{Kind, Workload};
+use operator_core::workload::Kind;
 
-use crate::kernel::Kernel;
-use crate::kubernetes::{Phase, Pod};
-use crate::manifests::{GROUP_ID, PORT, SYSTEM};
-use crate::stream::{self, Subscription};
-use crate::{Context, World};
-
-pub(crate) struct Member {
-    pub(crate) feed: MemberFeed,
-    /// The process starts, or its event loop runs again, at this time.
-    pub(crate) paused_until: Instant,
-    pub(crate) has_policy: bool,
-    /// `None` until it has registered with a key server.
-    pub(crate) keys_from: Option<Instant>,
-    registers_at: Instant,
-    /// A sidecar's or the host's saved feed.
-    journal: Option<FeedState>,
-    stream: Option<Subscription>,
-    next_connect: Instant,
-    unacknowledged: usize,
-    pub(crate) has_joined: bool,
-    last_report: Option<u64>,
-    /// The leader that holds the request for a new configuration, and what it has read for it.
-    watch: Option<(Instant, Reads, bool)>,
-    next_tick: Instant,
-    ticks: u32,
-}
+use crate::manifests::GROUP_ID;
+use crate::pod::Phase;
+use crate::{World, stream};
 
 fn between_members() -> TrafficPlan {
     let members = AddressRange::from_network(crds::policy::MEMBERS[0]);
@@ -60,163 +28,6 @@ fn between_members() -> TrafficPlan {
     TrafficPlan {
         entries: vec![entry],
         ..TrafficPlan::default()
-    }
-}
-
-impl Pod {
-    pub(crate) fn public_key(&self) -> PublicKey {
-        let mut key = [2; 33];
-        key[1..=self.name.uid.len()].copy_from_slice(self.name.uid.as_bytes());
-        PublicKey(key)
-    }
-
-    pub(crate) fn has_keys(&self, now: Instant) -> bool {
-        self.member
-            .as_ref()
-            .is_some_and(|member| member.keys_from.is_some_and(|from| from <= now))
-    }
-
-    pub(crate) fn is_member_ready(&self, now: Instant) -> bool {
-        self.has_keys(now)
-            && self
-                .member
-                .as_ref()
-                .is_some_and(|member| member.feed.first_awaited_group().is_none())
-    }
-
-    /// Replaces the member's process, or starts the first.
-    pub(crate) fn start_member(&mut self, at: Instant, cx: &mut Context) {
-        let old = self.member.take();
-        let journal = old.as_ref().and_then(|old| {
-            old.feed
-                .group_state(GROUP_ID)
-                .cloned()
-                .or_else(|| old.journal.clone())
-        });
-        let info = PodInfo {
-            name: self.name.to_string(),
-            is_joining: (self.kernel.enforced()).map_or(self.kernel.joins_inbound_only, |rules| {
-                rules.step == MigrationStep::InboundOnly
-            }),
-            has_started: self.kernel.has_been_ready,
-        };
-        self.member = Some(Member {
-            feed: MemberFeed::new(info),
-            paused_until: at,
-            has_policy: false,
-            keys_from: None,
-            registers_at: cx.after(0.0, 1.5) + at.saturating_duration_since(cx.now),
-            journal: journal.filter(|_| self.kind != Kind::OnNode),
-            stream: None,
-            next_connect: at,
-            unacknowledged: 0,
-            has_joined: false,
-            last_report: None,
-            watch: None,
-            next_tick: at,
-            ticks: 0,
-        });
-    }
-
-    fn configure(&mut self, index: &Index, cx: &Context) -> Reads {
-        let view = index.view(cx.clock());
-        let result = match self.kind {
-            Kind::Host => cx
-                .api
-                .group_member(SYSTEM)
-                .and_then(host::current_name)
-                .and_then(|name| build_for_host(&view, &name).ok()),
-            _ => cx
-                .api
-                .pod(&self.name.namespace, &self.name.name)
-                .and_then(|object| {
-                    let mut object = object.clone();
-                    object.status.get_or_insert_default().pod_ip = Some(self.address.to_string());
-                    let mut caller = Caller {
-                        pod: Arc::new(Workload::from_pod(object)),
-                        is_via_agent: self.kind == Kind::OnNode,
-                        next_hops: Vec::new(),
-                        enforces_network_policies: true,
-                        follows_feed: true,
-                        supports_pair_keys: true,
-                    };
-                    caller.reload(&view);
-                    build_for_pod(
-                        &view,
-                        &caller,
-                        &Vec::from_iter(self.saved_settings.as_ref().map(|_| GROUP_ID)),
-                    )
-                    .ok()
-                }),
-        };
-        if let Some(configuration) = result {
-            self.saved_settings = configuration.response.feed;
-        }
-        view.into_reads()
-    }
-}
-
-impl Member {
-    /// Passes the desired state to the kernel, as the member does after every change.
-    fn publish(&self, kernel: &mut Kernel) {
-        if let Some(desired) = self
-            .feed
-            .desired_state()
-            .filter(|desired| kernel.rules.as_ref() != Some(desired))
-        {
-            kernel.apply(desired);
-        }
-    }
-
-    fn flush(&mut self, kernel: &mut Kernel, is_ready: bool, now: Instant) {
-        let mut flush = Flush::default();
-        self.publish(kernel);
-        while let Some(action) = self.feed.next_action(&mut flush) {
-            match action {
-                Action::ListConnections(vacated) => self.reset_connections(&vacated, kernel),
-                Action::ForgetFlows(reused) => {
-                    let forgotten = kernel
-                        .connections
-                        .iter_mut()
-                        .filter(|connection| reused.contains(&connection.pair.destination.ip()));
-                    forgotten.for_each(|connection| connection.is_marked_encrypted = false);
-                }
-                Action::Report => self.update_report(kernel, is_ready, true, now),
-                Action::AwaitKernel | Action::AdoptConnections | Action::SendKeepalives => {}
-            }
-            self.publish(kernel);
-        }
-    }
-
-    fn reset_connections(&mut self, vacated: &BTreeSet<IpAddr>, kernel: &mut Kernel) {
-        self.feed
-            .handle_connections(vacated, Some(&kernel.list_connections()));
-        // Only the rules that the kernel already has reset a connection that is woken up.
-        if let Some(rules) = &kernel.rules {
-            kernel
-                .connections
-                .retain(|connection| !rules.resets.contains(&connection.pair));
-        }
-        self.publish(kernel);
-    }
-
-    fn update_report(&mut self, kernel: &Kernel, is_ready: bool, force: bool, now: Instant) {
-        let flows = kernel.plaintext.iter().map(|(peer, sent_at)| {
-            let flow = Flow::new(
-                ExposureReason::Migrating,
-                FlowDirection::Outbound,
-                *peer,
-                6,
-                PORT,
-            );
-            (flow, now.duration_since(*sent_at).as_secs() as u32)
-        });
-        let observation = Observation {
-            is_ready,
-            flows: flows.collect(),
-            ..Observation::default()
-        };
-        self.feed.update_report(observation, force, now);
     }
 }
 

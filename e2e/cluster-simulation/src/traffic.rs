@@ -1,17 +1,16 @@
 //! Opens connections and sends packets, and checks each packet that leaves unencrypted.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
 
 use crds::feed::FORMER_MEMBER_TIMEOUT;
 use crds::feed::MigrationStep::InboundOnly;
-use gm_core::feed::{MemberFeed, Peer};
+use gm_core::feed::Peer;
 use gm_core::ip::flow::SocketPair;
 use operator_core::workload::Kind;
 
-use crate::kernel::{Connection, Kernel, Verdict};
-use crate::kubernetes::Phase;
-use crate::manifests::{GROUP_ID, PORT};
+use crate::kernel::{Connection, History, Verdict};
+use crate::manifests::PORT;
+use crate::pod::Phase;
 use crate::{Invariant, World};
 
 const MAX_CONNECTIONS: usize = 4;
@@ -19,50 +18,6 @@ const MAX_CONNECTIONS: usize = 4;
 const RETRANSMISSION_SECONDS: u64 = 900;
 /// Time after which conntrack forgets a half-closed connection.
 const CONNTRACK_SECONDS: u64 = 60;
-
-/// What the checks know about one end of a connection.
-pub(crate) struct History {
-    /// Index of the pod at the other end.
-    peer: usize,
-    next_packet: Instant,
-    last_delivered: Instant,
-    is_half_closed: bool,
-    /// Whether it was encrypted, and no migration step has released it since.
-    pub(crate) is_protected: bool,
-    was_on_roster: bool,
-    /// Whether the peer has left the roster while it was protected. Nothing releases it then.
-    has_lost_peer: bool,
-}
-
-impl Kernel {
-    /// Follows what the operator has published about the peer of each connection.
-    pub(crate) fn observe_roster(&mut self, feed: &MemberFeed) {
-        let Some((state, settings)) = feed.group_state(GROUP_ID).zip(feed.settings()) else {
-            return;
-        };
-        let is_inbound_only = |address: &IpAddr| {
-            let held_back = state
-                .held_back
-                .get(&settings.namespace)
-                .and_then(|steps| steps.get(address));
-            [state.steps.get(address), held_back].contains(&Some(&InboundOnly))
-        };
-        for Connection { pair, history, .. } in &mut self.connections {
-            let peer = pair.destination.ip();
-            let is_listed = state.members.contains(&peer);
-            history.has_lost_peer |= history.is_protected && history.was_on_roster && !is_listed;
-            history.was_on_roster |= is_listed;
-            // The connection follows the steps of a member that has got the address.
-            history.has_lost_peer &=
-                !is_listed || is_inbound_only(&peer) || is_inbound_only(&pair.source.ip());
-            if !history.has_lost_peer
-                && (is_inbound_only(&peer) || is_inbound_only(&pair.source.ip()))
-            {
-                history.is_protected = false;
-            }
-        }
-    }
-}
 
 impl World {
     pub(crate) fn send_traffic(&mut self) {

@@ -13,8 +13,8 @@ use operator_core::resources::group_member::pods::{has_sidecar, runs_member, use
 use operator_core::workload::Kind;
 use serde_json::json;
 
-use crate::kubernetes::{NODES, Phase, Pod};
-use crate::manifests::{self, GROUP_MEMBER, HOST_ADDRESS, SYSTEM};
+use crate::manifests::{self, GROUP_MEMBER, HOST_ADDRESS, NODES, SYSTEM};
+use crate::pod::{Phase, Pod};
 use crate::{Context, FAULTS_END, World};
 
 pub(crate) struct Namespace {

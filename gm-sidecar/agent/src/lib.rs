@@ -36,6 +36,7 @@ mod takeover;
 mod uninstall;
 pub mod wait_for_member;
 pub mod worker;
+mod worker_api;
 mod worker_supervisor;
 
 /// Delay after a failed `accept`, which usually lacks file descriptors.

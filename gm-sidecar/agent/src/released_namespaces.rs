@@ -23,7 +23,7 @@ use runtime::log_event;
 use crate::api_server;
 use crate::members::Members;
 use crate::state;
-use crate::worker::{AgentClient, Call};
+use crate::worker_api::{AgentClient, Call};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 

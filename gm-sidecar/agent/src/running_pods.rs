@@ -18,7 +18,7 @@ use crate::error::NodeError;
 use crate::members::Members;
 use crate::netns::{self, Netns};
 use crate::state;
-use crate::worker::{AgentClient, Call};
+use crate::worker_api::{AgentClient, Call};
 
 /// Minimum interval between long-poll requests to the operator.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,72 +1,24 @@
 //! The agent's child process, which does everything that involves the operator or the API server:
 //! the relay, the watches, and the poll for running pods. If it crashes or hangs, the members keep
-//! running, and [`crate::worker_supervisor`] starts another.
+//! running, and the agent starts another.
 //!
 //! Standard input is the socket on which members subscribe. Standard output is a socket that
-//! carries each [`Call`] to the agent, and the responses back in the same order.
+//! carries its calls to the agent.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crds::feed::{MAX_RESPONSE_BYTES, encode};
-use crds::node_member::Changes;
+use crds::feed::MAX_RESPONSE_BYTES;
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use runtime::{exit, json_lines, lock};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use tokio::sync::oneshot;
 
 use crate::error::NodeError;
+use crate::worker_api::AgentClient;
 use crate::{feed_relay, released_namespaces, running_pods};
-
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// A request to the process that holds the members.
-#[derive(Deserialize, Serialize)]
-pub(crate) enum Call {
-    Heartbeat,
-    /// Returns `Option<RunningPods>`, which is `None` unless the agent is in charge of all members.
-    ListPods,
-    /// Returns `Vec<StartFailure>`.
-    ListStartFailures,
-    /// Returns an error message for each pod that failed.
-    Apply(Changes),
-    /// Sets the released namespaces. Returns the pods that have now lost their member.
-    Release(BTreeSet<String>),
-}
-
-/// The worker's connection to the agent.
-pub(crate) struct AgentClient {
-    sender: json_lines::Sender,
-    waiting: Mutex<VecDeque<oneshot::Sender<Value>>>,
-}
-
-impl AgentClient {
-    /// The caller may cancel this, but the agent still does the work.
-    pub(crate) async fn call<T: DeserializeOwned>(&self, call: &Call) -> io::Result<T> {
-        let (sender, response) = oneshot::channel();
-        self.sender
-            .try_send(encode(call))
-            .map_err(io::Error::other)?;
-        lock(&self.waiting).push_back(sender);
-        Ok(serde_json::from_value(
-            response.await.map_err(io::Error::other)?,
-        )?)
-    }
-
-    async fn send_heartbeats(&self) -> io::Result<()> {
-        loop {
-            self.call::<()>(&Call::Heartbeat).await?;
-            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-        }
-    }
-}
 
 /// Runs until something fails.
 pub fn run() -> Result<(), NodeError> {

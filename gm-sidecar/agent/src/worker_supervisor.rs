@@ -13,7 +13,7 @@ use runtime::{lock, log_event};
 use serde_json::{Value, json};
 
 use crate::members::Members;
-use crate::worker::{self, Call};
+use crate::worker_api::{Call, HEARTBEAT_INTERVAL};
 use crate::{released_namespaces, running_pods};
 
 /// Number of missed heartbeats after which the worker is killed. Counting them, instead of reading
@@ -68,8 +68,8 @@ impl WorkerSupervisor {
             return Ok(None);
         }
         let (ours, theirs) = UnixStream::pair()?;
-        ours.set_read_timeout(Some(worker::HEARTBEAT_INTERVAL))?;
-        ours.set_write_timeout(Some(worker::HEARTBEAT_INTERVAL * MAX_MISSED_HEARTBEATS))?;
+        ours.set_read_timeout(Some(HEARTBEAT_INTERVAL))?;
+        ours.set_write_timeout(Some(HEARTBEAT_INTERVAL * MAX_MISSED_HEARTBEATS))?;
         let mut command = Command::new("/proc/self/exe");
         command
             .args(std::env::args_os().skip(1))

@@ -1,6 +1,7 @@
 //! The group policy derived from a GSA payload: rules, direction and delays.
 
 use crds::member_config::MemberDirection;
+use crds::pod::HELLO_PORT;
 use std::time::Duration;
 
 use gikev2::wire::{
@@ -9,7 +10,7 @@ use gikev2::wire::{
 };
 
 use crate::data_plane::Direction;
-use crate::feed::HELLO_PORT;
+
 use crate::ip::{Family, protocol};
 use crate::member::flow::ANY_PORT;
 use crate::spd::{Action, AddressRange, Rule, Selector};
