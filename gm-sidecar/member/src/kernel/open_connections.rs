@@ -179,12 +179,14 @@ pub fn take_over_node_nat(
     if !movable.is_empty() {
         let table = TableName::inet(PAUSED_CONNECTIONS_TABLE);
         replace_table(&table, &render_connection_pause_rules()).map_err(io::Error::other)?;
-        let moved = move_nat_entries(node, &pod, &table, &movable);
+        let count = movable.len();
+        let blocked = move_nat_entries(node, &pod, &table, movable);
         remove_table(&table).map_err(io::Error::other)?;
-        moved?;
+        let blocked = blocked?;
+        unknown.extend(blocked.iter().map(|(outgoing, _)| outgoing));
         tracing::info!(
             ?addresses,
-            count = movable.len(),
+            count = count - blocked.len(),
             "moved the NAT entries of open connections from the node into a pod"
         );
     }
@@ -192,41 +194,77 @@ pub fn take_over_node_nat(
 }
 
 /// Moves NAT entries from the node's conntrack table to the pod's table. Pauses each connection
-/// during the move.
+/// during the move. Returns the connections that cannot move yet.
 ///
 /// Each item of `connections` is `(original tuple, tuple after the pod's own NAT)`.
 fn move_nat_entries(
     node: &ConntrackTable,
     pod: &ConntrackTable,
     table: &TableName,
-    connections: &[(SocketPair, SocketPair)],
-) -> io::Result<()> {
+    mut connections: Vec<(SocketPair, SocketPair)>,
+) -> io::Result<Vec<(SocketPair, SocketPair)>> {
     let mut writer = SetElementClient::default();
-    for chunk in connections.chunks(MAX_PAUSED_CONNECTIONS) {
-        let (mut pause, mut resume) = (SetElementBatch::default(), SetElementBatch::default());
-        for (outgoing, _) in chunk {
-            let set = set_for_address("paused", outgoing.source.ip());
-            pause.add_or_remove(set.clone(), set_key(*outgoing), true);
-            resume.add_or_remove(set, set_key(*outgoing), false);
-        }
-        writer.commit(&[(table, &pause)])?;
-        for &(outgoing, after_pod_nat) in chunk {
-            if let Some(TrackedFlow { translated, .. }) =
-                node.get(after_pod_nat)?.filter(TrackedFlow::is_open)
-            {
-                pod.remove(outgoing)?;
-                pod.insert(outgoing, translated)?;
-                node.remove(after_pod_nat)?;
-                // Recreate the node's conntrack entry without NAT. The insert fails if an incoming
-                // packet already recreated the entry. In that case, keep that entry and disable its
-                // TCP window checks.
-                node.insert(translated, translated)
-                    .or_else(|_| node.disable_window_check(translated))?;
+    loop {
+        let mut blocked = Vec::new();
+        for chunk in connections.chunks(MAX_PAUSED_CONNECTIONS) {
+            let mut pause = SetElementBatch::default();
+            let mut resume = SetElementBatch::default();
+            for (outgoing, _) in chunk {
+                let set = set_for_address("paused", outgoing.source.ip());
+                pause.add_or_remove(set.clone(), set_key(*outgoing), true);
+                resume.add_or_remove(set, set_key(*outgoing), false);
             }
+            writer.commit(&[(table, &pause)])?;
+            for &(outgoing, after_pod_nat) in chunk {
+                if !move_nat_entry(node, pod, outgoing, after_pod_nat)? {
+                    blocked.push((outgoing, after_pod_nat));
+                }
+            }
+            writer.commit(&[(table, &resume)])?;
         }
-        writer.commit(&[(table, &resume)])?;
+        if blocked.len() == connections.len() {
+            return Ok(blocked);
+        }
+        connections = blocked;
     }
-    Ok(())
+}
+
+/// Returns false if another connection of the pod has the translated addresses. That one shares the
+/// source port and the endpoint, so the node has given it another port, and it must move first.
+fn move_nat_entry(
+    node: &ConntrackTable,
+    pod: &ConntrackTable,
+    outgoing: SocketPair,
+    after_pod_nat: SocketPair,
+) -> io::Result<bool> {
+    let Some(TrackedFlow { translated, .. }) =
+        node.get(after_pod_nat)?.filter(TrackedFlow::is_open)
+    else {
+        return Ok(true);
+    };
+    if let Some(other) = pod.get(translated.reversed())?
+        && other.is_closed()
+    {
+        pod.remove(other.original)?;
+    }
+    pod.remove(outgoing)?;
+    if pod.insert(outgoing, translated).is_err() {
+        pod.insert(outgoing, after_pod_nat)?;
+        return Ok(false);
+    }
+    // The entry of a closed connection would change this one's source port.
+    if node
+        .get(translated)?
+        .is_some_and(|stale| stale.original != after_pod_nat)
+    {
+        node.remove(translated)?;
+    }
+    node.remove(after_pod_nat)?;
+    // Recreate the node's conntrack entry without NAT. The insert fails if an incoming packet
+    // already recreated the entry. In that case, keep that entry and disable its TCP window checks.
+    node.insert(translated, translated)
+        .or_else(|_| node.disable_window_check(translated))?;
+    Ok(true)
 }
 
 /// Renders the nftables rules that pause connections while their NAT entries move into the pod.

@@ -27,6 +27,8 @@ const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
 const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
+const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
+const TCP_CONNTRACK_CLOSE: u8 = 8;
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
 
 // The kernel's default timeouts.
@@ -102,6 +104,14 @@ impl TrackedFlow {
     /// Returns whether the TCP connection is established or half-closed.
     pub(crate) fn is_open(&self) -> bool {
         (Some(TCP_CONNTRACK_ESTABLISHED)..=Some(TCP_CONNTRACK_CLOSE_WAIT)).contains(&self.tcp_state)
+    }
+
+    /// Returns whether the TCP connection has ended.
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(
+            self.tcp_state,
+            Some(TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE)
+        )
     }
 
     fn decode(attributes: Vec<Attribute>) -> Option<Self> {

@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, poll};
+use socket2::{Domain, SockRef, Socket, Type};
 
 use super::*;
 use crate::kernel::install_table;
@@ -31,6 +32,20 @@ impl Namespace {
         }
         ip(&format!("route add default via {prefix}1"));
     }
+}
+
+fn connect_from(source: SocketAddr, target: SocketAddr) -> TcpStream {
+    let socket = Socket::new(Domain::for_address(source), Type::STREAM, None).expect("a socket");
+    socket.set_reuse_address(true).expect("set");
+    socket.bind(&source.into()).expect("bound");
+    socket.connect(&target.into()).expect("connected");
+    socket.into()
+}
+
+fn reset(stream: TcpStream) {
+    SockRef::from(&stream)
+        .set_linger(Some(Duration::ZERO))
+        .expect("set");
 }
 
 /// Sends bytes both ways on each connection. The server sends first.
@@ -106,10 +121,23 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
         )
     };
     let targets = [service, (address(servers, 2), 80).into()];
-    let connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
+    let mut connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
+    // Connections that share a source port, in either order. The node gives another port to those
+    // that then collide at an endpoint.
+    let mut targets = [service, targets[1], (address(servers, 3), 80).into()];
+    for port in [2000, 2001, 2002] {
+        let source = SocketAddr::new(address(clients, 2), port);
+        for target in targets {
+            let client = connect_from(source, target);
+            connections.push((client, listener.accept().expect("accepted").0));
+        }
+        targets.reverse();
+    }
     let flows = [(); 32].map(|()| UdpSocket::bind((address(clients, 2), 0)).expect("a client"));
-    let left_behind =
-        [(); 32].map(|()| UdpSocket::bind((address(clients, 2), 0)).expect("a client"));
+    // The node replaces these ports with ports from 600 to 1023, so never with each other.
+    let left_behind: [_; 32] = std::array::from_fn(|index| {
+        UdpSocket::bind((address(clients, 2), 512 + index as u16)).expect("a client")
+    });
     for flow in &left_behind {
         echo(flow, service, &echoes);
     }
@@ -120,6 +148,10 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     translate("output");
     filter("no_new", "input", "meta l4proto tcp ct state new drop");
     exchange(&connections, 1);
+    // The pod keeps the conntrack entries of closed connections for a while.
+    connections
+        .drain(connections.len() - 2..)
+        .for_each(|(client, _)| reset(client));
     let (own, services) = ([2, 3].map(|last| address(clients, last)), [service].into());
     // While the node's entry exists, it changes the source port of a flow to the same endpoint.
     let keeps_port = |it| Some(echo(it, service, &echoes).1) == it.local_addr().ok();
@@ -136,7 +168,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
         take_over_node_nat(&unrelated, &own, &services, &BTreeSet::new())
             .expect("listed")
             .len(),
-        200
+        203
     );
     std::thread::scope(|scope| {
         let adopting =
@@ -161,9 +193,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
     stop_connection_tracking("pod").expect("released");
     exchange(&connections, 1);
     for (client, _) in connections {
-        socket2::SockRef::from(&client)
-            .set_linger(Some(Duration::ZERO))
-            .expect("set");
+        reset(client);
     }
     stop_connection_tracking("pod").expect("released");
     assert!(!has_table(&TableId::Connections.name("pod")));
@@ -172,6 +202,7 @@ fn join_and_leave((clients, servers, length, service): Addresses) {
 #[test]
 #[ignore = "needs root"]
 fn connections_survive_joining_and_leaving_on_a_node_that_drops_invalid_packets() {
-    in_new_netns(|| join_and_leave(("10.1.0.", "10.2.0.", "24", "10.96.0.7")));
+    // The Service's address sorts before its endpoints in one run, and after them in the other.
+    in_new_netns(|| join_and_leave(("10.1.0.", "10.244.0.", "24", "10.96.0.7")));
     in_new_netns(|| join_and_leave(("fd01::", "fd02::", "64", "fd96::7")));
 }
