@@ -6,7 +6,7 @@ use std::time::Instant;
 use crds::feed::FeedState;
 use gm_core::feed::{Relay, RelayOutput};
 use operator_core::cluster::Object;
-use operator_core::cluster::node_agents::{compare_members, has_left};
+use operator_core::cluster::node_agents::{compare_members, has_joined, has_left};
 use operator_core::feed::Subscriber;
 use operator_core::pods::services::ServiceCatalog;
 use operator_core::workload::Kind;
@@ -202,7 +202,10 @@ impl World {
                     .pod(&pod.name.namespace, &pod.name.name)
                     .filter(|_| cx.is_api_up())
             };
-            if let Some(joining) = joining.iter().find(|joining| joining.pod == pod.name) {
+            if let Some(joining) = joining.iter().find(|joining| joining.pod == pod.name)
+                && (!cx.is_api_up()
+                    || current().is_some_and(|current| has_joined(&pod.name, current)))
+            {
                 pod.kind = Kind::OnNode;
                 pod.has_joined_running = pod.phase == Phase::Running;
                 pod.kernel.joins_inbound_only = joining.is_inbound_only;

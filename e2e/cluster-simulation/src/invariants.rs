@@ -77,7 +77,9 @@ impl World {
             .member
             .as_ref()
             .is_some_and(|member| member.feed.is_known_to_all_members(GROUP_ID));
-        if !(self.cx.has_pair_keys && is_confirmed) {
+        // A leader that was elected while the pod's node was cut off does not have its key.
+        let is_connected = self.is_past(self.nodes[self.pods[new].node].link.get());
+        if !(self.cx.has_pair_keys && is_confirmed && is_connected) {
             return;
         }
         self.cx

@@ -117,6 +117,19 @@ impl Replica {
         }
     }
 
+    fn relist_resources(&mut self, cx: &mut Context) {
+        for watch in &mut self.watches {
+            if matches!(
+                watch.kind,
+                ObjectKind::Group | ObjectKind::Association | ObjectKind::Member
+            ) {
+                watch.position = None;
+                watch.stalled_until = cx.now;
+            }
+        }
+        self.follow_watches(cx);
+    }
+
     pub(crate) fn stalled_until(&self) -> Instant {
         self.watches
             .iter()
@@ -267,6 +280,8 @@ impl Operator {
             && let Some(replica) = self.replicas.iter().position(Option::is_some)
         {
             cx.record("a leader is elected", replica);
+            let elected = self.replicas[replica].as_mut().expect("it runs");
+            elected.relist_resources(cx);
             self.leader = Some(Leader {
                 replica,
                 elected_at: cx.now,

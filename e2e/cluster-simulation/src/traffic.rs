@@ -304,6 +304,14 @@ impl World {
             && !self.has_fresh_feed(sender)
         {
             Some("allowed: the receiver has started while the sender's member was down")
+        } else if receiver.down_since.is_some()
+            && !self.has_fresh_feed(sender)
+            && !sender
+                .kernel
+                .enforced()
+                .is_some_and(|rules| rules.peers.get(&to).is_some())
+        {
+            Some("allowed: the receiver's member has restarted, and sends no hellos")
         } else {
             None
         }

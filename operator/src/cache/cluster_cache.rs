@@ -219,6 +219,16 @@ impl ClusterCache {
             .filter(|_| self.limit_ranges.sync_state.is_namespace_synced(namespace))
     }
 
+    /// Lists getvpn's resources again. A standby's watches may lag, and an old migration step in
+    /// its feed would turn encryption off.
+    pub(crate) async fn relist_resources(&self) {
+        tokio::join!(
+            self.groups.relist(),
+            self.associations.relist(),
+            self.members.relist()
+        );
+    }
+
     /// Waits until all watch caches have synced. Skips namespaces in which the operator lacks the
     /// RBAC `list` permission.
     pub async fn wait_until_synced(&self) {

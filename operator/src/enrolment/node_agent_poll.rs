@@ -7,9 +7,10 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use crds::node_member::{CHANGES_WAIT_SECONDS, Changes, PodName, RunningPods, StartFailure};
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
-use operator_core::cluster::node_agents::{compare_members, has_left};
+use operator_core::cluster::node_agents::{compare_members, has_joined, has_left};
 
 use super::{EnrolmentError, EnrolmentState, caller, log_and_count_request};
 use crate::cache::shared_index::Reader;
@@ -58,16 +59,26 @@ pub(super) async fn long_poll_membership_changes(
 /// agent runs a member.
 async fn next_changes(context: &Context, node: &str, mut running: Vec<PodName>) -> Changes {
     let reader = Reader::new(&context.cache.index);
+    let fetch = |pod: &PodName| {
+        let pods = Api::<Pod>::namespaced(context.client.clone(), &pod.namespace);
+        let name = pod.name.clone();
+        async move { pods.get_opt(&name).await }
+    };
     loop {
         let (join, unknown) = reader.read(|view| compare_members(view, node, &running));
-        let mut changes = Changes {
-            join,
-            leave: Vec::new(),
-        };
+        let mut changes = Changes::default();
+        for (joining, current) in join
+            .iter()
+            .zip(join_all(join.iter().map(|joining| fetch(&joining.pod))).await)
+        {
+            let is_outdated = current.is_ok_and(|current| {
+                !current.is_some_and(|current| has_joined(&joining.pod, &current))
+            });
+            changes.join.extend((!is_outdated).then(|| joining.clone()));
+        }
         let mut deleted = Vec::new();
         for pod in unknown {
-            let pods = Api::<Pod>::namespaced(context.client.clone(), &pod.namespace);
-            match pods.get_opt(&pod.name).await {
+            match fetch(pod).await {
                 Ok(Some(current)) if reader.read(|view| has_left(view, node, pod, &current)) => {
                     changes.leave.push(pod.clone())
                 }

@@ -5,20 +5,20 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Debug;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use k8s_openapi::ClusterResourceScope;
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::reflector::{ObjectRef, Store, store};
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client};
 use operator_core::objects::decode::Decoded;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::JoinSet;
 
 use crate::k8s::kube_requests::{NamespacedResource, StaticResource};
@@ -148,6 +148,21 @@ pub struct WatchStore<K: StaticResource> {
     scopes: Arc<BTreeMap<Option<String>, Store<K>>>,
     events: broadcast::Sender<WatchEvent<K>>,
     pub(crate) sync_state: SyncState,
+    relists: Arc<Relists>,
+}
+
+/// Requests to restart the watches of one kind.
+#[derive(Default)]
+struct Relists {
+    requested: Arc<Notify>,
+    /// The scopes that have not been listed since the last request.
+    pending: watch::Sender<BTreeSet<Option<String>>>,
+}
+
+impl Relists {
+    fn finish(&self, scope: &Option<String>) {
+        self.pending.send_if_modified(|scopes| scopes.remove(scope));
+    }
 }
 
 impl<K: StaticResource> WatchStore<K> {
@@ -182,6 +197,14 @@ impl<K: StaticResource> WatchStore<K> {
             (&left.namespace, &left.name).cmp(&(&right.namespace, &right.name))
         });
         found
+    }
+
+    /// Restarts the watches, which may lag or hang, and waits until the store is current.
+    pub(crate) async fn relist(&self) {
+        let Relists { requested, pending } = &*self.relists;
+        pending.send_replace(self.scopes.keys().cloned().collect());
+        requested.notify_waiters();
+        let _ = pending.subscribe().wait_for(BTreeSet::is_empty).await;
     }
 
     /// Subscribes to future events. A receiver that gets a `Lagged` error should rescan all
@@ -243,7 +266,7 @@ pub(crate) fn watch_filtered<K: StaticResource, F>(
 where
     F: FnMut(Event<Decoded<K>>) -> Option<Event<Decoded<K>>> + Send + 'static,
 {
-    spawn_reflectors(scopes, tasks, |scope, store| {
+    spawn_reflectors(scopes, tasks, |scope, store, relist| {
         // If an object cannot be decoded, its version in the store stays valid.
         let unwrap = move |Decoded(object): Decoded<K>| {
             object.map(Some).unwrap_or_else(|error| {
@@ -254,7 +277,13 @@ where
             })
         };
         let mut filter = build_filter(scope);
-        watcher::watcher(api(scope), config.clone()).try_filter_map(move |event| {
+        let api = api(scope);
+        let config = config.clone();
+        let watches = stream::repeat_with(move || {
+            watcher::watcher(api.clone(), config.clone())
+                .take_until(Arc::clone(&relist).notified_owned())
+        });
+        watches.flatten().try_filter_map(move |event| {
             std::future::ready(Ok(filter(event).and_then(|event| match event {
                 Event::Apply(object) => unwrap(object).map(Event::Apply),
                 Event::Delete(object) => unwrap(object).map(Event::Delete),
@@ -269,23 +298,25 @@ where
 fn spawn_reflectors<K: StaticResource, S>(
     scopes: &[Option<String>],
     tasks: &mut JoinSet<()>,
-    stream: impl Fn(Option<&str>, Store<K>) -> S,
+    stream: impl Fn(Option<&str>, Store<K>, Arc<Notify>) -> S,
 ) -> WatchStore<K>
 where
     S: Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
 {
     let (events, _) = broadcast::channel(4096);
     let (sync_sender, sync_state) = watch::channel(InitialListResults::new());
+    let relists = Arc::new(Relists::default());
     let mut stores = BTreeMap::new();
     for scope in scopes {
         let (reader, writer) = store::<K>();
         stores.insert(scope.clone(), reader.clone());
         tasks.spawn(run_reflector(
-            stream(scope.as_deref(), reader),
+            stream(scope.as_deref(), reader, Arc::clone(&relists.requested)),
             writer,
             events.clone(),
             scope.clone(),
             sync_sender.clone(),
+            Arc::clone(&relists),
         ));
     }
     WatchStore {
@@ -295,6 +326,7 @@ where
             scope_count: scopes.len(),
             results: sync_state,
         },
+        relists,
     }
 }
 
@@ -305,6 +337,7 @@ async fn run_reflector<K: StaticResource>(
     events: broadcast::Sender<WatchEvent<K>>,
     scope: Option<String>,
     sync_state: watch::Sender<InitialListResults>,
+    relists: Arc<Relists>,
 ) {
     let mut stream = std::pin::pin!(stream);
     let reader = writer.as_reader();
@@ -319,6 +352,7 @@ async fn run_reflector<K: StaticResource>(
                     "a watch was interrupted; retrying"
                 );
                 if scope.is_some() && is_list_rejected(&error) {
+                    relists.finish(&scope);
                     sync_state.send_if_modified(|scopes| {
                         let first = !scopes.contains_key(&scope);
                         scopes.entry(scope.clone()).or_insert(false);
@@ -354,6 +388,7 @@ async fn run_reflector<K: StaticResource>(
                 }
             }
             Event::InitDone => {
+                relists.finish(&scope);
                 sync_state
                     .send_if_modified(|scopes| scopes.insert(scope.clone(), true) != Some(true));
                 for object in before {

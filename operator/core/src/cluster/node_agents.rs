@@ -200,7 +200,7 @@ fn is_inbound_only(view: &View<'_>, pod: &Identity) -> bool {
 }
 
 /// Compares the members that `node` should have with those `running` there. Returns the pods that
-/// must join, and those that may have to leave. See [`has_left`].
+/// may have to join, and those that may have to leave. See [`has_joined`] and [`has_left`].
 pub fn compare_members<'r>(
     view: &View<'_>,
     node: &str,
@@ -226,6 +226,12 @@ pub fn compare_members<'r>(
     };
     let joining = missing.into_values().filter(|pod| pod.is_active());
     (joining.filter_map(to_message).collect(), unknown)
+}
+
+/// Returns whether an agent may add `pod`. `current` must come from the API server, because a
+/// replica whose index lags would add a pod that has just left.
+pub fn has_joined(pod: &PodName, current: &Pod) -> bool {
+    current.metadata.uid.as_ref() == Some(&pod.uid) && uses_node_agent(current)
 }
 
 /// Returns whether the agent of `node` must stop encrypting for `pod`. `current` must come from the

@@ -88,7 +88,7 @@ pub struct MemberMigrationInputs<'a> {
     pub members: &'a [&'a GroupMember],
     /// The member pods of the migrating GroupMember, or its host.
     pub pods: &'a [&'a Workload],
-    /// Names of the scheduled pods that the GroupMember selects but that are not members yet.
+    /// Names of the pods that the GroupMember selects but that are not members yet.
     pub not_joined: &'a [String],
     /// Names of the selected pods that are being deleted, and send plaintext until they stop.
     pub terminating: &'a [String],
@@ -159,9 +159,6 @@ impl MemberMigrationInputs<'_> {
     }
 
     fn select_own_pods(&self) -> OwnPods<'_> {
-        // Ignore newly created pods once the migration step is overdue. Otherwise constant pod
-        // churn could block the migration forever.
-        let is_overdue = self.seconds_in_step() > 2 * NEW_POD_MAX_AGE_SECONDS;
         let is_new = |pod: &Workload| {
             let created = pod.created.as_ref();
             created.is_some_and(|it| {
@@ -177,7 +174,7 @@ impl MemberMigrationInputs<'_> {
             );
             pod.is_active() && !is_skipped
         });
-        let skips_new = is_overdue && !running.clone().all(|it| is_new(it));
+        let skips_new = self.is_overdue() && !running.clone().all(|it| is_new(it));
         let running = running.filter(|it| !(skips_new && is_new(it)));
         let uids: BTreeSet<&str> = running.map(|it| it.uid.as_str()).collect();
         let states = self.roster.iter().filter(|it| uids.contains(it.uid));
@@ -286,11 +283,14 @@ impl MemberMigrationInputs<'_> {
     /// They may still serve requests, which encryption would cut off.
     fn describe_terminating_pods_without_keys(&self) -> Option<String> {
         let without_keys = self.roster.iter().filter(|pod| {
+            // Every pod loses its report just before it stops.
+            let may_lack_keys = match pod.report {
+                Some((report, _)) => report.probe_rounds == 0,
+                None => pod.is_silent() || !self.is_overdue(),
+            };
             pod.is_terminating
-                && !pod.is_silent()
-                && pod
-                    .report
-                    .is_some_and(|(report, _)| report.probe_rounds == 0)
+                && may_lack_keys
+                && !(pod.is_silent() && self.unready_nodes.contains(pod.node))
                 && self.pods.iter().any(|own| own.uid == pod.uid)
         });
         format_problem_and_affected_objects(
@@ -322,6 +322,11 @@ impl MemberMigrationInputs<'_> {
 
     fn seconds_in_step(&self) -> i64 {
         self.controller.seconds_since_step_started(self.status)
+    }
+
+    /// An overdue step ignores pods that come and go, because constant churn could block it forever.
+    fn is_overdue(&self) -> bool {
+        self.seconds_in_step() > 2 * NEW_POD_MAX_AGE_SECONDS
     }
 
     fn namespace(&self) -> &str {

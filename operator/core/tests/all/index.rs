@@ -8,7 +8,9 @@ use crds::node_member::{ANNOTATION, PodName};
 use crds::v1alpha1::{GroupMemberStatus, MigrationStep, PeerKind};
 use operator_core::cluster::configuration::{Caller, build_for_pod};
 use operator_core::cluster::member::{MemberInputs, plan_member};
-use operator_core::cluster::node_agents::{compare_members, count_nodes_without_agent, has_left};
+use operator_core::cluster::node_agents::{
+    compare_members, count_nodes_without_agent, has_joined, has_left,
+};
 use operator_core::cluster::{Index, Now, Object, ObjectKind, Options, Reads, Selection, View};
 use operator_core::traffic::ledgers::Ledgers;
 use serde::de::DeserializeOwned;
@@ -255,6 +257,17 @@ fn a_pod_leaves_only_if_it_is_the_same_and_has_lost_its_annotation() {
 }
 
 #[test]
+fn a_pod_joins_only_if_it_is_the_same_and_still_has_its_annotation() {
+    let joined = |uid: &str, change| {
+        let name: PodName = format!("shop/web-3/{uid}").parse().expect("a name");
+        has_joined(&name, &parse(pod(3, change)))
+    };
+    assert!(joined("3", |_| ()));
+    assert!(!joined("2", |_| ()));
+    assert!(!joined("3", |pod| pod["metadata"]["annotations"] = Value::Null));
+}
+
+#[test]
 fn counts_each_node_whose_member_pods_have_no_agent() {
     let mut cluster = Cluster::new();
     let changes: [Change; 4] = [
@@ -301,6 +314,14 @@ fn a_new_group_member_starts_with_plaintext_only_for_a_pod_without_a_member() {
     };
     assert_eq!(
         first_step(|pod| pod["metadata"]["annotations"] = json!({})),
+        (MigrationStep::InboundOnly, true)
+    );
+    let unscheduled_without_sidecar: Change = |pod| {
+        pod["metadata"]["annotations"] = json!({});
+        pod["spec"]["nodeName"] = Value::Null;
+    };
+    assert_eq!(
+        first_step(unscheduled_without_sidecar),
         (MigrationStep::InboundOnly, true)
     );
     assert_eq!(first_step(|_| ()), (MigrationStep::Bidirectional, true));

@@ -1,16 +1,18 @@
 use futures::stream;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::core::Status;
+use serde_json::json;
 use tokio::sync::oneshot;
 
 use super::*;
+use crate::test_support::fake_api_server::FakeApiServer;
 
 #[tokio::test]
 async fn initial_list_wakes_all_waiters() {
     let mut tasks = JoinSet::new();
     let (start_sender, start_receiver) = oneshot::channel::<()>();
     let start_receiver = std::sync::Mutex::new(Some(start_receiver));
-    let objects: WatchStore<ConfigMap> = spawn_reflectors(&[None], &mut tasks, |_, _| {
+    let objects: WatchStore<ConfigMap> = spawn_reflectors(&[None], &mut tasks, |_, _, _| {
         let start_receiver = start_receiver
             .lock()
             .expect("one thread")
@@ -44,7 +46,7 @@ async fn initial_list_wakes_all_waiters() {
 async fn forbidden_namespace_is_unsynced_and_does_not_block_readiness() {
     let mut tasks = JoinSet::new();
     let scopes = ["gone", "here"].map(|name| Some(name.to_owned()));
-    let objects: WatchStore<ConfigMap> = spawn_reflectors(&scopes, &mut tasks, |scope, _| {
+    let objects: WatchStore<ConfigMap> = spawn_reflectors(&scopes, &mut tasks, |scope, _, _| {
         let end = if scope == Some("here") {
             Ok(Event::InitDone)
         } else {
@@ -68,7 +70,7 @@ async fn forbidden_namespace_is_unsynced_and_does_not_block_readiness() {
 async fn a_watch_resumes_soon_after_a_long_outage() {
     let (mut tasks, start) = (JoinSet::new(), tokio::time::Instant::now());
     let outage = Duration::from_secs(301);
-    let objects: WatchStore<ConfigMap> = spawn_reflectors(&[None], &mut tasks, |_, _| {
+    let objects: WatchStore<ConfigMap> = spawn_reflectors(&[None], &mut tasks, |_, _, _| {
         let errors = stream::repeat_with(|| Err(watcher::Error::NoResourceVersion));
         let errors = errors.take_while(move |_| std::future::ready(start.elapsed() < outage));
         errors
@@ -78,4 +80,23 @@ async fn a_watch_resumes_soon_after_a_long_outage() {
     });
     objects.sync_state.wait_until_synced().await;
     assert!(start.elapsed() <= outage + RETRY_INTERVAL);
+}
+
+#[tokio::test]
+async fn relist_finds_what_the_watch_has_missed() {
+    let server = FakeApiServer::default();
+    let mut tasks = JoinSet::new();
+    let scopes = [Some("shop".to_owned())];
+    let config = watcher::Config::default();
+    let objects: WatchStore<ConfigMap> = watch(&server.client(), &scopes, &config, &mut tasks);
+    objects.sync_state.wait_until_synced().await;
+
+    let metadata = json!({ "namespace": "shop", "name": "settings" });
+    server.put(
+        "/api/v1/namespaces/shop/configmaps/settings",
+        json!({ "metadata": metadata }),
+    );
+    assert!(objects.get("shop", "settings").is_none());
+    objects.relist().await;
+    assert!(objects.get("shop", "settings").is_some());
 }

@@ -13,6 +13,7 @@ use kube::ResourceExt;
 
 use crate::cluster::groups;
 use crate::cluster::index::{Selection, View};
+use crate::cluster::node_agents::has_node_placement;
 use crate::feed::{MembershipTopic, PodState, is_node_ready};
 use crate::migration::plugin_policies::{NamespacePods, REASON_NOT_ENFORCED};
 use crate::migration::{self, MigrationPlanner, pods};
@@ -219,8 +220,13 @@ impl AcceptedMember<'_> {
                 && self.is_on_ready_node(pod)
                 && age > Some(NETWORK_TIMEOUT_SECONDS)
         };
+        // An agent adds a pod whenever it starts, but a pod without a sidecar never gets one.
+        let joins_later = |pod: &Workload| {
+            (pod.kind == Kind::OnNode || has_node_placement(self.member))
+                && (pod.node.is_none() || is_stuck(pod))
+        };
         let all = self.unjoined.iter().chain(unreachable);
-        let may_run = all.filter(|pod| pod.node.is_some() && !is_stuck(pod));
+        let may_run = all.filter(|pod| !joins_later(pod));
         may_run.map(|pod| pod.name.clone()).collect()
     }
 
