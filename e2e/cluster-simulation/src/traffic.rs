@@ -10,7 +10,7 @@ use operator_core::workload::Kind;
 
 use crate::kernel::{Connection, History, Verdict};
 use crate::manifests::PORT;
-use crate::pod::Phase;
+use crate::pod::{Phase, Pod};
 use crate::{Invariant, World};
 
 const MAX_CONNECTIONS: usize = 4;
@@ -221,7 +221,7 @@ impl World {
         if !(self.is_migrated(sender.namespace) && self.is_migrated(namespace)) {
             return;
         }
-        if let Some(exception) = self.find_exception(from, to, peer) {
+        if let Some(exception) = self.find_exception(from, namespace, to, peer) {
             return self.cx.record(
                 exception,
                 format_args!("{} to {to}", self.pods[from].name.name),
@@ -264,11 +264,23 @@ impl World {
     }
 
     /// Returns the entry of `docs/reference/plaintext.md` that allows a packet.
-    fn find_exception(&self, from: usize, to: IpAddr, peer: Option<usize>) -> Option<&'static str> {
+    fn find_exception(
+        &self,
+        from: usize,
+        namespace: usize,
+        to: IpAddr,
+        peer: Option<usize>,
+    ) -> Option<&'static str> {
         let sender = &self.pods[from];
         let holders = || self.pods.iter().filter(|pod| pod.address == to);
-        let last_owner = holders().max_by_key(|pod| (pod.has_network(), pod.phase_since))?;
-        let receiver = peer.map_or(last_owner, |peer| &self.pods[peer]);
+        let recency = |pod: &&Pod| (pod.has_network(), pod.phase_since);
+        let last_owner = holders().max_by_key(recency)?;
+        let receiver = match peer {
+            Some(peer) => &self.pods[peer],
+            None => holders()
+                .filter(|pod| pod.namespace == namespace)
+                .max_by_key(recency)?,
+        };
         let is_gone = receiver.phase == Phase::Stopped;
         let is_forgotten = self.cx.now >= receiver.phase_since + FORMER_MEMBER_TIMEOUT
             || !self
