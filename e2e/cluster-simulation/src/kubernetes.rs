@@ -241,14 +241,16 @@ impl World {
                 continue;
             }
             let is_fresh = self.has_fresh_feed(&self.pods[index]);
+            let is_informed = is_fresh && self.has_settled_leader();
             let pod = &mut self.pods[index];
             let is_unready = self.nodes[pod.node].marks_pods_at.is_some();
             let object = self.cx.api.pod(&pod.name.namespace, &pod.name.name);
-            pod.is_abandoned |= is_unready
-                && object.is_some_and(|object| object.metadata.deletion_timestamp.is_some());
+            let is_deleted =
+                object.is_some_and(|object| object.metadata.deletion_timestamp.is_some());
+            pod.is_abandoned |= is_unready && is_deleted;
             pod.down_since.take_if(|_| is_fresh);
-            pod.was_skipped =
-                !is_fresh && (pod.was_skipped || is_unready || pod.kind == Kind::Host);
+            pod.was_skipped |= !is_fresh && (is_unready || is_deleted || pod.kind == Kind::Host);
+            pod.was_skipped &= !is_informed;
         }
     }
 

@@ -422,7 +422,9 @@ impl Leader {
             )
         } else {
             let plan = plan_member(&view, &inputs, &mut self.ledgers);
-            for name in &plan.joining {
+            let current = cx.api.group_member(&namespace);
+            let exists = current.is_some_and(|current| current.metadata.uid == member.metadata.uid);
+            for name in plan.joining.iter().filter(|_| exists) {
                 let pod = cx.api.pod(&namespace, name).filter(|pod| !runs_member(pod));
                 if let Some(patch) = pod.and_then(|pod| {
                     build_group_join_patch(

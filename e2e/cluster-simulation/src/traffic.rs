@@ -304,10 +304,7 @@ impl World {
             Some("allowed: the sender has not yet learned that an unencrypted pod has gone")
         } else if is_gone && is_forgotten && (peer.is_some() || receiver.kind != Kind::Outsider) {
             Some("allowed: the leader did not see the pod leave")
-        } else if sender.namespace != receiver.namespace
-            && !self.has_fresh_feed(sender)
-            && sender.was_skipped
-        {
+        } else if sender.namespace != receiver.namespace && sender.was_skipped {
             Some("allowed: a migration has skipped the sender")
         } else if !is_gone
             && sender

@@ -55,7 +55,7 @@ pub(super) async fn reconcile(
     let replan = |joined| decide(&member, &state, &reader, joined, plan_member);
     let mut plan = replan(&[]);
     let mut joined = Vec::new();
-    if !plan.joining.is_empty() {
+    if !plan.joining.is_empty() && still_exists(context, &member).await? {
         joined = add_pods_to_groups(
             context,
             &member.namespace().unwrap_or_default(),
@@ -130,6 +130,17 @@ fn decide<T>(
             plan(view, &inputs, &mut lock(&context.traffic).ledgers)
         })
     })
+}
+
+/// `unprotect` lets pods join again just after it has deleted their GroupMember, and the watch of
+/// pods can be faster than that of GroupMembers.
+async fn still_exists(context: &Context, member: &GroupMember) -> Result<bool, Error> {
+    let namespace = member.namespace().unwrap_or_default();
+    let by_name = ListParams::default().fields(&format!("metadata.name={}", member.name_any()));
+    let api = Api::<GroupMember>::namespaced(context.client.clone(), &namespace);
+    let listed = api.list_metadata(&by_name).await;
+    let listed = listed.api_context(|| format!("list the GroupMembers of {namespace}"))?;
+    Ok(listed.iter().any(|current| current.uid() == member.uid()))
 }
 
 /// Waits until the index has every scheduled pod that `member` selects. A watch can lag for minutes

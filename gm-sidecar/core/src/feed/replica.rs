@@ -76,6 +76,9 @@ pub struct GroupReplica {
     behind: Option<Vec<IpAddr>>,
     rounds: u8,
     next_round: Option<Instant>,
+    /// Whether the pod began at `InboundOnly`, and has had only stale states since. These may still
+    /// have the step of an earlier membership.
+    is_joining: bool,
 }
 
 /// The parts of the local group state that an update from the feed changed.
@@ -117,6 +120,7 @@ impl GroupReplica {
         Self {
             namespace: settings.namespace.clone(),
             own: settings.addresses.iter().map(|it| (*it, step)).collect(),
+            is_joining: step == MigrationStep::InboundOnly,
             ..Self::default()
         }
     }
@@ -126,8 +130,9 @@ impl GroupReplica {
     pub fn handle_response(&mut self, response: Response, now: Instant) -> Option<ReplicaChanges> {
         let changes = self.apply_response(response, now)?;
         let items = self.items.as_ref()?;
+        self.is_joining &= items.is_stale;
         for (address, step) in &mut self.own {
-            if items.members.contains(address) {
+            if items.members.contains(address) && !self.is_joining {
                 *step = items.steps.get(address).copied().unwrap_or_default();
             }
         }
@@ -304,7 +309,9 @@ impl GroupReplica {
     /// member sends and accepts plaintext. `address` may be one of this pod's own.
     pub fn migration_step(&self, address: IpAddr) -> Option<MigrationStep> {
         match self.peer(address) {
-            Some(Peer::Member(step)) => Some(step),
+            Some(Peer::Member(step)) if !(self.is_joining && self.own.contains_key(&address)) => {
+                Some(step)
+            }
             _ => self.own.get(&address).copied(),
         }
     }

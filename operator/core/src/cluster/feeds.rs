@@ -111,6 +111,11 @@ impl Feeds {
             MembershipTopic::new(group.clone(), self.elected_at, now)
         });
         topic.subscribe(id, subscriber);
+        // Until the first one, the subscriber would not notice that this leader hangs.
+        if has_fast_heartbeats {
+            self.outputs
+                .push(Output::Send(id, encode(&None::<Response>)));
+        }
         self.streams.insert(
             id,
             Stream {

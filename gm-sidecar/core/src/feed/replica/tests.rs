@@ -31,6 +31,20 @@ fn a_pod_keeps_its_step_while_the_roster_does_not_list_it() {
     }
 }
 
+#[test]
+fn a_joining_pod_takes_no_step_from_a_stale_state() {
+    let mut replica = replica_in("shop", InboundOnly);
+    let earlier = FeedState {
+        members: [OWN].into(),
+        is_stale: true,
+        ..FeedState::default()
+    };
+    replica.handle_response(Response::Snapshot(earlier), Instant::now());
+    assert_eq!(replica.migration_step(OWN), Some(InboundOnly));
+    apply_snapshot(&mut replica, &[OWN], None);
+    assert_eq!(replica.migration_step(OWN), Some(Bidirectional));
+}
+
 const PEER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 2));
 
 /// Returns replicas that went through `states`, one by snapshots and one by updates.
