@@ -36,16 +36,21 @@ spec:
     # Exempt SSH from group encryption, so that hosts stay reachable for troubleshooting.
     - name: ssh-stays-clear
       action: Deny
+      mirror: Auto
       protocol: TCP
       source: 10.1.0.0/16
       destination: 10.1.0.0/16
       destinationPorts: ["22"]
     - name: ipv4
       action: Permit
+      protocol: Any
+      mirror: Auto
       source: 10.1.0.0/16
       destination: 10.1.0.0/16
     - name: ipv6
       action: Permit
+      protocol: Any
+      mirror: Auto
       source: fd00:1::/32
       destination: fd00:1::/32
 ---

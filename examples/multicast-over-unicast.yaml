@@ -37,11 +37,14 @@ spec:
   rules:
     - name: streams
       action: Permit
+      mirror: Auto
       protocol: UDP
       source: 10.1.0.0/16
       destination: 239.1.0.0/16
     - name: return-channel
       action: Permit
+      protocol: Any
+      mirror: Auto
       source: 10.1.0.0/16
       destination: 10.1.0.0/16
 ---

@@ -43,6 +43,8 @@ spec:
     # Source and destination are the same range, so one rule covers both directions.
     - name: branches
       action: Permit
+      protocol: Any
+      mirror: Auto
       source: 10.1.0.0/16
       destination: 10.1.0.0/16
 ---

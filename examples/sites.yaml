@@ -38,12 +38,16 @@ spec:
   rules:
     - name: sites
       action: Permit
+      protocol: Any
+      mirror: Auto
       source: 10.0.0.0/8
       destination: 10.0.0.0/8
     # This rule also covers the key servers. Registrations and rekeys still bypass ESP, because they are protected by
     # their own keys and the RegistrationTransit preset lets them through gateways.
     - name: key-servers
       action: Permit
+      protocol: Any
+      mirror: Auto
       source: 10.0.0.0/8
       destination: 172.20.0.0/16
 ---

@@ -56,6 +56,7 @@ spec:
   rules:
     - name: rtp
       action: Permit
+      mirror: Auto
       protocol: UDP
       source: 10.1.0.0/16
       destination: 10.1.0.0/16
@@ -72,6 +73,8 @@ spec:
   rules:
     - name: everything
       action: Permit
+      protocol: Any
+      mirror: Auto
       source: 10.1.0.0/16
       destination: 10.1.0.0/16
 ---

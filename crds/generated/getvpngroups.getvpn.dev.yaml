@@ -1962,6 +1962,11 @@ spec:
                 maximum: 9007199254740991
                 minimum: -1
                 type: integer
+              onDeletion:
+                description: What the operator does with a deleted group that pods use.
+                enum:
+                - WaitForPods
+                type: string
               podSelectors:
                 additionalProperties:
                   items:

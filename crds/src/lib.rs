@@ -23,8 +23,9 @@
 //!
 //! # Building values
 //!
-//! New versions add fields, so a struct literal that lists all fields stops compiling. Start from
-//! `Default::default()`, or from `new` if the struct has required fields:
+//! Build structs with their constructors. New versions add fields, so a struct literal that lists
+//! all fields stops compiling. Start from `new`, or from `Default::default()` if no field is
+//! required:
 //!
 //! ```
 //! # #[cfg(feature = "resources")] {

@@ -5,11 +5,10 @@ use crds::host::HostName;
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::objects::labels;
 use operator_core::resources::host;
-use serde_json::json;
 
 use crate::ca::read_secret_entry;
 use crate::context::Context;
@@ -70,7 +69,7 @@ pub(crate) async fn add_finalizer(
     if existing.contains(&own) {
         return Ok(());
     }
-    set_finalizers(context, member, [existing, &[own]].concat()).await
+    kube_requests::set_finalizers(&context.client, member, [existing, &[own]].concat()).await
 }
 
 /// Deletes the records of the [`host::retired_names`], which can no longer register.
@@ -86,7 +85,7 @@ pub(crate) async fn forget_retired(context: &Context, member: &GroupMember) -> R
         if finalizers == member.finalizers() {
             return Ok(());
         }
-        match set_finalizers(context, member, finalizers).await {
+        match kube_requests::set_finalizers(&context.client, member, finalizers).await {
             // The next reconciliation sees the changed object.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
             result => result,
@@ -95,21 +94,4 @@ pub(crate) async fn forget_retired(context: &Context, member: &GroupMember) -> R
     forget
         .await
         .api_context(|| format!("remove the records of host {}", member.name_any()))
-}
-
-async fn set_finalizers(
-    context: &Context,
-    member: &GroupMember,
-    finalizers: Vec<String>,
-) -> kube::Result<()> {
-    let api = Api::<GroupMember>::namespaced(
-        context.client.clone(),
-        &member.namespace().unwrap_or_default(),
-    );
-    let metadata =
-        json!({ "resourceVersion": member.resource_version(), "finalizers": finalizers });
-    let patch = Patch::Merge(json!({ "metadata": metadata }));
-    api.patch(&member.name_any(), &PatchParams::default(), &patch)
-        .await
-        .map(drop)
 }

@@ -34,4 +34,5 @@ pub mod supervisor;
 mod test_support;
 mod traffic;
 mod uninstall_check;
+mod unprotected_namespaces;
 pub mod webhook;

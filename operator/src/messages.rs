@@ -7,6 +7,7 @@ use runtime::message::Severity::{Info, Warning};
 /// Returns the catalog entry for an Event reason.
 pub(crate) fn message_for_reason(reason: EventReason) -> &'static Message {
     match reason {
+        EventReason::EncryptionStopping => &ENCRYPTION_STOPPING,
         EventReason::GroupStalled => &GROUP_STALLED,
         EventReason::MigrationFailed => &MIGRATION_FAILED,
         EventReason::NotInjected => &NOT_INJECTED,
@@ -89,6 +90,15 @@ runtime::messages! {
                  [budgets](../how-to/several-namespaces.md#budgets).",
         cisco: "",
         kubernetes: "",
+    }
+    ENCRYPTION_STOPPING {
+        code: "EncryptionStopping",
+        severity: Warning,
+        text: "the pods of a GroupMember leave their group, and will send unencrypted",
+        advice: "Someone has run `unprotect`, or deleted a GroupMember with `onDeletion: Unprotect`. See \
+                 [reverting](../how-to/install-with-gitops.md#revert).",
+        cisco: "",
+        kubernetes: "condition `Leaving` of the GroupMember",
     }
     MIGRATION_FAILED {
         code: "MigrationFailed",

@@ -67,6 +67,9 @@ pub(crate) async fn update_pods(context: Context) {
                 PodUpdate::Leave(patch) if may_leave(context, &pod) => {
                     patch_pod(context, &pod.namespace, &pod.name, patch, "leaves").await
                 }
+                PodUpdate::Unprotect(patch) => {
+                    patch_pod(context, &pod.namespace, &pod.name, patch, "leaves").await
+                }
                 PodUpdate::Leave(_) => {
                     delays.push(LEAVE_POLL_INTERVAL);
                     continue;

@@ -16,6 +16,9 @@ use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests::NamespacedResource;
 use crate::metrics::ResourceKindLabel;
 
+/// Delay between a status that takes a step and the next decision.
+pub(crate) const NEXT_STEP_DELAY: Duration = Duration::from_millis(300);
+
 /// Updates an object's status if the status has changed. Returns whether a write happened.
 ///
 /// Returns `Ok(false)` if the object was deleted or the write hit a conflict. Returns all other API
@@ -46,6 +49,7 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
     let migration = &patch["status"]["migration"];
     if *migration != json!(current)["migration"]
         || !migration["from"].is_null()
+        || patch["status"]["leaving"] != json!(current)["leaving"]
         || !patch["status"]["host"].is_null()
         || !patch["status"]["encryptedNamespaces"].is_null()
     {
@@ -79,7 +83,7 @@ pub(crate) fn migration_requeue_delay(
     after: Option<&MigrationStatus>,
 ) -> Option<Duration> {
     if before != after {
-        return Some(Duration::from_millis(300));
+        return Some(NEXT_STEP_DELAY);
     }
     let waited = now().0.as_second()
         - after

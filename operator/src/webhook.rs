@@ -15,10 +15,12 @@ use crds::v1alpha1::GroupMember;
 use k8s_openapi::ByteString;
 use kube::ResourceExt as _;
 use operator_core::pods::injection::{
-    InjectionDecision, InjectionFailure, InjectionTemplate, OperatorIdentity, PROTECT_WEBHOOK_PATH,
-    ResourceIndex, WEBHOOK_PATH, decide_injection, decide_injection_in_protected_namespace,
-    default_sidecar_resources,
+    InjectionDecision, InjectionFailure, InjectionTemplate, NamespaceMark, OperatorIdentity,
+    PROTECT_WEBHOOK_PATH, ResourceIndex, WEBHOOK_PATH, decide_injection,
+    decide_injection_in_marked_namespace, decide_injection_in_protected_namespace,
+    default_sidecar_resources, may_precede_its_resources,
 };
+use operator_core::resources::deletion::unprotects_on_deletion;
 use runtime::message::Message;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
@@ -27,6 +29,7 @@ use crate::cli::{Arguments, FeatureToggle};
 use crate::context::Context;
 use crate::messages::{NOT_INJECTED, POD_REFUSED};
 use crate::metrics::InjectionDecisionLabel;
+use crate::unprotected_namespaces;
 use operator_core::cluster::ValidatedNamespace;
 use uncached_reader::UncachedNamespaceReader;
 
@@ -109,11 +112,15 @@ async fn handle_admission_review(
                 .read(|view| Arc::clone(view.settings(namespace)))
         })
     };
-    let (review, decision, resources) = webhook.decide_injection(&body, &from_cache).await?;
-    if !matches!(
-        decision,
-        InjectionDecision::NotSelected | InjectionDecision::Reject(_)
-    ) {
+    let (review, decision, resources) = webhook.decide_injection(&body, &from_cache, None).await?;
+    // A pod that joined a GroupMember whose pods have just left would wait for it forever.
+    let may_have_left = (resources.catalog().members.all()).any(unprotects_on_deletion);
+    if !may_have_left
+        && !matches!(
+            decision,
+            InjectionDecision::NotSelected | InjectionDecision::Reject(_)
+        )
+    {
         return Ok(Json(build_response(
             context, &review, &decision, &resources, started,
         )));
@@ -139,22 +146,29 @@ async fn handle_admission_review(
     let cached_count = || cache.members.in_namespace(&namespace).len();
     let live_count = webhook.live_namespaces.count_members(&namespace);
     let is_current = !rejected && live_count.await.map_err(unavailable)? == Some(cached_count());
-    let (review, decision, resources) = if is_current {
-        webhook.decide_injection(&body, from_cache).await?
-    } else {
-        let add_shared = |resources| {
-            cache
-                .index
-                .lock()
-                .add_other_namespaces(&namespace, resources)
-        };
-        let resources = webhook
-            .live_namespaces
-            .fetch_resources(&namespace, add_shared)
-            .await;
-        let resources = resources.map_err(unavailable)?;
-        webhook.decide_injection(&body, |_| Some(resources)).await?
+    let resources = match is_current {
+        true => from_cache(&namespace).ok_or(StatusCode::SERVICE_UNAVAILABLE)?,
+        false => {
+            let add_shared = |resources| {
+                cache
+                    .index
+                    .lock()
+                    .add_other_namespaces(&namespace, resources)
+            };
+            let resources = webhook
+                .live_namespaces
+                .fetch_resources(&namespace, add_shared);
+            resources.await.map_err(unavailable)?
+        }
     };
+    let decide = |mark| webhook.decide_injection(&body, |_| Some(Arc::clone(&resources)), mark);
+    let (mut review, mut decision, _) = decide(None).await?;
+    if may_precede_its_resources(&decision, resources.catalog()) {
+        drop((review, decision));
+        let mark = unprotected_namespaces::fetch_mark(context, &namespace).await;
+        (review, decision, _) =
+            decide(mark.map_err(|error| unavailable(error.to_string()))?).await?;
+    }
     Ok(Json(build_response(
         context, &review, &decision, &resources, started,
     )))
@@ -167,6 +181,7 @@ impl WebhookState {
         &self,
         body: &[u8],
         find: impl FnOnce(&str) -> Option<Arc<ValidatedNamespace>>,
+        mark: Option<NamespaceMark>,
     ) -> Result<(Value, InjectionDecision, Arc<ValidatedNamespace>), StatusCode> {
         let _permit = self.permits.acquire().await;
         let review = admission_review::parse(body).map_err(|error| {
@@ -183,7 +198,11 @@ impl WebhookState {
         let identity = OperatorIdentity::clone(&self.identity.borrow());
         let template = build_injection_template(&self.context.arguments, identity);
         let catalog = &resources.borrow_dependent().catalog;
-        let decision = (self.decide)(&review["request"]["object"], catalog, &template);
+        let pod = &review["request"]["object"];
+        let decision = match mark {
+            Some(mark) => decide_injection_in_marked_namespace(pod, catalog, &template, mark),
+            None => (self.decide)(pod, catalog, &template),
+        };
         Ok((review, decision, resources))
     }
 }

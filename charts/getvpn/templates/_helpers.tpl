@@ -21,6 +21,18 @@ annotations:
 {{- end }}
 {{- end }}
 
+{{/* Metadata of what the node agents need. Argo CD and Flux cannot see that pods use it, so they must not prune it. */}}
+{{- define "getvpn.nodeAgentMetadata" -}}
+labels:
+  {{- include "getvpn.labels" . | nindent 2 }}
+annotations:
+  {{- $annotations := deepCopy (.Values.commonAnnotations | default dict) }}
+  {{- $key := "argocd.argoproj.io/sync-options" }}
+  {{- $_ := set $annotations $key (list (get $annotations $key) "Prune=false" | compact | join ",") }}
+  {{- $_ := set $annotations "kustomize.toolkit.fluxcd.io/prune" "disabled" }}
+  {{- toYaml $annotations | nindent 2 }}
+{{- end }}
+
 {{/* Selector labels of the operator pods. Selectors are immutable, so do not change these. */}}
 {{- define "getvpn.operatorSelector" -}}
 app.kubernetes.io/name: getvpn

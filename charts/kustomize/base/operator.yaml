@@ -205,7 +205,7 @@ rules:
       - "*"
     verbs:
       - get
-  # Delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s).
+  # Delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s); keeps pods encrypting if that CRD is deleted.
   - apiGroups:
       - apiextensions.k8s.io
     resources:
@@ -260,7 +260,7 @@ rules:
     verbs:
       - list
       - watch
-  # Sets a finalizer on a host's GroupMember, and removes it when the host is evicted.
+  # Holds a deleted GroupMember with a finalizer until its host is evicted or its pods have left.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -897,7 +897,7 @@ webhooks:
     sideEffects: NoneOnDryRun
     timeoutSeconds: 5
 ---
-# Refuses to delete a group whose pods encrypt. The policy reads the group's status, so it works without the operator.
+# Refuses to delete a group whose pods encrypt, unless its operator makes the deletion wait for them.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -921,6 +921,10 @@ spec:
       expression: size(oldObject.?status.?admissions.orValue([])) > 0
     - name: not-overridden
       expression: oldObject.metadata.?annotations[?'getvpn.dev/allow-deletion'].orValue('') != 'true'
+    - name: would-not-wait
+      expression: >-
+        !(oldObject.?status.?onDeletion.orValue('') == 'WaitForPods'
+        && 'getvpn.dev/authority' in oldObject.metadata.?finalizers.orValue([]))
     - name: not-yet-deleted
       expression: "!has(oldObject.metadata.deletionTimestamp)"
   validations:
@@ -928,6 +932,44 @@ spec:
       messageExpression: >-
         'the group is in use, for example by the pods of GroupMember `' + oldObject.status.admissions[0].namespace + '/'
         + oldObject.status.admissions[0].groupMember + '`, which would lose their protected traffic; run `kubectl getvpn unprotect` or delete the pods first, or annotate the group `getvpn.dev/allow-deletion=true`'
+      reason: Forbidden
+---
+# A foreground deletion removes a group's objects before the group. This policy keeps them while the group is in use. It
+# ignores failures, because the objects must go when the CRD is gone.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-key-servers-stay
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  failurePolicy: Ignore
+  paramKind:
+    apiVersion: getvpn.dev/v1alpha1
+    kind: GetVpnGroup
+  matchConstraints:
+    objectSelector:
+      matchExpressions:
+        - key: getvpn.dev/group
+          operator: Exists
+    resourceRules:
+      - apiGroups: ["", apps, networking.k8s.io, policy]
+        apiVersions: [v1]
+        operations: [DELETE]
+        resources: [configmaps, networkpolicies, poddisruptionbudgets, secrets, serviceaccounts, services, statefulsets]
+  matchConditions:
+    - name: by-the-garbage-collector
+      expression: request.userInfo.username in ['system:serviceaccount:kube-system:generic-garbage-collector', 'system:kube-controller-manager']
+  validations:
+    - expression: >-
+        namespaceObject.status.phase == 'Terminating'
+        || !oldObject.metadata.?ownerReferences.orValue([]).exists(owner, owner.uid == params.metadata.uid)
+        || !('getvpn.dev/authority' in params.metadata.?finalizers.orValue([]))
+      message: the key servers run until the operator has released their group
       reason: Forbidden
 ---
 # The label `getvpn.dev/released` turns encryption off in a namespace, so it needs the permissions of `unprotect`.
@@ -966,6 +1008,66 @@ spec:
     - expression: authorizer.group('').resource('pods').namespace(object.metadata.name).check('patch').allowed()
       message: "the label `getvpn.dev/released` turns encryption off, and requires permission to patch pods in the namespace"
       reason: Forbidden
+---
+# Warns about a change of a group that cuts pods off.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-withdrawn-namespaces
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [getvpn.dev]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources: [getvpngroups]
+  variables:
+    - name: removed
+      expression: >-
+        object.spec.?allowedNamespaces.?from.orValue('') == 'All' ? []
+        : oldObject.spec.?allowedNamespaces.?names.orValue([]).filter(name, name != object.metadata.namespace
+        && !(name in object.spec.?allowedNamespaces.?names.orValue([])))
+    - name: inUse
+      expression: variables.removed.filter(name, oldObject.?status.?admissions.orValue([]).exists(entry, entry['namespace'] == name))
+  validations:
+    - expression: size(variables.inUse) == 0
+      messageExpression: >-
+        'the pods of namespace `' + variables.inUse[0] + '` encrypt, and are evicted at once unless the group still allows them; to leave without loss, first delete their GroupMember with `onDeletion: Unprotect`'
+---
+# Warns about a key volume that suits a WAN link, but not the traffic between pods.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-key-volume
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  failurePolicy: Ignore
+  paramKind:
+    apiVersion: getvpn.dev/v1alpha1
+    kind: GetVpnGroup
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [getvpn.dev]
+        apiVersions: ["*"]
+        operations: [CREATE, UPDATE]
+        resources: [securityassociations]
+  validations:
+    - expression: >-
+        has(object.spec.lifetimeKilobytes) || !object.spec.rules.exists(rule, has(rule.between))
+        || params.metadata.name != object.spec.groupRef.name || params.spec.traffic.lifetimeKilobytes != 4608000
+      message: "by default, the whole group gets new keys whenever one pod has sent 4.7 GB; set `lifetimeKilobytes: 4294967295`"
 ---
 # Lets the operator detect when the API server's admission plugins have discovered the GroupMember CRD. The operator
 # creates the Lease `getvpn-definitions` as a dry run, which this policy rejects until the CRD is discovered.
@@ -1189,8 +1291,9 @@ spec:
   - expression: >-
       has(object.metadata.annotations) && 'getvpn.dev/node-member' in object.metadata.annotations
       ? object.metadata.annotations['getvpn.dev/node-member'] == oldObject.metadata.annotations['getvpn.dev/node-member']
-      : has(object.metadata.labels) && 'getvpn.dev/inject' in object.metadata.labels
-      && object.metadata.labels['getvpn.dev/inject'] == 'disabled'
+      : request.userInfo.username == 'system:serviceaccount:getvpn-system:getvpn-operator'
+      || (has(object.metadata.labels) && 'getvpn.dev/inject' in object.metadata.labels
+      && object.metadata.labels['getvpn.dev/inject'] == 'disabled')
     message: "the annotation `getvpn.dev/node-member` of a pod cannot be changed; to end its membership, label the pod `getvpn.dev/inject: disabled`"
     reason: Forbidden
 ---
@@ -1416,6 +1519,23 @@ spec:
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
+  name: getvpn-key-servers-stay
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  policyName: getvpn-key-servers-stay
+  validationActions: [Deny]
+  paramRef:
+    selector: {}
+    parameterNotFoundAction: Allow
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
   name: getvpn-released-label
   labels:
     app.kubernetes.io/name: getvpn
@@ -1426,6 +1546,37 @@ metadata:
 spec:
   policyName: getvpn-released-label
   validationActions: [Deny]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-withdrawn-namespaces
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  policyName: getvpn-withdrawn-namespaces
+  validationActions: [Warn]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-key-volume
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  policyName: getvpn-key-volume
+  validationActions: [Warn]
+  paramRef:
+    selector: {}
+    parameterNotFoundAction: Allow
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

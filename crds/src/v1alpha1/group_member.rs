@@ -18,6 +18,7 @@ use super::condition::{
 use super::edges::TrafficStatus;
 use super::exposure::{ExposureStatus, Outsiders};
 use super::host::{Host, HostStatus};
+use super::leaving::{LeavingPhase, OnDeletion};
 use super::migration::MigrationStatus;
 use super::pod_flow::PodFlow;
 use super::security_association::Protocol;
@@ -154,6 +155,11 @@ pub struct GroupMemberSpec {
     /// change applies only to new pods.
     #[serde(default)]
     pub placement: MemberPlacement,
+    /// What deleting the GroupMember does to its pods. With 'KeepEncrypting', they keep their keys
+    /// and their configuration. With 'Unprotect', the deletion waits until the operator has taken
+    /// them out of the group, in steps and without loss. Their traffic is then unencrypted.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub on_deletion: OnDeletion,
     /// Settings of the sidecar container.
     #[serde(default)]
     pub sidecar: Sidecar,
@@ -163,6 +169,11 @@ impl GroupMember {
     /// Returns `status.migration`.
     pub fn migration(&self) -> Option<&MigrationStatus> {
         self.status.as_ref()?.migration.as_ref()
+    }
+
+    /// Returns `status.leaving`.
+    pub fn leaving(&self) -> Option<LeavingPhase> {
+        self.status.as_ref()?.leaving
     }
 }
 
@@ -428,7 +439,7 @@ pub struct GroupMemberStatus {
     /// Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
     /// VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
     /// TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
-    /// PlaintextAfterReboot, KernelFeatureMissing.
+    /// PlaintextAfterReboot, KernelFeatureMissing, Leaving.
     /// Present only if the group sets `spec.migration`: Migrated, Paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]
@@ -448,6 +459,10 @@ pub struct GroupMemberStatus {
     /// `between: Members`). Present only if the group sets `spec.migration`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,
+    /// Progress of taking the pods out of the group, after a deletion with `onDeletion: Unprotect`
+    /// or with the annotation `getvpn.dev/unprotect`. The condition Leaving says what it waits for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leaving: Option<LeavingPhase>,
     /// Report of the pods' unencrypted traffic. Present only if the group has a `between: Members`
     /// rule. Run `kubectl getvpn exposure` to see names instead of addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -514,7 +529,7 @@ constructors! {
     GroupMemberSpec(group_ref: GroupRef) {
         pod_selector, host, interfaces: default_interfaces(), local_interface, bypass, bypass_pods,
         failure_mode, fail_closed, key_server_order, direction, rehearsal, outsiders,
-        nat_traversal, network_policies, placement, sidecar,
+        nat_traversal, network_policies, placement, on_deletion, sidecar,
     }
     Flow(name: impl Into<String>) {
         action, protocol, protocol_number, source, destination, source_ports, destination_ports,

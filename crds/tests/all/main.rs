@@ -1,5 +1,6 @@
 //! Tests of manifest loading and of the CRD schemas.
 
+mod examples;
 mod load;
 mod ranges;
 mod schema;

@@ -1,10 +1,11 @@
 //! The API server: its objects, and the log of changes that watches follow.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use operator_core::cluster::{Object, ObjectKind};
 use serde_json::{Value, json};
 
@@ -17,6 +18,8 @@ pub(crate) struct Api {
     /// A deletion has no object.
     pub(crate) log: Vec<(Key, Option<Object>)>,
     pub(crate) down_until: Instant,
+    /// The operator's record of the namespaces that have left.
+    pub(crate) unprotected: BTreeSet<String>,
 }
 
 impl Api {
@@ -25,6 +28,7 @@ impl Api {
             objects: BTreeMap::new(),
             log: Vec::new(),
             down_until: now,
+            unprotected: BTreeSet::new(),
         }
     }
 
@@ -71,6 +75,18 @@ impl Api {
         match self.get(ObjectKind::Member, namespace, GROUP_MEMBER)? {
             Object::Member(member) => Some(member),
             _ => None,
+        }
+    }
+
+    /// Deletes a GroupMember, unless it has a finalizer.
+    pub(crate) fn delete_group_member(&mut self, namespace: &str, now: Time) {
+        match self.group_member(namespace).cloned() {
+            Some(mut member) if member.metadata.finalizers.is_some() => {
+                member.metadata.deletion_timestamp.get_or_insert(now);
+                member.metadata.generation = member.metadata.generation.map(|old| old + 1);
+                self.put(Object::Member(Box::new(member)));
+            }
+            _ => self.delete(ObjectKind::Member, namespace, GROUP_MEMBER),
         }
     }
 

@@ -5,14 +5,14 @@ use std::time::Instant;
 use operator_core::cluster::ObjectKind;
 use operator_core::workload::Kind;
 
-use crate::manifests::NODES;
+use crate::manifests::{GROUP, NODES, SYSTEM};
 use crate::pod::Phase;
 use crate::{Context, World};
 
 /// A fault gets the index of a running pod to aim at.
 type Fault = (&'static str, fn(&mut World, usize));
 
-const FAULTS: [Fault; 14] = [
+const FAULTS: [Fault; 15] = [
     ("a pod is deleted", World::replace_pod),
     ("a watch lags", World::stall_watch),
     ("an operator replica stops", |world, _| {
@@ -38,6 +38,10 @@ const FAULTS: [Fault; 14] = [
             .agent
             .stop_worker(world.cx.after(0.5, 5.0))
     }),
+    (
+        "the rules are deleted and applied again",
+        World::delete_rules,
+    ),
     ("an agent crashes", World::crash_agent),
     ("the key servers replace all keys", |world, _| {
         world.cx.keys_activate_at = world.cx.after(20.0, 40.0)
@@ -121,6 +125,18 @@ impl World {
                 until - cx.started_at
             ));
             replica.stall(kind, until, cx.rng.bool());
+        }
+    }
+
+    fn delete_rules(&mut self, _: usize) {
+        let rules = self
+            .cx
+            .api
+            .get(ObjectKind::Association, SYSTEM, GROUP)
+            .cloned();
+        if let Some(rules) = rules.filter(|_| self.cx.is_api_up()) {
+            self.cx.api.delete(ObjectKind::Association, SYSTEM, GROUP);
+            self.deleted_rules = Some((rules, self.cx.after(1.0, 90.0)));
         }
     }
 

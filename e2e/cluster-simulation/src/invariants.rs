@@ -23,6 +23,8 @@ pub enum Invariant {
     EncryptedFlowsStayEncrypted,
     /// A pod that ran unencrypted does not have to encrypt before its member was ever ready.
     JoiningLosesNothing,
+    /// In a marked namespace, every new pod is a member until the namespace has left.
+    NoPodStartsBeforeItsGroupMember,
     /// A protected namespace steps back only if the user wants it to.
     OnlyTheUserTurnsEncryptionOff,
     /// A pod starts only when the members that have confirmed it have its public key.

@@ -9,7 +9,7 @@ use std::time::Instant;
 use crds::node_member::{PodName, READINESS_GATE};
 use operator_core::cluster::{Object, ObjectKind};
 use operator_core::resources::group_member::pods::{
-    has_sidecar, pod_ip_addresses, uses_node_agent,
+    has_sidecar, pod_ip_addresses, runs_member, uses_node_agent,
 };
 use operator_core::workload::Kind;
 use serde_json::json;
@@ -18,7 +18,8 @@ use crate::agent::Agent;
 use crate::manifests::{self, NODES, is_true, parse, set_condition};
 use crate::pod::{Phase, Pod};
 use crate::stream::Link;
-use crate::{Context, World};
+use crate::user::State;
+use crate::{Context, Invariant, World};
 
 /// Few, so that addresses are reused often.
 const ADDRESSES_PER_NODE: u8 = 12;
@@ -288,7 +289,7 @@ impl World {
             .filter(|pod| pod.metadata.deletion_timestamp.is_none());
         let ready =
             Vec::from_iter((0..NODES).filter(|node| self.nodes[*node].marks_pods_at.is_none()));
-        if active.count() >= namespace.replicas {
+        if active.count() >= namespace.replicas || namespace.is_pruned {
             return;
         }
         let Some(node) = cx.rng.choice(ready) else {
@@ -296,8 +297,17 @@ impl World {
         };
         let id = cx.new_id();
         let mut object = manifests::pod(namespace.name, id, node, &cx.clock().time());
-        if namespace.is_injected && !self.operator.admit(namespace.name, &mut object, cx) {
+        if namespace.is_injected && !self.operator.admit(namespace, &mut object, cx) {
             return;
+        }
+        if namespace.state == State::Applying
+            && !cx.api.unprotected.contains(namespace.name)
+            && !runs_member(&parse(object.clone()))
+        {
+            cx.fail(
+                Invariant::NoPodStartsBeforeItsGroupMember,
+                format!("a pod of {} has no member", namespace.name),
+            );
         }
         let name = PodName {
             namespace: namespace.name.to_owned(),

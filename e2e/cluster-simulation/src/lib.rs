@@ -6,6 +6,7 @@
 mod agent;
 mod api;
 mod faults;
+mod git;
 mod invariants;
 mod kernel;
 mod kubernetes;
@@ -16,13 +17,14 @@ mod pod;
 mod stream;
 mod traffic;
 mod user;
+mod webhook;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use operator_core::cluster::Now;
+use operator_core::cluster::{Now, Object};
 
 use api::Api;
 use kubernetes::Node;
@@ -79,6 +81,8 @@ struct World {
     pods: Vec<Pod>,
     namespaces: Vec<Namespace>,
     endpoints: kubernetes::EndpointSlices,
+    /// The SecurityAssociation while it is deleted, and when it is applied again.
+    deleted_rules: Option<(Object, Instant)>,
 }
 
 /// Runs one seed. With `is_traced`, prints its events.
@@ -127,6 +131,7 @@ impl World {
             endpoints: kubernetes::EndpointSlices::new(now),
             nodes,
             pods: Vec::new(),
+            deleted_rules: None,
             namespaces,
             cx,
         }
@@ -135,6 +140,9 @@ impl World {
     fn tick(&mut self, duration: Duration) -> Result<(), Violation> {
         self.cx.now += duration;
         if self.cx.is_api_up() {
+            if let Some((rules, _)) = self.deleted_rules.take_if(|(_, at)| *at <= self.cx.now) {
+                self.cx.api.put(rules);
+            }
             self.run_commands();
             self.run_controllers();
         }
@@ -145,6 +153,7 @@ impl World {
         self.run_members();
         self.send_traffic();
         self.check_steps();
+        self.check_pruned_pods();
         self.check_services();
         self.cx.violation.take().map_or(Ok(()), Err)
     }

@@ -6,22 +6,21 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use crds::node_member::READINESS_GATE;
-use crds::v1alpha1::{GetVpnGroup, GroupMember};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, LeavingPhase};
 use operator_core::cluster::feeds::{Feeds, Output};
 use operator_core::cluster::groups::{RegisteredMembers, list_admissions};
 use operator_core::cluster::member::{MemberInputs, has_observed, plan_host, plan_member};
 use operator_core::cluster::node_agents::{PodUpdate, plan_pod_updates};
 use operator_core::cluster::{Index, Object, ObjectKind, Options, Reads};
 use operator_core::feed::Subscriber;
-use operator_core::pods::injection::{
-    InjectionDecision, build_group_join_patch, decide_injection_in_protected_namespace,
-};
+use operator_core::pods::injection::build_group_join_patch;
+use operator_core::resources::deletion::{UNPROTECT_FINALIZER, unprotects_on_deletion};
 use operator_core::resources::group_member::pods::{is_finished, pod_ip_addresses, runs_member};
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::host;
 use operator_core::traffic::ledgers::Ledgers;
 use operator_core::workload::Kind;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::manifests::{self, GROUP, SYSTEM, injection_template, parse};
 use crate::stream::{self, Link, Publication, Subscription};
@@ -226,26 +225,6 @@ impl Operator {
         self.replicas[self.leader.as_ref()?.replica].as_mut()
     }
 
-    /// Runs the webhook. Returns whether the pod may be created.
-    pub(crate) fn admit(&self, namespace: &str, pod: &mut Value, cx: &mut Context) -> bool {
-        let Some(index) = self.any_index(cx) else {
-            return false;
-        };
-        let view = index.view(cx.clock());
-        match decide_injection_in_protected_namespace(
-            pod,
-            view.settings(namespace).catalog(),
-            &injection_template(),
-        ) {
-            InjectionDecision::Inject(mutation) => {
-                json_patch::patch(pod, &parse::<json_patch::Patch>(json!(mutation.patch)))
-                    .expect("a patch that applies");
-                true
-            }
-            decision => !matches!(decision, InjectionDecision::Reject(_)),
-        }
-    }
-
     pub(crate) fn subscribe(
         &mut self,
         subscriber: Subscriber,
@@ -406,6 +385,9 @@ impl Leader {
         {
             return;
         }
+        if update_finalizer(member, cx) {
+            return;
+        }
         let view = index.view(cx.clock());
         let inputs = MemberInputs {
             member,
@@ -414,6 +396,7 @@ impl Leader {
             quota_conflict: None,
             is_certified: false,
             joined: &[],
+            peers: &[],
         };
         let (status, mut delay) = if member.spec.host.is_some() {
             (
@@ -449,6 +432,7 @@ impl Leader {
         };
         if let Some(status) = status {
             if status.migration.as_ref() != member.migration()
+                || status.leaving != member.leaving()
                 || status
                     .migration
                     .iter()
@@ -470,6 +454,9 @@ impl Leader {
                         "{namespace} is at {:?} from {:?}: {:?} {:?}",
                         new.step, new.from, new.waiting_for, new.failure
                     ));
+                }
+                if status.leaving != member.leaving() {
+                    cx.trace(format_args!("{namespace} is leaving: {:?}", status.leaving));
                 }
                 cx.api.put(Object::Member(Box::new(GroupMember {
                     status: Some(status),
@@ -510,9 +497,9 @@ impl Leader {
                     });
                 }
                 PodUpdate::Leave(_) if !self.feeds.has_released(&pod.uid, cx.now) => {}
-                PodUpdate::Leave(patch) | PodUpdate::RepairLabels(patch) => {
-                    cx.api.patch_pod(namespace, &pod.name, &patch)
-                }
+                PodUpdate::Leave(patch)
+                | PodUpdate::Unprotect(patch)
+                | PodUpdate::RepairLabels(patch) => cx.api.patch_pod(namespace, &pod.name, &patch),
             }
         }
         self.pod_passes.insert(
@@ -524,6 +511,30 @@ impl Leader {
             },
         );
     }
+}
+
+/// Returns whether the finalizer had to change. The change fails if `member` is outdated.
+fn update_finalizer(member: &GroupMember, cx: &mut Context) -> bool {
+    let namespace = member.metadata.namespace.clone().unwrap_or_default();
+    let is_current = cx.api.group_member(&namespace) == Some(member);
+    if unprotects_on_deletion(member) && member.metadata.finalizers.is_none() {
+        cx.api.unprotected.remove(&namespace);
+        if is_current {
+            let mut member = member.clone();
+            member.metadata.finalizers = Some(vec![UNPROTECT_FINALIZER.to_owned()]);
+            cx.api.put(Object::Member(Box::new(member)));
+        }
+        return true;
+    }
+    let has_left = member.leaving() == Some(LeavingPhase::Left);
+    if has_left {
+        if is_current {
+            cx.api
+                .delete(ObjectKind::Member, &namespace, manifests::GROUP_MEMBER);
+        }
+        cx.api.unprotected.insert(namespace);
+    }
+    has_left
 }
 
 impl Pass {

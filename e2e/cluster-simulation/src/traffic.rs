@@ -164,7 +164,7 @@ impl World {
             pair,
             history,
             is_marked_encrypted,
-            ..
+            is_with_new_owner,
         } = &mut kernel.connections[position];
         let pair = *pair;
         let peer = history.peer;
@@ -174,7 +174,10 @@ impl World {
         } else {
             cx.after(0.5, 6.0)
         };
-        *is_marked_encrypted &= !(is_stuck && history.is_half_closed);
+        if is_stuck && history.is_half_closed {
+            *is_marked_encrypted = false;
+            *is_with_new_owner = false;
+        }
         if cx.has_passed(history.last_delivered, RETRANSMISSION_SECONDS) {
             return false;
         }
@@ -289,6 +292,8 @@ impl World {
                 .borrow()
                 .contains(&receiver.name.uid);
         let is_behind = !self.has_fresh_feed(sender) || !self.has_settled_leader();
+        let mut neighbours = self.pods.iter().filter(|pod| pod.namespace == namespace);
+        let is_empty = neighbours.all(|pod| pod.phase != Phase::Running);
         if sender.is_abandoned || receiver.is_abandoned {
             Some("allowed: a pod was deleted on an unready node")
         } else if !self.is_migrated(last_owner.namespace) || (is_gone && receiver.has_lost_address)
@@ -300,7 +305,7 @@ impl World {
             })
         {
             Some("allowed: an outsider has connected from an address that was still blocked")
-        } else if is_gone && is_behind {
+        } else if is_gone && (is_behind || is_empty) {
             Some("allowed: the sender has not yet learned that an unencrypted pod has gone")
         } else if is_gone && is_forgotten && (peer.is_some() || receiver.kind != Kind::Outsider) {
             Some("allowed: the leader did not see the pod leave")

@@ -20,7 +20,11 @@ use crate::{Context, FAULTS_END, World};
 pub(crate) struct Namespace {
     pub(crate) name: &'static str,
     /// `None` for the namespace of the host.
-    placement: Option<&'static str>,
+    pub(crate) placement: Option<&'static str>,
+    /// Whether its user runs no command of the plugin. See `git.rs`.
+    pub(crate) uses_git: bool,
+    /// Whether its pods were deleted together with its GroupMember, and are not replaced.
+    pub(crate) is_pruned: bool,
     pub(crate) replicas: usize,
     /// The probability that a pod opens a connection in one tick.
     pub(crate) activity: f64,
@@ -40,6 +44,11 @@ pub(crate) enum State {
     Recreating,
     StoppingEncryption,
     Leaving,
+    /// The namespace is marked, and has no GroupMember yet.
+    Applying,
+    PruningGroupMember,
+    PruningPods,
+    Reverting,
 }
 
 impl Namespace {
@@ -60,6 +69,8 @@ impl Namespace {
                 },
                 activity: if cx.chance(0.2) { 0.002 } else { 0.1 },
                 service_address: [10, 96, 0, host].into(),
+                uses_git: name != SYSTEM && cx.chance(0.4),
+                is_pruned: false,
                 is_injected: false,
                 state: State::Plain,
                 next_action: cx.after(5.0, 60.0),
@@ -106,7 +117,10 @@ impl World {
             if self.cx.now < next_action || !self.cx.is_api_up() {
                 continue;
             }
+            let uses_git = self.namespaces[index].uses_git;
             match state {
+                State::Plain if uses_git => self.start_applying(index),
+                State::Protected if uses_git => self.start_reverting(index),
                 State::Plain => {
                     self.cx.record("protect", name);
                     self.label_namespace(index, placement.is_some());
@@ -156,6 +170,10 @@ impl World {
                 }
                 State::StoppingEncryption => self.set_state(index, State::StoppingEncryption, 2.0),
                 State::Leaving => self.continue_leaving(index),
+                State::Applying => self.finish_applying(index),
+                State::PruningGroupMember => self.delete_group_member(index),
+                State::PruningPods => self.prune_pods(index),
+                State::Reverting => self.continue_reverting(index),
             }
         }
     }
@@ -231,7 +249,11 @@ impl World {
         }
     }
 
-    fn restart_one(&mut self, namespace: &str, needs_restart: impl Fn(&PodObject) -> bool) {
+    pub(crate) fn restart_one(
+        &mut self,
+        namespace: &str,
+        needs_restart: impl Fn(&PodObject) -> bool,
+    ) {
         let outdated = self.cx.api.pods(namespace).find(|pod| {
             needs_restart(pod)
                 && pod.metadata.deletion_timestamp.is_none()
@@ -250,7 +272,7 @@ impl World {
         pod.is_some_and(|pod| self.nodes[pod.node].marks_pods_at.is_none())
     }
 
-    fn apply_group_member(&mut self, index: usize) {
+    pub(crate) fn apply_group_member(&mut self, index: usize) {
         let Namespace {
             name, placement, ..
         } = self.namespaces[index];
@@ -274,7 +296,11 @@ impl World {
         }
     }
 
-    fn update_group_member(&mut self, namespace: &str, change: impl FnOnce(&mut GroupMember)) {
+    pub(crate) fn update_group_member(
+        &mut self,
+        namespace: &str,
+        change: impl FnOnce(&mut GroupMember),
+    ) {
         let mut member = self
             .cx
             .api
@@ -285,7 +311,7 @@ impl World {
         self.cx.api.put(Object::Member(Box::new(member)));
     }
 
-    fn label_namespace(&mut self, index: usize, is_injected: bool) {
+    pub(crate) fn label_namespace(&mut self, index: usize, is_injected: bool) {
         let namespace = &mut self.namespaces[index];
         namespace.is_injected = is_injected;
         let label = if is_injected {
@@ -300,7 +326,7 @@ impl World {
             .put(manifests::namespace(namespace.name, Some(label)));
     }
 
-    fn set_state(&mut self, index: usize, state: State, max_delay_seconds: f64) {
+    pub(crate) fn set_state(&mut self, index: usize, state: State, max_delay_seconds: f64) {
         self.namespaces[index].state = state;
         self.namespaces[index].next_action = self.cx.after(0.0, max_delay_seconds);
     }

@@ -13,6 +13,7 @@ fn the_invariants_hold_and_the_seeds_reach_rare_events() {
     for event in [
         "protect succeeds",
         "unprotect succeeds",
+        "a revert succeeds",
         "a host has joined",
         "a hello arrives",
         "a member resets a connection",

@@ -2,12 +2,14 @@
 
 use e2e::cluster::{
     Cluster, Namespace, OPERATOR_NAMESPACE, delete_default_group, delete_test_namespaces,
+    group_manifest, member_pod,
 };
 use serde_json::{Value, json};
 
+use crate::NODES;
 use crate::command_line::Plugin;
 use crate::load::Load;
-use crate::shared_group::{EchoPod, TIMEOUT, wait_for_condition};
+use crate::shared_group::{EchoPod, TIMEOUT, pod_manifest, wait_for_condition};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/gitops/protected");
 
@@ -112,6 +114,110 @@ mod alone {
         delete_test_namespaces(&cluster)
             .and_then(|()| delete_default_group(&cluster))
             .expect("deleted");
+    }
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn files_are_applied_and_reverted_in_any_order_without_loss() {
+        let cluster = Cluster::connect().expect("a cluster");
+        delete_test_namespaces(&cluster)
+            .and_then(|()| delete_default_group(&cluster))
+            .expect("deleted");
+        let namespace = Namespace::new(&cluster, "e2e-git-revert").expect("a namespace");
+        let [client, server] =
+            EchoPod::start([(&namespace, "client", 0), (&namespace, "server", 1)]);
+        let mut load = Load::default();
+        load.add_persistent_client(&client.network, server.server(), false);
+        load.add_reconnecting_client(&client.network, server.server());
+        let printed = dry_run(&namespace, "--hold-seconds=1");
+        let printed: Value = serde_saphyr::from_str(&printed).expect("YAML");
+        let to_list = |items: &[Value]| {
+            json!({ "apiVersion": "v1", "kind": "List", "items": items }).to_string()
+        };
+        let (marker, resources) = printed["items"].as_array().expect("items").split_at(1);
+        let resources = to_list(resources);
+        let count_members = || {
+            let members =
+                namespace.kubectl(&["get", "pods", "-l", "getvpn.dev/role=member", "-o", "name"]);
+            members.expect("listed").lines().count()
+        };
+        let revert = |flag: &str| {
+            let arguments = ["delete", "--timeout=200s", flag, "-f", "-"];
+            cluster
+                .kubectl_with_input(&arguments, &resources)
+                .expect("deleted");
+            assert_eq!(count_members(), 0);
+        };
+        let is_protected = |members: usize| {
+            wait_for_condition(&namespace, "groupmember/protected", "Ready", "healthy");
+            let status = &namespace
+                .json(&["groupmember/protected"])
+                .expect("a GroupMember")["status"];
+            assert_eq!(status["pods"]["summary"], format!("{members}/{members}"));
+            assert_eq!(status["migration"]["step"], "Bidirectional");
+        };
+
+        // A pod that comes before its GroupMember waits for it.
+        cluster
+            .kubectl_with_input(
+                &["apply", "--server-side", "--force-conflicts", "-f", "-"],
+                &marker[0].to_string(),
+            )
+            .expect("applied");
+        let early = pod_manifest("early", NODES[0], "sleep 86400");
+        namespace.apply(&early.to_string()).expect("admitted");
+        assert_eq!(count_members(), 1);
+        apply(&cluster, &resources);
+        is_protected(3);
+        load.check("applied");
+
+        revert("--cascade=foreground");
+        load.check("reverted");
+        let events = namespace.kubectl(&["get", "events"]).expect("listed");
+        assert!(events.contains("EncryptionStopping"), "{events}");
+        EchoPod::start([(&namespace, "late", 1)]);
+        assert_eq!(count_members(), 0);
+
+        apply(&cluster, &resources);
+        is_protected(4);
+        load.check("applied again");
+        revert("--cascade=background");
+        load.check("reverted again");
+    }
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn unprotect_works_for_hand_written_resources() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = Namespace::new(&cluster, "e2e-git-by-hand").expect("a namespace");
+        let objects = group_manifest("own", 1) + "  placement: Node\n";
+        namespace.apply(&objects).expect("applied");
+        let rules = json!({ "spec": { "rules": [{ "name": "pods", "action": "Permit", "between": "Members" }] } });
+        namespace
+            .kubectl(&[
+                "patch",
+                "securityassociation",
+                "pods",
+                "--type=merge",
+                "-p",
+                &rules.to_string(),
+            ])
+            .expect("patched");
+        for (name, node) in [("client", NODES[0]), ("server", NODES[1])] {
+            let pod = member_pod(name, "own", node, &["sleep", "86400"], "");
+            namespace.apply(&pod).expect("applied");
+        }
+        let [client, server] = ["client", "server"].map(|name| EchoPod::attach(&namespace, name));
+        let mut load = Load::default();
+        load.add_persistent_client(&client.network, server.server(), false);
+        load.add_reconnecting_client(&client.network, server.server());
+
+        Plugin::new(&namespace).run_until_ok(&["unprotect", "namespace", &namespace.name]);
+        load.check("unprotected");
+        let members =
+            namespace.kubectl(&["get", "pods", "-l", "getvpn.dev/role=member", "-o", "name"]);
+        assert_eq!(members.expect("listed"), "");
+        wait_for_condition(&namespace, "groupmember/own", "Leaving", "Left");
     }
 
     #[test]

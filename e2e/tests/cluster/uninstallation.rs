@@ -13,11 +13,13 @@ use e2e::cluster::{
     delete_test_namespaces, group_manifest, member_pod,
 };
 use e2e::traffic::{Traffic, TrafficConfig};
+use serde_json::json;
 
 use crate::NODES;
 use crate::node_members::{
     add_node_group_member, group_label_for_node, ping, wait_for_registered_pods,
 };
+use crate::shared_group::wait_for_condition;
 
 const TIMEOUT: Duration = Duration::from_secs(400);
 
@@ -196,23 +198,34 @@ fn start_node_member(keys: &Namespace<'_>, namespace: &Namespace<'_>) {
 
 #[test]
 #[ignore = "needs a cluster"]
-fn a_group_in_use_is_deleted_only_on_request_or_with_its_namespace() {
+fn a_deleted_group_serves_its_pods_until_its_namespace_is_deleted() {
     let cluster = Cluster::connect().expect("a cluster");
     let [keys, users] = ["e2e-in-use-keys", "e2e-in-use-pods"]
         .map(|name| Namespace::new(&cluster, name).expect("a namespace"));
     start_node_member(&keys, &users);
-    let delete = || keys.kubectl(&["delete", "getvpngroup", "wan", "--dry-run=server"]);
-    let annotate = |annotation| {
-        keys.kubectl(&["annotate", "getvpngroup", "wan", annotation])
-            .expect("annotated");
+    let find_key_server = || {
+        let pod = keys.json(&["pod", "wan-ks-0"]).expect("a key server");
+        json!([pod["metadata"]["uid"], pod["metadata"]["deletionTimestamp"]])
     };
-    let refusal = Cluster::wait_for("a refusal", TIMEOUT, || Ok(delete().err())).expect("refused");
-    let refusal = format!("{refusal:#}");
-    assert!(refusal.contains("`e2e-in-use-pods/wan`"), "{refusal}");
-    annotate("getvpn.dev/allow-deletion=true");
-    delete().expect("the annotation overrides the guard");
-    annotate("getvpn.dev/allow-deletion-");
-    delete().expect_err("the group is still in use");
+    let key_server = find_key_server();
+    keys.kubectl(&[
+        "delete",
+        "getvpngroup",
+        "wan",
+        "--cascade=foreground",
+        "--wait=false",
+    ])
+    .expect("accepted");
+    wait_for_condition(
+        &keys,
+        "getvpngroup/wan",
+        "DeletionWaiting",
+        "`e2e-in-use-pods/wan`",
+    );
+    let pod = member_pod("late", "wan", NODES[1], &["sleep", "86400"], "");
+    users.apply(&pod).expect("applied");
+    wait_for_registered_pods(&users, "wan", 2);
+    assert_eq!(find_key_server(), key_server);
     cluster
         .kubectl(&["delete", "namespace", &keys.name, "--timeout=300s"])
         .expect("the namespace is deleted with its group");

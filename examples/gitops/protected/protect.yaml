@@ -1,10 +1,14 @@
 # The objects that `kubectl getvpn protect namespace payments --group getvpn-system/apps --dry-run` prints.
+# With `onDeletion: Unprotect`, deleting a GroupMember turns encryption off for its pods, in steps.
+# To leave a group that stays, delete the GroupMember first, and remove the namespace from the
+# group's `allowedNamespaces` in a later commit. Removing it evicts the namespace's pods at once.
 apiVersion: v1
 kind: Namespace
 metadata:
   name: payments
   labels:
     getvpn.dev/injection: enabled
+    getvpn.dev/protected: Node
     pod-security.kubernetes.io/enforce: restricted
   annotations:
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -43,6 +47,8 @@ spec:
     - name: members
       action: Permit
       between: Members
+      protocol: Any
+      mirror: Auto
 ---
 apiVersion: getvpn.dev/v1alpha1
 kind: GroupMember
@@ -58,3 +64,4 @@ spec:
   podSelector: {}
   placement: Node
   networkPolicies: Enforce
+  onDeletion: Unprotect

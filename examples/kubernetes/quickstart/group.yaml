@@ -21,10 +21,14 @@ spec:
   groupRef:
     name: quickstart
   order: 100
+  # The default would replace the keys of the whole group whenever one pod has sent 4.7 GB.
+  lifetimeKilobytes: 4294967295
   rules:
     - name: pods
       action: Permit
       between: Members
+      protocol: Any
+      mirror: Auto
 ---
 # Selects the group's members: pods in this namespace that have the label below.
 apiVersion: getvpn.dev/v1alpha1

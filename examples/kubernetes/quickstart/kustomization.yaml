@@ -1,4 +1,4 @@
-# A dedicated group and two applications whose traffic it encrypts. examples/gitops deploys this directory.
+# A dedicated group, and two applications whose traffic it encrypts with sidecars. examples/gitops uses node agents.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: getvpn-quickstart

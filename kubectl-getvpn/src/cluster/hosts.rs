@@ -108,7 +108,7 @@ impl ExternalEndpoint {
             .await
             .map_err(failed())?;
         let service = service.ok_or_else(|| {
-            ClusterError::Usage("the operator has no endpoint for hosts; upgrade the chart with `--reuse-values --set external.service.type=LoadBalancer`, or `NodePort`".to_owned())
+            ClusterError::Usage("the operator has no endpoint for hosts; upgrade the chart with `--reset-then-reuse-values --set external.service.type=LoadBalancer`, or `NodePort`".to_owned())
         })?;
         let files = operator
             .namespaced_api::<ConfigMap>()

@@ -247,7 +247,7 @@ pub fn is_released(member: &GroupMember) -> bool {
 }
 
 /// Formats `problem` followed by a truncated list of `names`. Returns `None` if `names` is empty.
-fn format_problem_and_affected_objects(
+pub(crate) fn format_problem_and_affected_objects(
     problem: &str,
     names: impl IntoIterator<Item = String>,
 ) -> Option<String> {

@@ -112,7 +112,7 @@ pub const RULES: &[Rule] = &[
         resources: &["groupmembers"],
         names: &[],
         verbs: &["patch"],
-        reason: "sets a finalizer on a host's GroupMember, and removes it when the host is evicted",
+        reason: "holds a deleted GroupMember with a finalizer until its host is evicted or its pods have left",
     },
     Rule {
         scope: Scope::Watched,
@@ -364,7 +364,7 @@ pub const RULES: &[Rule] = &[
         resources: &["customresourcedefinitions"],
         names: &[GROUP_MEMBER_CRD],
         verbs: &["get"],
-        reason: "delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s)",
+        reason: "delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s); keeps pods encrypting if that CRD is deleted",
     },
     // Permissions for the operator's own objects.
     Rule {

@@ -4,6 +4,7 @@
 //! express. [`policy::build`] converts the accepted objects into the policy for the key servers.
 
 pub mod association;
+pub mod deletion;
 pub mod flow;
 pub mod group;
 pub mod group_member;

@@ -198,6 +198,16 @@ impl ClusterCache {
             .all(|watch| watch.is_namespace_synced(namespace))
     }
 
+    /// Returns `None` if the operator cannot read Namespaces.
+    pub(crate) fn namespace(&self, name: &str) -> Option<Arc<PartialObjectMeta<Namespace>>> {
+        self.namespaces.as_ref()?.get_cluster_scoped(name)
+    }
+
+    pub(crate) fn is_namespace_terminating(&self, name: &str) -> bool {
+        (self.namespace(name))
+            .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
+    }
+
     /// Returns the group's GroupMembers that have `spec.host`.
     pub(crate) fn list_hosts(&self, group: &GetVpnGroup) -> Vec<Arc<GroupMember>> {
         let key = GroupKey::from_group(group);

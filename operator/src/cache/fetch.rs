@@ -16,6 +16,7 @@ use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::ownership::{self, ConflictingObject};
 use operator_core::key_server::storage::ObservedVolumeClaim;
 use operator_core::objects::{labels, names};
+use operator_core::resources::deletion::is_in_effect;
 
 use crate::cache::cluster_cache::ClusterCache;
 use crate::error::{Error, KubeResultExt as _};
@@ -29,7 +30,7 @@ pub async fn fetch_live_resources(
     client: &Client,
     namespace: &str,
 ) -> Result<NamespaceResources, Error> {
-    async fn list_non_terminating<K: NamespacedResource>(
+    async fn list_in_effect<K: NamespacedResource>(
         client: &Client,
         namespace: &str,
     ) -> Result<Vec<Arc<K>>, Error> {
@@ -39,13 +40,13 @@ pub async fn fetch_live_resources(
             .await
             .api_context(|| format!("list {} in namespace {namespace}", K::plural(&())))?
             .items;
-        objects.retain(|object| object.meta().deletion_timestamp.is_none());
+        objects.retain(|object| is_in_effect(object.meta()));
         Ok(objects.into_iter().map(Arc::new).collect())
     }
     let (groups, associations, members) = tokio::try_join!(
-        list_non_terminating(client, namespace),
-        list_non_terminating(client, namespace),
-        list_non_terminating(client, namespace),
+        list_in_effect(client, namespace),
+        list_in_effect(client, namespace),
+        list_in_effect(client, namespace),
     )?;
     Ok(NamespaceResources {
         groups,

@@ -32,6 +32,7 @@ use operator_core::key_server::status::{
 };
 use operator_core::migration::networks;
 use operator_core::objects::labels;
+use operator_core::resources::deletion::{has_finalizer, is_in_effect};
 use operator_core::resources::group::Rejection;
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::namespace::GroupValidation;
@@ -42,6 +43,7 @@ use super::shared_state::{CachedGroupState, ControllerState};
 use crate::backoff::with_jitter;
 use crate::cache::shared_index::Reader;
 use crate::error::Error;
+use crate::k8s::kube_requests::set_finalizer;
 use crate::pki::ca_bundle;
 use crate::status::{self, now};
 use admin_sync::{DesiredGroup, SyncOutcome};
@@ -53,12 +55,22 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Polling interval while a rollout or migration is in progress.
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
+
 pub(super) async fn reconcile(
     object: Arc<GetVpnGroup>,
     state: Arc<ControllerState>,
     reader: Arc<Reader>,
 ) -> Result<Action, Error> {
     let namespace = object.namespace().unwrap_or_default();
+    if is_deleted_but_in_use(&object, &state, &reader) {
+        // The garbage collector would remove the key servers first. An admission policy holds it
+        // off until this finalizer is gone.
+        if has_finalizer(&object.metadata, FOREGROUND_FINALIZER) {
+            set_finalizer(&state.context.client, &*object, FOREGROUND_FINALIZER, false).await?;
+        }
+        return apply_group(&object, &state, &reader).await;
+    }
     let api: Api<GetVpnGroup> = Api::namespaced(state.context.client.clone(), &namespace);
     Ok(finalizer(&api, labels::FINALIZER, object, |event| async {
         match event {
@@ -67,6 +79,16 @@ pub(super) async fn reconcile(
         }
     })
     .await?)
+}
+
+/// The key servers of a terminating namespace are deleted anyway.
+fn is_deleted_but_in_use(group: &GetVpnGroup, state: &ControllerState, reader: &Reader) -> bool {
+    let namespace = group.namespace().unwrap_or_default();
+    group.metadata.deletion_timestamp.is_some()
+        && is_in_effect(&group.metadata)
+        && !state.context.cache.is_namespace_terminating(&namespace)
+        && reader
+            .read(|view| view.is_listed(&namespace) && groups::describe_use(view, group).is_some())
 }
 
 /// Deletes the group's CAs and cached state. Kubernetes garbage-collects all other objects through

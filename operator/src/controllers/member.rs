@@ -1,5 +1,6 @@
 //! GroupMember controller: writes the status, and makes running pods join.
 
+mod deletion;
 #[cfg(test)]
 mod tests;
 
@@ -18,6 +19,7 @@ use operator_core::cluster::member::{
 };
 use operator_core::objects::decode::Decoded;
 use operator_core::objects::labels;
+use operator_core::resources::deletion::{is_in_effect, should_leave};
 use operator_core::resources::group_member::events::build_status_change_events;
 use operator_core::resources::group_sharing::{GroupKey, is_cross_namespace};
 use operator_core::resources::host;
@@ -36,6 +38,8 @@ use crate::{host_records, status};
 const MAX_PLUGIN_POLICY_AGE: Duration = Duration::from_secs(2);
 /// Maximum time to wait until the watch of pods has caught up with a list.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before a change of the finalizers is repeated, if it has met a conflict.
+const FINALIZER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for noticing that a host has become silent, which causes no event.
 const HOST_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -47,10 +51,10 @@ pub(super) async fn reconcile(
     if member.spec.host.is_some() {
         return reconcile_host(&member, &state, &reader).await;
     }
-    if member.metadata.deletion_timestamp.is_some() {
-        return Ok(Action::await_change());
-    }
     let context = &state.context;
+    if deletion::update_finalizer(context, &member).await? || !is_in_effect(&member.metadata) {
+        return Ok(Action::requeue(FINALIZER_RETRY_INTERVAL));
+    }
     let plugin_policies = &context.cache.plugin_policies;
     let replan = |joined| decide(&member, &state, &reader, joined, plan_member);
     let mut plan = replan(&[]);
@@ -117,6 +121,10 @@ fn decide<T>(
     );
     let is_certified =
         (member.uid()).is_some_and(|uid| lock(&context.certified_gateways).contains(&uid));
+    let peers = match should_leave(member) {
+        true => (context.cache.members).list(|peer| GroupKey::from_member(peer) == key),
+        false => Vec::new(),
+    };
     reader.read(|view| {
         context.with_topic(key, |topic| {
             let inputs = MemberInputs {
@@ -126,6 +134,7 @@ fn decide<T>(
                 quota_conflict: quota_conflict.as_deref(),
                 is_certified,
                 joined,
+                peers: &Vec::from_iter(peers.iter().map(AsRef::as_ref)),
             };
             plan(view, &inputs, &mut lock(&context.traffic).ledgers)
         })
@@ -190,7 +199,10 @@ async fn write_status(
             .publish_events(member, build_status_change_events(&previous, status))
             .await;
     }
-    let delay = status::migration_requeue_delay(member.migration(), status.migration.as_ref());
+    let delay = match status.leaving == member.leaving() {
+        true => status::migration_requeue_delay(member.migration(), status.migration.as_ref()),
+        false => Some(status::NEXT_STEP_DELAY),
+    };
     Ok(Action::requeue(
         delay.unwrap_or_else(|| with_jitter(resync_interval)),
     ))

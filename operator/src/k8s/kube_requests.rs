@@ -4,10 +4,11 @@ use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::ResourceExt as _;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::error::{Error, KubeResultExt as _};
 
@@ -78,5 +79,41 @@ pub(crate) async fn delete<K: StaticResource>(
     match api.delete(name, &parameters).await {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         other => other.map(drop),
+    }
+}
+
+/// Fails with a conflict if `object` has changed since it was read.
+pub(crate) async fn set_finalizers<K: NamespacedResource>(
+    client: &Client,
+    object: &K,
+    finalizers: Vec<String>,
+) -> kube::Result<()> {
+    let api = Api::<K>::namespaced(client.clone(), &object.namespace().unwrap_or_default());
+    let metadata =
+        json!({ "resourceVersion": object.resource_version(), "finalizers": finalizers });
+    merge_patch(&api, &object.name_any(), json!({ "metadata": metadata }))
+        .await
+        .map(drop)
+}
+
+/// Adds or removes one finalizer. The next reconciliation sees an object that has changed.
+pub(crate) async fn set_finalizer<K: NamespacedResource>(
+    client: &Client,
+    object: &K,
+    name: &str,
+    is_present: bool,
+) -> Result<(), Error> {
+    let mut finalizers = object.finalizers().to_vec();
+    finalizers.retain(|finalizer| finalizer != name);
+    finalizers.extend(is_present.then(|| name.to_owned()));
+    match set_finalizers(client, object, finalizers).await {
+        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
+        result => result.api_context(|| {
+            format!(
+                "change the finalizers of {} {}",
+                K::kind(&()),
+                object.name_any()
+            )
+        }),
     }
 }

@@ -21,6 +21,7 @@ use k8s_openapi::api::certificates::v1::{
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::objects::conditions::time_from_millis;
+use operator_core::resources::deletion::is_in_effect;
 use operator_core::resources::group_member::certificate::{
     CertificateSubject, CsrAuthorizationInputs, CsrDenial, authorize_csr,
 };
@@ -176,7 +177,7 @@ async fn fetch_uncached_object<K: NamespacedResource>(
         .await
         .api_context(|| format!("read {} {namespace}/{name}", K::kind(&())))?;
     let mut found = list.items.into_iter();
-    Ok(found.find(|object| object.meta().deletion_timestamp.is_none()))
+    Ok(found.find(|object| is_in_effect(object.meta())))
 }
 
 /// Returns whether RBAC allows the user who created the CSR to obtain certificates for the

@@ -70,6 +70,10 @@ fn write_admission_policies(root: &Path) -> Result<()> {
         NAMESPACE_SELECTOR,
         "\n      {{- include \"getvpn.namespaceSelector\" . | nindent 6 }}\n",
     );
+    let text = text.replace(
+        "OPERATOR_ACCOUNT",
+        "system:serviceaccount:{{ .Release.Namespace }}:{{ include \"getvpn.serviceAccountName\" . }}",
+    );
     fs::write(
         root.join("charts/getvpn/templates/injection/policies.yaml"),
         text,

@@ -781,6 +781,15 @@ spec:
                 - Ignore
                 - Enforce
                 type: string
+              onDeletion:
+                description: |-
+                  What deleting the GroupMember does to its pods. With 'KeepEncrypting', they keep their keys
+                  and their configuration. With 'Unprotect', the deletion waits until the operator has taken
+                  them out of the group, in steps and without loss. Their traffic is then unencrypted.
+                enum:
+                - KeepEncrypting
+                - Unprotect
+                type: string
               outsiders:
                 default: Allow
                 description: |-
@@ -967,7 +976,7 @@ spec:
                   Conditions of the GroupMember: Ready, InjectionAllowed, Registered, PolicyInSync and
                   VersionCurrent. Present only while true: SidecarTooOld, MulticastUnavailable,
                   TrafficInClear, NoMatchingPods, Gateway, PluginPolicies, PlaintextSent, PlaintextDropped,
-                  PlaintextAfterReboot, KernelFeatureMissing.
+                  PlaintextAfterReboot, KernelFeatureMissing, Leaving.
                   Present only if the group sets `spec.migration`: Migrated, Paused.
                 items:
                   properties:
@@ -1141,6 +1150,14 @@ spec:
                     maxLength: 64
                     type: string
                 type: object
+              leaving:
+                description: How far the pods of a GroupMember have left their group.
+                enum:
+                - Waiting
+                - StoppingEncryption
+                - RemovingMembers
+                - Left
+                type: string
               migration:
                 description: |-
                   Progress of the pods' migration to encryption. Covers pod-to-pod traffic (rules with

@@ -1,4 +1,4 @@
-# Refuses to delete a group whose pods encrypt. The policy reads the group's status, so it works without the operator.
+# Refuses to delete a group whose pods encrypt, unless its operator makes the deletion wait for them.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -17,6 +17,10 @@ spec:
       expression: size(oldObject.?status.?admissions.orValue([])) > 0
     - name: not-overridden
       expression: oldObject.metadata.?annotations[?'getvpn.dev/allow-deletion'].orValue('') != 'true'
+    - name: would-not-wait
+      expression: >-
+        !(oldObject.?status.?onDeletion.orValue('') == 'WaitForPods'
+        && 'getvpn.dev/authority' in oldObject.metadata.?finalizers.orValue([]))
     - name: not-yet-deleted
       expression: "!has(oldObject.metadata.deletionTimestamp)"
   validations:
@@ -34,3 +38,48 @@ metadata:
 spec:
   policyName: getvpn-groups-in-use
   validationActions: [Deny]
+---
+# A foreground deletion removes a group's objects before the group. This policy keeps them while the group is in use. It
+# ignores failures, because the objects must go when the CRD is gone.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-key-servers-stay
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  failurePolicy: Ignore
+  paramKind:
+    apiVersion: getvpn.dev/v1alpha1
+    kind: GetVpnGroup
+  matchConstraints:
+    objectSelector:
+      matchExpressions:
+        - key: getvpn.dev/group
+          operator: Exists
+    resourceRules:
+      - apiGroups: ["", apps, networking.k8s.io, policy]
+        apiVersions: [v1]
+        operations: [DELETE]
+        resources: [configmaps, networkpolicies, poddisruptionbudgets, secrets, serviceaccounts, services, statefulsets]
+  matchConditions:
+    - name: by-the-garbage-collector
+      expression: request.userInfo.username in ['system:serviceaccount:kube-system:generic-garbage-collector', 'system:kube-controller-manager']
+  validations:
+    - expression: >-
+        namespaceObject.status.phase == 'Terminating'
+        || !oldObject.metadata.?ownerReferences.orValue([]).exists(owner, owner.uid == params.metadata.uid)
+        || !('getvpn.dev/authority' in params.metadata.?finalizers.orValue([]))
+      message: the key servers run until the operator has released their group
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-key-servers-stay
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  policyName: getvpn-key-servers-stay
+  validationActions: [Deny]
+  paramRef:
+    selector: {}
+    parameterNotFoundAction: Allow

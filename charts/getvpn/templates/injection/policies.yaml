@@ -170,8 +170,9 @@ spec:
   - expression: >-
       has(object.metadata.annotations) && 'getvpn.dev/node-member' in object.metadata.annotations
       ? object.metadata.annotations['getvpn.dev/node-member'] == oldObject.metadata.annotations['getvpn.dev/node-member']
-      : has(object.metadata.labels) && 'getvpn.dev/inject' in object.metadata.labels
-      && object.metadata.labels['getvpn.dev/inject'] == 'disabled'
+      : request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:{{ include "getvpn.serviceAccountName" . }}'
+      || (has(object.metadata.labels) && 'getvpn.dev/inject' in object.metadata.labels
+      && object.metadata.labels['getvpn.dev/inject'] == 'disabled')
     message: "the annotation `getvpn.dev/node-member` of a pod cannot be changed; to end its membership, label the pod `getvpn.dev/inject: disabled`"
     reason: Forbidden
 ---

@@ -10,7 +10,7 @@ kind: ServiceAccount
 metadata:
   name: getvpn-node-agent
   namespace: {{ .Release.Namespace }}
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 automountServiceAccountToken: false
 ---
 apiVersion: apps/v1
@@ -18,7 +18,7 @@ kind: DaemonSet
 metadata:
   name: getvpn-node-agent
   namespace: {{ .Release.Namespace }}
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 spec:
   # Start the new agent before stopping the old one, so that the running members can be handed over.
   updateStrategy:

@@ -7,7 +7,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: getvpn-operator-labels
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [nodes, pods, pods/status]
@@ -17,7 +17,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: getvpn-operator-labels
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -34,7 +34,7 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: getvpn-operator-labels
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -85,7 +85,7 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: getvpn-operator-labels
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 spec:
   policyName: getvpn-operator-labels
   validationActions: [Deny]

@@ -6,7 +6,7 @@ kind: Role
 metadata:
   name: getvpn-node-agent
   namespace: {{ .Release.Namespace }}
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [apps]
     resources: [daemonsets]
@@ -18,7 +18,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: getvpn-node-agent
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 rules:
   - apiGroups: [""]
     resources: [namespaces, services]
@@ -38,7 +38,7 @@ metadata:
   {{- if eq $kind "Role" }}
   namespace: {{ $.Release.Namespace }}
   {{- end }}
-  {{- include "getvpn.metadata" $ | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" $ | nindent 2 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: {{ $kind }}
@@ -56,7 +56,7 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: getvpn-node-agent-events
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 spec:
   failurePolicy: Fail
   matchConstraints:
@@ -77,7 +77,7 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: getvpn-node-agent-events
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 spec:
   policyName: getvpn-node-agent-events
   validationActions: [Deny]

@@ -144,7 +144,7 @@ rules:
       - "*"
     verbs:
       - get
-  # Delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s).
+  # Delays readiness until the API server's admission plugins have discovered the GroupMember CRD (up to 30 s); keeps pods encrypting if that CRD is deleted.
   - apiGroups:
       - apiextensions.k8s.io
     resources:
@@ -200,7 +200,7 @@ rules:
     verbs:
       - list
       - watch
-  # Sets a finalizer on a host's GroupMember, and removes it when the host is evicted.
+  # Holds a deleted GroupMember with a finalizer until its host is evicted or its pods have left.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -420,7 +420,7 @@ rules:
     verbs:
       - list
       - watch
-  # Sets a finalizer on a host's GroupMember, and removes it when the host is evicted.
+  # Holds a deleted GroupMember with a finalizer until its host is evicted or its pods have left.
   - apiGroups:
       - getvpn.dev
     resources:

@@ -75,6 +75,10 @@ pub struct GetVpnGroupStatus {
     #[schemars(length(max = 5000))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub admissions: Option<Vec<Admission>>,
+    /// What the operator does if the group is deleted while pods use it. Without this field, an
+    /// admission policy refuses such a deletion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_deletion: Option<crate::v1alpha1::OnGroupDeletion>,
     /// Backup of the list of evicted members, which are banned from registering again. The operator
     /// restores the bans if the key servers lose their state.
     #[serde(default, skip_serializing_if = "Option::is_none")]

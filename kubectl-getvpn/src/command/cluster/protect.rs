@@ -4,6 +4,7 @@
 mod dry_run;
 mod multicast;
 mod nodes;
+mod own_resources;
 pub(super) mod progress;
 mod release;
 mod restart;
@@ -24,6 +25,7 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::objects::labels;
 use operator_core::pods::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, NamespaceProtection};
+use operator_core::resources::deletion::UNPROTECT_ANNOTATION;
 use operator_core::resources::group_member::pods::runs_member;
 use runtime::clock;
 use serde_json::{Value, json};
@@ -150,19 +152,16 @@ impl ClusterSession {
             remove_temporary_opt_outs(&connection.with_namespace(namespace)).await?;
             create_if_missing::<GroupMember>(connection, &build_member(&plan, namespace)).await?;
             apply_member_flags(&connection.with_namespace(namespace), &arguments).await?;
-            // Turn outbound encryption back on. An interrupted `unprotect` command can leave the
-            // GroupMember with `direction: InboundOnly`.
-            set_encryption_direction(
-                &connection.with_namespace(namespace),
-                MemberDirection::Inherit,
-            )
-            .await?;
-            if !labels::is_injection_enabled(
-                protect_preflight::get_namespace(connection, namespace)
-                    .await?
-                    .labels(),
-            ) {
-                label_namespace(connection, namespace, Some(labels::INJECTION_ENABLED)).await?;
+            let current = protect_preflight::get_namespace(connection, namespace).await?;
+            let mut wanted = json!({ labels::NAMESPACE_PROTECTED_LABEL: plan.placement });
+            if !labels::is_injection_enabled(current.labels()) {
+                wanted[labels::NAMESPACE_INJECTION_LABEL] = json!(labels::INJECTION_ENABLED);
+            }
+            match label_namespace(connection, namespace, &wanted).await {
+                // A tenant can protect a namespace that an administrator has labelled.
+                Err(error)
+                    if error.is_forbidden() && labels::is_injection_enabled(current.labels()) => {}
+                result => result?,
             }
         }
         if plan.placement == MemberPlacement::Sidecar
@@ -255,8 +254,14 @@ async fn apply_member_flags(
     namespaced: &Connection,
     arguments: &ProtectArgs,
 ) -> Result<(), ClusterError> {
-    let mut patch =
-        json!({ "spec": { "rehearsal": arguments.rehearse.then_some(Rehearsal::Enabled) } });
+    // An interrupted `unprotect` leaves the annotation, and `direction: InboundOnly`.
+    let mut patch = json!({
+        "metadata": { "annotations": { UNPROTECT_ANNOTATION: null } },
+        "spec": {
+            "rehearsal": arguments.rehearse.then_some(Rehearsal::Enabled),
+            "direction": MemberDirection::Inherit,
+        },
+    });
     if let Some(mode) = arguments.network_policies {
         patch["spec"]["networkPolicies"] = json!(mode);
     }
@@ -276,20 +281,6 @@ async fn apply_member_flags(
         ));
     }
     Ok(())
-}
-
-async fn set_encryption_direction(
-    namespaced: &Connection,
-    direction: MemberDirection,
-) -> Result<(), ClusterError> {
-    let patch = json!({ "spec": { "direction": direction } });
-    merge_patch(
-        &namespaced.namespaced_api::<GroupMember>(),
-        DEFAULT_GROUP_MEMBER_NAME,
-        patch,
-        "change the GroupMember's `direction`",
-    )
-    .await
 }
 
 /// Creates an object if it does not exist. An existing object is left unchanged, because the user
@@ -355,9 +346,9 @@ async fn patch_group(
 async fn label_namespace(
     connection: &Connection,
     name: &str,
-    value: Option<&str>,
+    labels: &Value,
 ) -> Result<(), ClusterError> {
-    let patch = json!({ "metadata": { "labels": { labels::NAMESPACE_INJECTION_LABEL: value } } });
+    let patch = json!({ "metadata": { "labels": labels } });
     merge_patch(
         &Api::<Namespace>::all(connection.client.clone()),
         name,

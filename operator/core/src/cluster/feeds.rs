@@ -241,7 +241,7 @@ impl Feeds {
                 return false;
             };
             let key = GroupKey::from_group(group);
-            if groups::requests_pair_keys(&view, key) {
+            if groups::requests_pair_keys(&view, key) || groups::has_lost_rules(&view, key) {
                 topic.enable_pair_keys();
             }
             topic.set_locked_namespaces(locked_namespaces(group));

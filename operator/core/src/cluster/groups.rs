@@ -6,14 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::admin::status::MemberRow;
 use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember, Keying};
+use kube::ResourceExt;
 
 use super::index::{Selection, View};
 use crate::key_server::status::MemberCounts;
+use crate::objects::list_utils::join_truncated;
 use crate::objects::versions::{self, ReportedVersion};
 use crate::pods::admissions::{
     NamespaceAdmissions, list_records, recorded_admissions, truncate_for_status,
 };
 use crate::pods::injection::injecting_operator_version;
+use crate::resources::deletion::{ALLOW_DELETION_ANNOTATION, UNPROTECT_FINALIZER, has_finalizer};
 use crate::resources::group_member::pods::{MemberPod, is_orphaned};
 use crate::resources::group_sharing::{self, GroupKey};
 use crate::workload::{Identity, Kind};
@@ -87,6 +90,14 @@ pub(super) fn requests_pair_keys(view: &View<'_>, key: GroupKey<'_>) -> bool {
         association.spec.group_ref.name == key.name
             && association.spec.transform.keying == Keying::Pairs
     })
+}
+
+/// Returns whether the group's key servers keep a policy that no SecurityAssociation shows.
+pub(super) fn has_lost_rules(view: &View<'_>, key: GroupKey<'_>) -> bool {
+    let mut associations = view.settings(key.namespace).resources().associations.iter();
+    view.group(key)
+        .is_some_and(|group| group.spec.external_key_servers.is_none())
+        && associations.all(|association| association.spec.group_ref.name != key.name)
 }
 
 /// Names the pods whose getvpn version is too old for `between: Members` rules.
@@ -196,4 +207,38 @@ pub fn list_admissions(view: &View<'_>, group: &GetVpnGroup) -> Vec<Admission> {
         ));
     }
     truncate_for_status(entries)
+}
+
+/// Returns why a deleted group must keep running. `group` has its whole status.
+pub fn describe_use(view: &View<'_>, group: &GetVpnGroup) -> Option<String> {
+    let key = GroupKey::from_group(group);
+    let admitted = list_admissions(view, group).into_iter();
+    let admitted = admitted.map(|entry| format!("`{}/{}`", entry.namespace, entry.group_member));
+    let leaving = (list_members(view, key).into_iter())
+        .filter(|member| {
+            member.metadata.deletion_timestamp.is_some()
+                && has_finalizer(&member.metadata, UNPROTECT_FINALIZER)
+        })
+        .map(|member| {
+            format!(
+                "`{}/{}`",
+                member.namespace().unwrap_or_default(),
+                member.name_any()
+            )
+        });
+    if let Some(names) = join_truncated(BTreeSet::from_iter(admitted.chain(leaving))) {
+        return Some(format!(
+            "the pods of these GroupMembers use the group: {names}; run `kubectl getvpn unprotect`, delete the pods, or annotate the group `{ALLOW_DELETION_ANNOTATION}=true` to cut them off"
+        ));
+    }
+    let mut groups = view.settings(key.namespace).resources().groups.iter();
+    let guest = groups.find(|guest| {
+        let from = guest.spec.key_servers_from.as_ref();
+        from.is_some_and(|from| from.group_ref.name == key.name)
+            && view.has_admissions(GroupKey::from_group(guest))
+    })?;
+    Some(format!(
+        "the pods of group `{}` use its key servers",
+        guest.name_any()
+    ))
 }

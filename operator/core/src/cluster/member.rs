@@ -1,13 +1,16 @@
 //! Decides the status of a GroupMember, and which running pods join through it.
 
 mod host;
+mod leaving;
 mod migration;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crds::v1alpha1::{GroupMember, GroupMemberStatus, MigrationStatus, MigrationStep};
+use crds::v1alpha1::{
+    GroupMember, GroupMemberStatus, LeavingPhase, MigrationStatus, MigrationStep,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 
@@ -16,24 +19,28 @@ use super::index::{Selection, View};
 use super::node_agents::{has_node_placement, list_agents};
 use crate::feed::{MembershipTopic, is_node_ready};
 use crate::migration::build_released_condition;
-use crate::objects::conditions::{ConditionUpdate, find_condition};
+use crate::objects::conditions::{
+    CONDITION_READY, ConditionUpdate, find_condition, is_condition_true,
+};
 use crate::objects::labels;
 use crate::objects::list_utils::sorted_unique;
 use crate::pods::injection::{
     InjectionInputs, build_injection_allowed_condition, can_inject_pods,
     detect_removed_namespace_label,
 };
+use crate::resources::deletion::{admits_pods, should_leave};
 use crate::resources::group_member::pods::MemberPod;
 use crate::resources::group_member::policy_coverage::{self, PodAddresses};
 use crate::resources::group_member::status::{
     CONDITION_INJECTION_ALLOWED, CONDITION_REGISTERED, MemberStatusInputs, REASON_PODS_STARTING,
-    compute_status_with_conditions,
+    build_joining_pods_condition, compute_status_with_conditions, was_ready,
 };
 use crate::resources::group_member::{gateway, selector};
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::pod_selection::is_gateway;
 use crate::traffic::ledgers::Ledgers;
 use crate::workload::{Kind, Workload};
+use leaving::Departure;
 use migration::AcceptedMember;
 
 pub use host::plan_host;
@@ -42,6 +49,9 @@ pub use host::plan_host;
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval for a status that has times or traffic, which age without any event.
 const FAST_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Interval while pods join or leave, which can wait for a delay or for others' traffic.
+const TRANSITION_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the index does not hold.
 #[derive(Clone, Copy)]
@@ -56,6 +66,8 @@ pub struct MemberInputs<'a> {
     pub is_certified: bool,
     /// The pods that the caller has just made join, which the index may not show yet.
     pub joined: &'a [String],
+    /// The GroupMembers of the same group with their whole status. Needed only while it leaves.
+    pub peers: &'a [&'a GroupMember],
 }
 
 #[derive(Debug)]
@@ -65,8 +77,8 @@ pub struct MemberPlan {
     pub joining: Vec<String>,
     /// Whether the next step may start to encrypt, so that plugin policies must be current.
     pub may_begin: bool,
-    /// Whether the status moves towards encryption. That relies on knowing every selected pod, so
-    /// the caller must first check [`has_observed`], and plan again.
+    /// Whether the status becomes ready, moves towards encryption, or lets pods leave. That relies on knowing every
+    /// selected pod, so the caller must first check [`has_observed`], and plan again.
     pub advances: bool,
     pub resync_interval: Duration,
 }
@@ -82,6 +94,7 @@ pub fn has_observed(view: &View<'_>, namespace: &str, scheduled: &[ObjectMeta]) 
             .is_some_and(|pod| {
                 listed.uid.as_ref() == Some(&pod.uid)
                     && pod.node.is_some()
+                    && (pod.is_terminating || listed.deletion_timestamp.is_none())
                     && labels::get_all(listed) == &*pod.labels
             })
     })
@@ -112,24 +125,27 @@ pub fn plan_member(
     let selected = selected.into_iter().map(AsRef::as_ref);
     let (members, others): (Vec<&Workload>, Vec<_>) =
         selected.partition(|pod: &&Workload| pod.is_member_pod());
-    let others = others.into_iter().filter(|pod| !pod.is_finished);
+    let others = others
+        .into_iter()
+        .filter(|pod| !pod.is_finished && admits_pods(member));
     let (terminating, others): (Vec<_>, Vec<_>) = others.partition(|pod| pod.is_terminating);
     let (uninjectable, unjoined): (Vec<_>, Vec<_>) =
         others.into_iter().partition(|pod| pod.uses_host_network);
     let (mut pods, addresses) = evaluate_pods(view, &members, &name, registered.is_some());
     let injection = build_injection_condition(view, inputs, &pods, &uninjectable);
 
-    let accepted =
-        (group.zip(policy).filter(|_| rejection.is_none())).map(|(group, policy)| AcceptedMember {
-            view,
-            topic: inputs.topic,
-            member,
-            group,
-            policy,
-            pods: &members,
-            unjoined: &unjoined,
-            terminating: &terminating,
-        });
+    let accepted = (group
+        .filter(|_| rejection.is_none() && (policy.is_some() || should_leave(member))))
+    .map(|group| AcceptedMember {
+        view,
+        topic: inputs.topic,
+        member,
+        group,
+        policy,
+        pods: &members,
+        unjoined: &unjoined,
+        terminating: &terminating,
+    });
     let plugin_policies = accepted
         .as_ref()
         .and_then(AcceptedMember::check_plugin_policies);
@@ -174,6 +190,18 @@ pub fn plan_member(
         conditions.extend(plugin_policies);
         conditions.extend(accepted.build_peer_conditions());
     }
+    let departure = should_leave(member).then(|| Departure {
+        view,
+        member,
+        group: accepted.as_ref().map(|accepted| accepted.group),
+        has_steps: accepted
+            .as_ref()
+            .is_some_and(|accepted| !accepted.has_only_networks()),
+        pods: &members,
+        peers: inputs.peers,
+    });
+    let (leaving, condition) = departure.map(|departure| departure.advance()).unzip();
+    conditions.extend(condition);
     conditions.extend(gateway::build_gateway_condition(
         member,
         inputs.is_certified,
@@ -185,12 +213,17 @@ pub fn plan_member(
         conditions.extend(selector::build_no_matching_pods_condition(member, &labels));
     }
 
-    // A pod without a network sends nothing, and nothing that getvpn does would start it.
-    let without_sidecar = (unjoined.iter())
-        .filter(|pod| {
-            (pod.is_running || !pod.addresses.is_empty()) && !inputs.joined.contains(&pod.name)
-        })
-        .map(|pod| pod.name.clone());
+    let (running, starting): (Vec<&Workload>, Vec<_>) = unjoined.iter().partition(|pod| {
+        (pod.is_running || !pod.addresses.is_empty()) && !inputs.joined.contains(&pod.name)
+    });
+    let without_sidecar = running.iter().map(|pod| pod.name.clone());
+    // A pod that gets no network sends nothing, and nothing that getvpn does would start it.
+    let joining_count = (starting.iter())
+        .filter(|pod| pod.node.is_some() && !migration::is_stuck(view, pod))
+        .count();
+    if running.is_empty() {
+        conditions.extend(build_joining_pods_condition(joining_count));
+    }
     let reports = pods
         .iter()
         .filter_map(|pod| Some((pod.uid.clone(), view.report(&pod.uid)?.clone())));
@@ -210,6 +243,7 @@ pub fn plan_member(
     };
     let status = GroupMemberStatus {
         migration,
+        leaving,
         traffic: (accepted.as_ref().filter(|_| !is_host))
             .and_then(|accepted| accepted.build_traffic_status(ledgers))
             .filter(|traffic| traffic.reporting + traffic.silent > 0 || !traffic.edges.is_empty()),
@@ -227,9 +261,14 @@ pub fn plan_member(
     MemberPlan {
         joining,
         may_begin: accepted.as_ref().is_some_and(AcceptedMember::may_begin),
-        advances: step(status.migration.as_ref()) > step(member.migration()),
+        advances: step(status.migration.as_ref()) > step(member.migration())
+            || leaving > member.leaving()
+            || (is_condition_true(&status.conditions, CONDITION_READY) && !was_ready(member)),
         resync_interval: match is_starting || status.exposure.is_some() || status.traffic.is_some()
         {
+            _ if joining_count > 0 || leaving.is_some_and(|phase| phase < LeavingPhase::Left) => {
+                TRANSITION_INTERVAL
+            }
             true => FAST_RESYNC_INTERVAL,
             false => RESYNC_INTERVAL,
         },

@@ -14,7 +14,10 @@ use serde_json::{Value, json};
 use super::index::{Selection, View};
 use crate::objects::labels;
 use crate::pods::admissions::current_step;
-use crate::pods::injection::{build_group_leave_patch, build_label_repair_patch};
+use crate::pods::injection::{
+    build_group_leave_patch, build_label_repair_patch, build_removal_patch,
+};
+use crate::resources::deletion::admits_pods;
 use crate::resources::group_member::pods::{
     REASON_NODE_AGENT_UNAVAILABLE, has_readiness_gate, is_ready, uses_node_agent,
 };
@@ -112,6 +115,8 @@ pub enum PodUpdate {
     /// A merge patch that removes a pod that has opted out from its groups. Apply it only once
     /// [`super::feeds::Feeds::has_released`] the pod.
     Leave(Value),
+    /// A merge patch that removes a pod from groups in which it has stopped encrypting.
+    Unprotect(Value),
 }
 
 pub fn plan_pod_updates(view: &View<'_>, namespace: &str) -> Vec<(PodName, PodUpdate)> {
@@ -124,7 +129,7 @@ pub fn plan_pod_updates(view: &View<'_>, namespace: &str) -> Vec<(PodName, PodUp
         let mut add = |update| updates.push((workload.pod_name(), update));
         if let Some((node, is_open)) = read_readiness_gate(workload, pod) {
             let problem = find_problem(view, workload, agents.running.contains(node))
-                .filter(|_| !is_inbound_only(view, workload));
+                .filter(|_| !is_inbound_only(view, workload) && !is_unprotected(view, workload));
             if is_open != Some(problem.is_none()) {
                 let (reason, message) = problem.unzip();
                 let condition = json!({
@@ -140,6 +145,13 @@ pub fn plan_pod_updates(view: &View<'_>, namespace: &str) -> Vec<(PodName, PodUp
                 // A pod that left with a closed gate would stay unready forever.
                 continue;
             }
+        }
+        if workload.kind == Kind::OnNode
+            && !(workload.is_terminating || workload.is_finished)
+            && is_unprotected(view, workload)
+        {
+            add(PodUpdate::Unprotect(build_removal_patch(pod)));
+            continue;
         }
         let repair = build_label_repair_patch(pod).map(PodUpdate::RepairLabels);
         (repair
@@ -199,6 +211,12 @@ fn is_inbound_only(view: &View<'_>, pod: &Identity) -> bool {
     members.into_iter().map(current_step).max() == Some(MigrationStep::InboundOnly)
 }
 
+/// Returns whether all of a pod's GroupMembers remove their members.
+fn is_unprotected(view: &View<'_>, pod: &Identity) -> bool {
+    let members = pod.group_members(&view.settings(&pod.namespace).catalog().members);
+    !members.is_empty() && !members.into_iter().any(admits_pods)
+}
+
 /// Compares the members that `node` should have with those `running` there. Returns the pods that
 /// may have to join, and those that may have to leave. See [`has_joined`] and [`has_left`].
 pub fn compare_members<'r>(
@@ -255,5 +273,6 @@ pub fn has_left(view: &View<'_>, node: &str, pod: &PodName, current: &Pod) -> bo
         && (labels::has_opted_out(metadata)
             || (labels::role(metadata).is_none()
                 && labels::annotation(metadata, labels::INJECTED_ANNOTATION).is_none()
-                && !selecting.into_iter().any(has_node_placement)))
+                && !(selecting.into_iter())
+                    .any(|member| has_node_placement(member) && admits_pods(member))))
 }

@@ -25,6 +25,7 @@ use super::{
 };
 use crate::feed::PodState;
 use crate::objects::list_utils::sorted_unique;
+use crate::resources::deletion::desired_direction;
 use crate::workload::Workload;
 use problems::Findings;
 
@@ -46,7 +47,7 @@ const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
 
 /// Returns the target migration step for the GroupMember's `direction` and `outsiders` settings.
 pub fn target_step(group: &GetVpnGroup, member: &GroupMember) -> MigrationStep {
-    let step = match member.spec.direction {
+    let step = match desired_direction(member) {
         MemberDirection::Inherit => networks::target_step(group),
         MemberDirection::InboundOnly => InboundOnly,
         MemberDirection::InboundOptional => InboundOptional,
@@ -69,7 +70,7 @@ pub fn direction_for_pod_config(group: &GetVpnGroup, member: &GroupMember) -> Me
         Some(status) if status.step.min(Bidirectional) > target_step(group, member) => {
             MemberDirection::Inherit
         }
-        _ => member.spec.direction,
+        _ => desired_direction(member),
     }
 }
 

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 
 use super::networks;
 use crate::pods::injection::ResourceIndex;
+use crate::resources::deletion::desired_direction;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::rule_expansion::expand_rule;
 
@@ -24,7 +25,7 @@ pub fn list_refused_sources(
             && networks::migration_status(group)
                 .is_none_or(|status| status.step >= MigrationStep::Bidirectional)
     }) && matches!(
-        spec.direction,
+        desired_direction(member),
         MemberDirection::Inherit | MemberDirection::Bidirectional
     );
     let associations = catalog.associations().iter();

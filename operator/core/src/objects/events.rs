@@ -7,6 +7,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 pub enum EventReason {
     /// The operator cannot bring a group to its desired state.
     GroupStalled,
+    /// The pods of a GroupMember begin to leave their group.
+    EncryptionStopping,
     /// A migration was halted or rolled back after a failure.
     MigrationFailed,
     /// Pods selected by a GroupMember have no sidecar.

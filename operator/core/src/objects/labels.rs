@@ -62,6 +62,10 @@ pub const INJECTED_ANNOTATION: &str = "getvpn.dev/injected";
 pub const SAFE_TO_EVICT_LOCAL_VOLUMES_ANNOTATION: &str =
     "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 
+/// Namespace label that says that all pods will be members, so none may start before its
+/// GroupMember. Its value is their placement.
+pub const NAMESPACE_PROTECTED_LABEL: &str = "getvpn.dev/protected";
+
 /// Pod annotation with the comma-separated names of the pod's GroupMembers.
 pub const GROUP_MEMBERS_ANNOTATION: &str = "getvpn.dev/group-members";
 

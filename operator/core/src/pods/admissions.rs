@@ -108,7 +108,13 @@ impl<'a> NamespaceAdmissions<'a> {
     }
 
     fn encrypts(&self, member: &GroupMember, group: &GetVpnGroup) -> bool {
-        let migrates = group.spec.migration.is_some() && self.catalog.has_member_rule(group);
+        // The rules may be applied after the GroupMember.
+        let mut associations = self.catalog.associations().iter();
+        let has_rules = associations.any(|association| {
+            GroupKey::from_association(association) == GroupKey::from_group(group)
+        });
+        let migrates =
+            group.spec.migration.is_some() && (self.catalog.has_member_rule(group) || !has_rules);
         match member.migration() {
             Some(status) => status.step > MigrationStep::InboundOnly,
             // The first step depends on the record, so the record must not anticipate it.

@@ -6,6 +6,7 @@
 
 mod conflict;
 mod label_policy;
+mod marked_namespace;
 mod memberships;
 mod node_placement;
 mod patch;
@@ -23,14 +24,18 @@ use serde_json::Value;
 use crate::objects::list_utils::join;
 use crate::objects::{fingerprint, labels};
 use crate::pods::namespace_protection;
+use crate::resources::deletion::admits_pods;
 use crate::resources::group_sharing::{self, GroupKey};
 use crate::resources::pod_selection::{self, PodLabels, SelectorIndex, is_injectable};
 
 pub use conflict::{MembershipConflict, find_conflict};
 pub use label_policy::{LABEL_POLICY, STRICT_LABEL_POLICY, build_strict_label_policy};
+pub use marked_namespace::{
+    NamespaceMark, decide_injection_in_marked_namespace, may_precede_its_resources,
+};
 pub use memberships::{PodMemberships, resolve_memberships};
 pub use node_placement::{
-    build_group_join_patch, build_group_leave_patch, build_label_repair_patch,
+    build_group_join_patch, build_group_leave_patch, build_label_repair_patch, build_removal_patch,
 };
 pub use patch::PatchOperation;
 pub use resources::{default_sidecar_resources, find_quota_conflict};
@@ -294,7 +299,14 @@ pub fn decide_injection(
     if !is_injectable(pod_labels) {
         return InjectionDecision::NotSelected;
     }
-    let members = match catalog.members.members_for_pod(pod_labels) {
+    let selecting = catalog
+        .members
+        .members_for_pod(pod_labels)
+        .map(|mut members| {
+            members.retain(|member| admits_pods(member));
+            members
+        });
+    let members = match selecting {
         Ok(members)
             if sidecar::has_injected_sidecar(pod)
                 && (members.is_empty()

@@ -10,8 +10,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
+use crds::policy::Action;
 use crds::v1alpha1::{
-    AllowedNamespaces, GetVpnGroup, GroupMember, MemberPlacement, NamespacesFrom, StorageType,
+    AllowedNamespaces, Between, GetVpnGroup, GroupMember, MemberPlacement, NamespacesFrom,
+    StorageType, TrafficRule,
 };
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -218,7 +220,8 @@ impl NamespaceProtection {
             // Set the SA's traffic volume limit to the maximum. The default limit would rekey the
             // whole group whenever one pod has sent 4.6 GB.
             "lifetimeKilobytes": u32::MAX,
-            "rules": [{ "name": "members", "action": "Permit", "between": "Members" }],
+            // A rule has all its defaults, because Argo CD compares an atomic list as a whole.
+            "rules": [TrafficRule { between: Some(Between::Members), ..TrafficRule::new("members", Action::Permit) }],
         });
         [
             build_manifest("GetVpnGroup", namespace, name, &group),

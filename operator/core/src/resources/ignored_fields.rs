@@ -6,9 +6,10 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 /// The fields of a GroupMember that only pods use.
-const FOR_PODS: [&str; 5] = [
+const FOR_PODS: [&str; 6] = [
     "bypassPods",
     "networkPolicies",
+    "onDeletion",
     "placement",
     "sidecar.logLevel",
     "sidecar.resources",

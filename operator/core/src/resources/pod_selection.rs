@@ -7,7 +7,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::objects::conditions::is_condition_true;
 use crate::objects::labels;
-use crate::resources::group_sharing;
+use crate::resources::deletion::should_leave;
+use crate::resources::group_sharing::{self, GroupKey};
 
 /// Type of the status condition that marks a GroupMember as representing a gateway or VM rather
 /// than pods. Once set, the condition stays until the GroupMember is deleted.
@@ -19,6 +20,15 @@ pub fn is_gateway(member: &GroupMember) -> bool {
     member.spec.pod_selector.is_none()
         && (member.spec.host.is_some()
             || status.is_some_and(|it| is_condition_true(&it.conditions, CONDITION_GATEWAY)))
+}
+
+/// Returns whether `member` is leaving, and one of the GroupMembers `selecting` a pod keeps that pod
+/// in the same group.
+pub(crate) fn is_replaced(member: &GroupMember, selecting: &[&GroupMember]) -> bool {
+    should_leave(member)
+        && selecting.iter().any(|other| {
+            !should_leave(other) && GroupKey::from_member(other) == GroupKey::from_member(member)
+        })
 }
 
 /// The labels and annotations by which a pod is selected.
@@ -154,6 +164,8 @@ impl<'a> SelectorIndex<'a> {
         matched.extend(candidates.filter(|member| is_selected_by(pod, member)));
         matched.sort_by_key(|member| member.metadata.name.as_deref());
         matched.dedup_by_key(|member| member.metadata.name.as_deref());
+        let all = matched.clone();
+        matched.retain(|member| !is_replaced(member, &all));
         Ok(matched)
     }
 
@@ -181,7 +193,9 @@ pub fn build_status_pod_selectors<'a>(
     const MAX_SELECTORS: usize = 5_000;
     let group_members = members
         .into_iter()
-        .filter(|member| group_sharing::references_local_group(member, group))
+        .filter(|member| {
+            group_sharing::references_local_group(member, group) && !should_leave(member)
+        })
         .filter(|member| {
             member
                 .spec

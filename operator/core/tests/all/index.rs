@@ -16,14 +16,14 @@ use operator_core::traffic::ledgers::Ledgers;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-type Change = fn(&mut Value);
+pub(crate) type Change = fn(&mut Value);
 
-fn parse<T: DeserializeOwned>(object: Value) -> T {
+pub(crate) fn parse<T: DeserializeOwned>(object: Value) -> T {
     serde_json::from_value(object).expect("a valid object")
 }
 
 /// Returns a member pod on `node-1` with the address 10.1.0.`host`, after `change`.
-fn pod(host: u8, change: Change) -> Value {
+pub(crate) fn pod(host: u8, change: Change) -> Value {
     let member = r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#;
     let mut pod = json!({
         "metadata": {
@@ -49,7 +49,7 @@ fn node(change: Change) -> Object {
     Object::Node(parse(node))
 }
 
-fn group_member(change: Change) -> Value {
+pub(crate) fn group_member(change: Change) -> Value {
     let mut member = json!({
         "metadata": { "namespace": "shop", "name": "web" },
         "spec": { "groupRef": { "name": "wan" }, "podSelector": { "matchLabels": { "app": "web" } } },
@@ -58,14 +58,14 @@ fn group_member(change: Change) -> Value {
     member
 }
 
-struct Cluster {
+pub(crate) struct Cluster {
     index: Index,
-    now: Now,
+    pub(crate) now: Now,
 }
 
 impl Cluster {
     /// Creates a group, its key server, and the member pod `web-3`.
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let now = Now {
             instant: Instant::now(),
             since_epoch: Duration::ZERO,
@@ -91,11 +91,11 @@ impl Cluster {
         cluster
     }
 
-    fn apply(&mut self, object: Object) {
+    pub(crate) fn apply(&mut self, object: Object) {
         self.index.apply(object, self.now.instant);
     }
 
-    fn view(&self) -> View<'_> {
+    pub(crate) fn view(&self) -> View<'_> {
         self.index.view(self.now)
     }
 
@@ -136,6 +136,7 @@ fn plan_status(view: &View<'_>) -> GroupMemberStatus {
         quota_conflict: None,
         is_certified: false,
         joined: &[],
+        peers: &[],
     };
     plan_member(view, &inputs, &mut Ledgers::default()).status
 }

@@ -13,6 +13,7 @@ mod host;
 mod index;
 mod injection;
 mod key_servers;
+mod leaving;
 mod ledgers;
 mod member;
 mod member_certificate;

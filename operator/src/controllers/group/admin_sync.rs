@@ -16,6 +16,7 @@ use kube::ResourceExt;
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{is_signing_key_rotation_due, truncate_rekey_annotation};
 use operator_core::objects::{labels, names};
+use operator_core::resources::deletion::is_in_effect;
 use operator_core::resources::policy;
 
 use crate::controllers::shared_state::{CachedGroupState, ControllerState};
@@ -437,7 +438,7 @@ pub(super) async fn remove_stale_groups(
 /// same name. Group IDs are immutable, so a different ID means a different group.
 fn matches_stored_group(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
     let from = object.spec.key_servers_from.as_ref();
-    object.metadata.deletion_timestamp.is_none()
+    is_in_effect(&object.metadata)
         && u32::try_from(object.spec.group_id) == Ok(group_id)
         && (object.name_any() == host || from.is_some_and(|from| from.group_ref.name == host))
 }

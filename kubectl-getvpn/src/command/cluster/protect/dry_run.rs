@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use crds::v1alpha1::{MemberPlacement, SecurityAssociation};
+use crds::v1alpha1::{MemberPlacement, OnDeletion, SecurityAssociation};
 use operator_core::pods::namespace_protection::{
     NamespaceProtection, build_namespace_manifest, export_for_git,
     is_created_by_namespace_protection,
@@ -17,6 +17,12 @@ use crate::cluster::table::render_structured;
 use crate::command::CommandError;
 use crate::command::cluster::ClusterSession;
 
+const HEADER: &str = "\
+# With `onDeletion: Unprotect`, deleting a GroupMember turns encryption off for its pods, in steps.
+# To leave a group that stays, delete the GroupMember first, and remove the namespace from the
+# group's `allowedNamespaces` in a later commit. Removing it evicts the namespace's pods at once.
+";
+
 impl ClusterSession {
     /// `group` is the desired group. `association` applies only if that group is new.
     pub(super) async fn print_manifests(
@@ -24,22 +30,27 @@ impl ClusterSession {
         plan: &NamespaceProtection,
         [group, association]: [Value; 2],
         for_multicast: Option<Value>,
-        members: Vec<Value>,
+        mut members: Vec<Value>,
     ) -> Result<ExitCode, CommandError> {
+        for member in &mut members {
+            member["spec"]["onDeletion"] = json!(OnDeletion::Unprotect);
+        }
         let mut items = Vec::new();
         // Scripts that read the JSON expect only getvpn's own resources.
         if self.output.is_table() || self.output == OutputFormat::Yaml {
+            try_print!("{HEADER}");
             for name in members
                 .iter()
                 .filter_map(|it| it["metadata"]["namespace"].as_str())
             {
                 items.push(build_namespace_manifest(
                     &get_namespace(&self.connection, name).await?.metadata,
+                    plan.placement,
                 ));
             }
         } else {
             runtime::print_error!(
-                "note: the namespaces also need the label `getvpn.dev/injection=enabled`; the YAML output includes it"
+                "note: the namespaces also need the label `getvpn.dev/injection=enabled`, and should have `getvpn.dev/protected`; the YAML output includes both"
             );
         }
         let mut shared = match plan.existing {

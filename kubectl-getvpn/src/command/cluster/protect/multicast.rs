@@ -74,6 +74,9 @@ pub(super) fn build_association(
             "action": "Permit",
             "source": ALL_NETWORKS[usize::from(prefix.addr().is_ipv6())].to_string(),
             "destination": prefix.to_string(),
+            // Argo CD compares an atomic list as a whole, defaults included.
+            "protocol": "Any",
+            "mirror": "Auto",
         })
     };
     spec["rules"] = old

@@ -14,12 +14,12 @@ use operator_core::key_server::status::{
 use operator_core::migration::{REASON_REHEARSAL_FAILED, REASON_REHEARSAL_PASSED};
 use operator_core::objects::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED};
 use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
+use operator_core::resources::deletion;
 use operator_core::resources::group_member::pods::{
     is_finished_or_terminating, is_leaving, runs_member,
 };
 use operator_core::resources::group_member::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use operator_core::resources::group_sharing::GroupKey;
-use operator_core::resources::opt_out::is_locked;
 use runtime::clock;
 use serde_json::{Value, json};
 
@@ -98,9 +98,7 @@ pub(super) async fn describe_lock(connection: &Connection, member: &GroupMember)
     let groups = connection
         .with_namespace(key.namespace)
         .namespaced_api::<GetVpnGroup>();
-    is_locked(&groups.get(key.name).await.ok()?, &namespace).then(|| {
-        format!("GetVpnGroup `{key}` denies opting out, so other namespaces drop the plaintext of `{namespace}`; add it to the group's `spec.optOut.except`")
-    })
+    deletion::describe_lock(&groups.get(key.name).await.ok()?, &namespace)
 }
 
 /// Returns the reason if the GroupMember's group is missing or refuses it. The operator runs no

@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use crds::pod::RELEASED_LABEL;
-use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
+use crds::v1alpha1::{
+    GetVpnGroup, GroupMember, LeavingPhase, MemberDirection, SecurityAssociation,
+};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams};
@@ -30,12 +32,11 @@ use super::progress::{
     Goal, describe_lock, find_rejection, is_operator_missing, wait_for_migrations, wait_until,
     wait_until_or_advise,
 };
-use super::strict_peers::StrictPeers;
 use super::workloads::{
     describe_pod_recreation, list_eligible_pods, list_temporary_opt_outs, opt_out_temporarily,
     remove_temporary_opt_outs, restart_workloads,
 };
-use super::{ClusterSession, label_namespace, patch_group, set_encryption_direction};
+use super::{ClusterSession, label_namespace, own_resources, patch_group, strict_peers};
 use crate::cli::NamespaceArgs;
 use crate::cluster::connection::{Connection, merge_patch};
 use crate::cluster::error::ClusterError;
@@ -52,6 +53,8 @@ struct RemainingWork {
     is_released: bool,
     /// Whether the namespace has only the user's GroupMembers, which stay.
     keeps_group_members: bool,
+    /// Whether pods run a member although the namespace has no GroupMember.
+    has_orphaned_pods: bool,
 }
 
 impl ClusterSession {
@@ -61,17 +64,22 @@ impl ClusterSession {
         force: bool,
     ) -> Result<ExitCode, CommandError> {
         let (connection, deadline) = (&self.connection, clock::now() + targets.timeout);
-        let (mut remaining, mut unprotected) = (Vec::new(), Vec::new());
+        let mut remaining = Vec::new();
+        let mut own = Vec::new();
+        let mut unprotected = Vec::new();
         for namespace in BTreeSet::from_iter(&targets.namespaces) {
             let object = protect_preflight::get_namespace(connection, namespace).await?;
             let is_released = labels::is_released(&object.metadata);
             match RemainingWork::find(connection.with_namespace(namespace), is_released).await? {
                 Some(work) => remaining.push(work),
-                None => unprotected.push(namespace),
+                None => match own_resources::list(connection, namespace).await? {
+                    members if members.is_empty() => unprotected.push(namespace),
+                    members => own.extend(members),
+                },
             }
         }
         for namespace in unprotected {
-            if remaining.is_empty() {
+            if remaining.is_empty() && own.is_empty() {
                 return Err(CommandError::usage_error(format!(
                     "nothing to undo: `protect` was not used on namespace `{namespace}`.\nNothing was changed."
                 )));
@@ -79,7 +87,7 @@ impl ClusterSession {
             try_println!("namespace {namespace}: nothing to undo");
         }
         let leaving = remaining.iter().filter(|it| !it.is_released);
-        let leaving = Vec::from_iter(leaving.flat_map(|it| &it.member));
+        let leaving = Vec::from_iter(leaving.flat_map(|work| &work.member).chain(&own));
         for member in &leaving {
             if let Some(lock) = describe_lock(connection, member).await {
                 return Err(CommandError::usage_error(format!(
@@ -88,8 +96,8 @@ impl ClusterSession {
             }
         }
         let check_strict_peers = async |state: &str| {
-            let peers = StrictPeers::find(connection, &leaving).await?;
-            match peers.describe_outage().filter(|_| !force) {
+            let peers = strict_peers::find(connection, &leaving).await?;
+            match strict_peers::describe_outage(&peers).filter(|_| !force) {
                 Some(outage) => Err(CommandError::usage_error(format!("{outage}.\n{state}."))),
                 None => Ok(peers),
             }
@@ -114,12 +122,16 @@ impl ClusterSession {
             Ok::<_, ClusterError>(())
         };
         warn_if_operator_is_missing().await?;
+        for member in &leaving {
+            own_resources::request_leaving(connection, member, force).await?;
+        }
         let mut is_done = stop_encrypting(connection, &remaining, deadline).await?;
         if is_done {
             // The migration can take minutes.
             let state = "The pods send unencrypted, and are still members";
-            check_strict_peers(state).await?.print_warnings();
-            is_done = leave_groups(connection, &remaining, deadline).await?;
+            strict_peers::print_warnings(&check_strict_peers(state).await?);
+            is_done = own_resources::finish(connection, &own, deadline).await?
+                && leave_groups(connection, &remaining, deadline).await?;
         }
         if !is_done {
             warn_if_operator_is_missing().await?;
@@ -138,9 +150,14 @@ async fn stop_encrypting(
     let migrating = members.filter(|it| it.migration().is_some());
     let migrating: BTreeSet<String> = migrating.filter_map(ResourceExt::namespace).collect();
     for namespace in &migrating {
-        set_encryption_direction(
-            &connection.with_namespace(namespace),
-            MemberDirection::InboundOnly,
+        // Operators before 0.4.0 ignore the annotation.
+        merge_patch(
+            &connection
+                .with_namespace(namespace)
+                .namespaced_api::<GroupMember>(),
+            DEFAULT_GROUP_MEMBER_NAME,
+            json!({ "spec": { "direction": MemberDirection::InboundOnly } }),
+            "change the GroupMember's `direction`",
         )
         .await?;
     }
@@ -169,8 +186,11 @@ async fn leave_groups(
     let with_pods = remaining.iter().filter(|it| it.has_pods_to_remove());
     let with_pods = Vec::from_iter(with_pods.map(|it| it.namespaced.clone()));
     for namespaced in &with_pods {
-        let disabled = Some(labels::INJECTION_DISABLED);
-        label_namespace(connection, &namespaced.namespace, disabled).await?;
+        let disabled = json!({
+            labels::NAMESPACE_INJECTION_LABEL: labels::INJECTION_DISABLED,
+            labels::NAMESPACE_PROTECTED_LABEL: null,
+        });
+        label_namespace(connection, &namespaced.namespace, &disabled).await?;
     }
     let has_sidecar = |pod: &Pod| runs_member(pod) && !uses_node_agent(pod);
     restart_workloads(with_pods, has_sidecar, deadline).await?;
@@ -198,6 +218,7 @@ impl RemainingWork {
                 groups,
                 is_released,
                 keeps_group_members: false,
+                has_orphaned_pods: false,
             }));
         }
         if is_released && !members.is_empty() {
@@ -207,6 +228,7 @@ impl RemainingWork {
                 groups: Vec::new(),
                 is_released,
                 keeps_group_members: true,
+                has_orphaned_pods: false,
             }));
         }
         let selector = created_by_selector();
@@ -229,7 +251,13 @@ impl RemainingWork {
         let policies: Vec<NetworkPolicy> = namespaced
             .list(Some(&selector), "list NetworkPolicies")
             .await?;
+        let has_orphaned_pods = members.is_empty()
+            && list_eligible_pods(&namespaced)
+                .await?
+                .iter()
+                .any(runs_member);
         let is_done = !is_released
+            && !has_orphaned_pods
             && groups.is_empty()
             && policies.is_empty()
             && list_temporary_opt_outs(&namespaced).await?.is_empty();
@@ -240,11 +268,12 @@ impl RemainingWork {
             groups,
             is_released,
             keeps_group_members: false,
+            has_orphaned_pods,
         }))
     }
 
     fn has_pods_to_remove(&self) -> bool {
-        self.member.is_some() || self.is_released
+        self.member.is_some() || self.is_released || self.has_orphaned_pods
     }
 
     /// Waits until the operator has announced the release for all GroupMembers that select pods.
@@ -283,7 +312,19 @@ impl RemainingWork {
             let staying = pods
                 .iter()
                 .filter(|it| uses_node_agent(it) && !is_leaving(it));
-            opt_out_temporarily(namespaced, staying).await?;
+            // The operator removes the members itself, unless it is older than 0.4.0, the namespace
+            // is released, or the GroupMember is gone.
+            let member = self
+                .fetch_member()
+                .await?
+                .filter(|member| member.leaving().is_some());
+            match member.filter(|_| !self.is_released) {
+                Some(member) if member.leaving() < Some(LeavingPhase::RemovingMembers) => {
+                    return Ok(Err(own_resources::describe_progress(&member)));
+                }
+                Some(_) => {}
+                None => opt_out_temporarily(namespaced, staying).await?,
+            }
             // The operator removes a member on a node without that node, but only the kubelet can
             // stop a sidecar.
             stranded = pods
@@ -319,18 +360,49 @@ impl RemainingWork {
                 format_pods_by_node(&stranded)
             );
         }
+        if !self.is_released {
+            label_namespace(
+                namespaced,
+                namespace,
+                &json!({ labels::NAMESPACE_INJECTION_LABEL: null }),
+            )
+            .await?;
+        }
         if self.member.is_none() {
             return Ok(true);
-        }
-        if !self.is_released {
-            label_namespace(namespaced, namespace, None).await?;
         }
         let members = namespaced.namespaced_api::<GroupMember>();
         let deleted = members
             .delete(DEFAULT_GROUP_MEMBER_NAME, &DeleteParams::default())
             .await;
-        deleted.map_err(ClusterError::wrap_api_error("delete the GroupMember"))?;
-        Ok(true)
+        match deleted {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(true),
+            Ok(deleted)
+                if deleted
+                    .as_ref()
+                    .left()
+                    .is_none_or(|member| member.finalizers().is_empty()) =>
+            {
+                Ok(true)
+            }
+            // With a finalizer, it needs its group's consent until it is gone.
+            Ok(_) => {
+                wait_until(&subject, deadline, async || {
+                    let is_gone = self.fetch_member().await?.is_none();
+                    Ok(is_gone.then_some(()).ok_or_else(|| {
+                        "waiting for the operator to release the GroupMember".to_owned()
+                    }))
+                })
+                .await
+            }
+            Err(error) => Err(ClusterError::wrap_api_error("delete the GroupMember")(error).into()),
+        }
+    }
+
+    async fn fetch_member(&self) -> Result<Option<GroupMember>, ClusterError> {
+        let members = self.namespaced.namespaced_api::<GroupMember>();
+        let found = members.get_opt(DEFAULT_GROUP_MEMBER_NAME).await;
+        found.map_err(ClusterError::wrap_api_error("read the GroupMember"))
     }
 
     async fn clean_up(&self) -> Result<(), CommandError> {

@@ -4,11 +4,13 @@ use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::{RegisteredMembers, list_members};
+use super::{RegisteredMembers, describe_use, list_members};
 use crate::cluster::index::View;
 use crate::feed::MembershipTopic;
 use crate::key_server::status::{GroupStatusInputs, compute_status_with_conditions};
 use crate::migration::{MigrationPlanner, networks};
+use crate::objects::conditions::ConditionUpdate;
+use crate::resources::deletion::CONDITION_DELETION_WAITING;
 use crate::resources::group_sharing::{self, GroupKey};
 use crate::resources::opt_out::next_encrypted_namespaces;
 
@@ -65,6 +67,16 @@ pub fn build_status(
     }
     if let Some(topic) = topic {
         conditions.extend(topic.unencrypted_namespaces().build_conditions());
+    }
+    if group.metadata.deletion_timestamp.is_some()
+        && let Some(message) = describe_use(view, group)
+    {
+        conditions.push(ConditionUpdate::new(
+            CONDITION_DELETION_WAITING,
+            true,
+            "InUse",
+            message,
+        ));
     }
     let is_allowed = |name: &str| {
         let exists =

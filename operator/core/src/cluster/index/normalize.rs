@@ -39,6 +39,7 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
             encrypted_namespaces: Vec::from_iter(locked),
             // Each namespace gets its own entries.
             admissions: None,
+            on_deletion: None,
             members: None,
             sender_ids: None,
             policy: None,
@@ -81,6 +82,7 @@ pub(super) fn member_settings(mut member: GroupMember) -> GroupMember {
                 ..host
             }),
             migration: status.migration.map(progress),
+            leaving: status.leaving,
             pods: None,
             unhealthy: Vec::new(),
             exposure: None,
@@ -88,7 +90,10 @@ pub(super) fn member_settings(mut member: GroupMember) -> GroupMember {
         }
     });
     member.status = settings.filter(|status| {
-        !status.conditions.is_empty() || status.host.is_some() || status.migration.is_some()
+        !status.conditions.is_empty()
+            || status.host.is_some()
+            || status.migration.is_some()
+            || status.leaving.is_some()
     });
     member
 }

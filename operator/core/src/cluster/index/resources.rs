@@ -11,6 +11,7 @@ use super::settings::NamespaceResources;
 use super::{Index, normalize, replace};
 use crate::objects::labels::{Labels, NAMESPACE_NAME_LABEL};
 use crate::pods::admissions::{list_records, recorded_admissions};
+use crate::resources::deletion::is_in_effect;
 use crate::resources::group_sharing::{GroupKey, allows_namespace};
 use crate::workload::Workload;
 
@@ -38,7 +39,7 @@ fn reuse<T: PartialEq>(old: Option<&Arc<T>>, new: T) -> Arc<T> {
 fn list_applying<'a, K: Resource + 'a>(objects: impl Iterator<Item = &'a Arc<K>>) -> Vec<Arc<K>> {
     Vec::from_iter(
         objects
-            .filter(|object| object.meta().deletion_timestamp.is_none())
+            .filter(|object| is_in_effect(object.meta()))
             .cloned(),
     )
 }
@@ -162,7 +163,7 @@ impl Index {
             if let Some(group) = self.find_group(key)
                 && key.namespace != name
                 && self.is_listed(key.namespace)
-                && group.metadata.deletion_timestamp.is_none()
+                && is_in_effect(&group.metadata)
                 && allows_namespace(group, name, &labels)
             {
                 let home = self.namespaces.get(key.namespace).into_iter();

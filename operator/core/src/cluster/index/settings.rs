@@ -13,7 +13,7 @@ use crate::resources::namespace::{self, ValidationReport};
 use crate::resources::policy::{self, BuildError};
 
 /// The GetVpnGroups, SecurityAssociations and GroupMembers of one namespace. Objects that are being
-/// deleted no longer apply and are excluded. Of their status, the index keeps only what
+/// deleted are excluded, unless they wait for their pods. Of their status, the index keeps only what
 /// `super::normalize` lists.
 #[derive(Clone, Debug, Default)]
 pub struct NamespaceResources {

@@ -19,7 +19,7 @@ use super::reports::ReportSource;
 use super::settings::ValidatedNamespace;
 use super::{Index, NamespaceIndex};
 use crate::cluster::{Now, Options};
-use crate::feed::VacantAddress;
+use crate::feed::{VacantAddress, is_node_ready};
 use crate::migration::plugin_policies::PluginPolicies;
 use crate::objects::labels::{self, Labels};
 use crate::pods::services::{DnatCandidateService, SERVICE_NAME_LABEL};
@@ -110,7 +110,7 @@ impl<'a> View<'a> {
         self.objects(namespace).settings()
     }
 
-    /// Returns the group unless it is being deleted.
+    /// Returns the group while it is in effect.
     pub fn group(&self, key: GroupKey<'_>) -> Option<&'a GetVpnGroup> {
         self.read(Key::Settings(key.namespace));
         let mut groups = self.objects(key.namespace).resources.groups.iter();
@@ -129,6 +129,13 @@ impl<'a> View<'a> {
                 let mut admissions = group.admissions.iter().flatten();
                 !group.has_record || admissions.any(|entry| entry.namespace == namespace)
             })
+    }
+
+    /// Returns whether the group's `status.admissions` has any entry.
+    pub fn has_admissions(&self, key: GroupKey<'_>) -> bool {
+        self.read(Key::Admissions(key.namespace, key.name));
+        let group = self.objects(key.namespace).groups.get(key.name);
+        group.is_some_and(|group| group.admissions.iter().flatten().next().is_some())
     }
 
     /// Returns whether the group's `status.admissions` has an entry for `member`.
@@ -192,6 +199,11 @@ impl<'a> View<'a> {
             .into_iter()
             .map(|pod| &pod.identity)
             .collect()
+    }
+
+    pub fn is_on_ready_node(&self, pod: &Identity) -> bool {
+        let node = pod.node.as_ref().and_then(|name| self.node(name));
+        node.is_some_and(is_node_ready)
     }
 
     pub fn pod(&self, namespace: &str, name: &str) -> Option<&'a Arc<Workload>> {

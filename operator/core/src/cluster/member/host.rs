@@ -91,7 +91,7 @@ pub fn plan_host(
             topic,
             member,
             group,
-            policy,
+            policy: Some(policy),
             pods: &own,
             unjoined: &[],
             terminating: &[],
@@ -105,11 +105,11 @@ pub fn plan_host(
             pod: workload.name.clone(),
             addresses: workload.networks.iter().map(IpNet::addr).collect(),
         };
-        conditions.extend(build_unencrypted_traffic_condition(
-            accepted.policy,
-            member,
-            &[addresses],
-        ));
+        conditions.extend(
+            (accepted.policy).and_then(|policy| {
+                build_unencrypted_traffic_condition(policy, member, &[addresses])
+            }),
+        );
     }
     conditions.push(observed.build_registered_condition(migration.as_ref()));
 

@@ -21,6 +21,7 @@ use crate::objects::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, Conditio
 use crate::objects::labels;
 use crate::pods::node_context::pod_location_for_node;
 use crate::pods::services::find_stale_endpoints;
+use crate::resources::deletion::should_leave;
 use crate::resources::group_member::pods::has_readiness_gate;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::host;
@@ -31,13 +32,24 @@ use crate::workload::{Kind, Workload};
 /// Age at which a pod that still has no network no longer holds a migration.
 const NETWORK_TIMEOUT_SECONDS: i64 = 30;
 
+/// Returns whether a scheduled pod has waited so long for its network that nothing waits for it.
+pub(super) fn is_stuck(view: &View<'_>, pod: &Workload) -> bool {
+    let age = (pod.created.as_ref()).map(|created| view.now.seconds() - created.0.as_second());
+    // Without the kubelet's word, the pod may run while the API server was down.
+    pod.has_lost_sandbox
+        && pod.addresses.is_empty()
+        && view.is_on_ready_node(pod)
+        && age > Some(NETWORK_TIMEOUT_SECONDS)
+}
+
 /// A GroupMember that passed validation against its group.
 pub(super) struct AcceptedMember<'a> {
     pub(super) view: &'a View<'a>,
     pub(super) topic: Option<&'a MembershipTopic>,
     pub(super) member: &'a GroupMember,
     pub(super) group: &'a GetVpnGroup,
-    pub(super) policy: &'a GroupPolicy,
+    /// `None` if the group has lost its rules while the pods leave. Its key servers keep them.
+    pub(super) policy: Option<&'a GroupPolicy>,
     /// The pods that joined the group through this GroupMember, or its host.
     pub(super) pods: &'a [&'a Workload],
     /// The pods that it selects, but that have no member.
@@ -56,7 +68,12 @@ impl AcceptedMember<'_> {
     }
 
     fn has_member_to_member_rule(&self) -> bool {
-        self.policy.rules().any(Rule::is_between_members)
+        (self.policy).is_none_or(|policy| policy.rules().any(Rule::is_between_members))
+    }
+
+    pub(super) fn has_only_networks(&self) -> bool {
+        let mut rules = self.policy.into_iter().flat_map(GroupPolicy::rules);
+        !self.has_member_to_member_rule() && rules.any(|rule| rule.action == Action::Permit)
     }
 
     fn is_for_pods(&self) -> bool {
@@ -110,15 +127,11 @@ impl AcceptedMember<'_> {
             group,
             ..
         } = *self;
-        let has_only_networks = !self.has_member_to_member_rule()
-            && self
-                .policy
-                .rules()
-                .any(|rule| rule.action == Action::Permit);
-        // A host has traffic before it joins, so it always takes the steps.
-        let for_host = member.spec.host.as_ref().map(|_| Migration::default());
-        let spec = (group.spec.migration.as_ref().or(for_host.as_ref()))
-            .filter(|_| self.is_for_pods() && !has_only_networks)?;
+        // A host has traffic before it joins, and a pod after it leaves, so both take the steps.
+        let is_host = member.spec.host.is_some();
+        let default = (is_host || should_leave(member)).then(Migration::default);
+        let spec = (group.spec.migration.as_ref().or(default.as_ref()))
+            .filter(|_| self.is_for_pods() && !self.has_only_networks())?;
         let planner = MigrationPlanner {
             spec,
             object: &member.metadata,
@@ -133,14 +146,13 @@ impl AcceptedMember<'_> {
             plugin_policies.filter(|condition| condition.reason == REASON_NOT_ENFORCED);
         let key = GroupKey::from_group(group);
 
-        let list_stale_endpoints =
-            |step| match step > MigrationStep::InboundOnly && for_host.is_none() {
-                true => self.list_stale_endpoints(),
-                false => BTreeSet::new(),
-            };
+        let list_stale_endpoints = |step| match step > MigrationStep::InboundOnly && !is_host {
+            true => self.list_stale_endpoints(),
+            false => BTreeSet::new(),
+        };
 
         let Some(status) = member.migration() else {
-            if for_host.is_some() {
+            if is_host {
                 return Some(planner.initial_status(!host::is_on_roster(member)));
             }
             // A migration starts with plaintext, so a recreated GroupMember whose pods encrypt skips
@@ -187,17 +199,12 @@ impl AcceptedMember<'_> {
             network_policies: &view.network_policies(self.namespace()),
             plugin_policies: plugin_policies.map(|condition| condition.message.as_str()),
             is_rehearsal,
-            is_recorded: for_host.is_none() && view.is_recorded(key, member),
+            is_recorded: !is_host && view.is_recorded(key, member),
         };
         Some(match is_released {
             true => inputs.follow_release(),
             false => inputs.advance(),
         })
-    }
-
-    fn is_on_ready_node(&self, pod: &Workload) -> bool {
-        let node = pod.node.as_ref().and_then(|name| self.view.node(name));
-        node.is_some_and(is_node_ready)
     }
 
     /// A pod can run before its status says so. One on an unready node counts too, because it would
@@ -209,21 +216,12 @@ impl AcceptedMember<'_> {
             pod.kind == Kind::OnNode
                 && pod.addresses.is_empty()
                 && !(pod.is_terminating || pod.is_finished)
-                && !(is_injected && self.is_on_ready_node(pod))
+                && !(is_injected && self.view.is_on_ready_node(pod))
         });
-        let is_stuck = |pod: &Workload| {
-            let age = pod
-                .created
-                .as_ref()
-                .map(|created| self.view.now.seconds() - created.0.as_second());
-            pod.addresses.is_empty()
-                && self.is_on_ready_node(pod)
-                && age > Some(NETWORK_TIMEOUT_SECONDS)
-        };
         // An agent adds a pod whenever it starts, but a pod without a sidecar never gets one.
         let joins_later = |pod: &Workload| {
             (pod.kind == Kind::OnNode || has_node_placement(self.member))
-                && (pod.node.is_none() || is_stuck(pod))
+                && (pod.node.is_none() || is_stuck(self.view, pod))
         };
         let all = self.unjoined.iter().chain(unreachable);
         let may_run = all.filter(|pod| !joins_later(pod));
@@ -241,7 +239,7 @@ impl AcceptedMember<'_> {
                     .is_none_or(|state| state.applied < state.step_since)
         });
         let all = self.terminating.iter().chain(behind);
-        let running = all.filter(|pod| !pod.uses_host_network && self.is_on_ready_node(pod));
+        let running = all.filter(|pod| !pod.uses_host_network && self.view.is_on_ready_node(pod));
         running.map(|pod| pod.name.clone()).collect()
     }
 

@@ -76,21 +76,21 @@ pub fn build_group_join_patch(
 /// Deleting the pod's GroupMembers is not enough, because an accidental deletion must not disable
 /// encryption.
 pub fn build_group_leave_patch(pod: &Pod) -> Option<Value> {
-    let pod_labels = pod.metadata.labels.as_ref().filter(|_| is_leaving(pod))?;
+    is_leaving(pod).then(|| build_removal_patch(pod))
+}
+
+/// Builds the merge patch that removes the labels and annotations of a member.
+pub fn build_removal_patch(pod: &Pod) -> Value {
     let is_member_label = |label: &&String| {
         *label == labels::ROLE_LABEL || labels::parse_membership_label_key(label).is_some()
     };
-    let removed = pod_labels
+    let removed = labels::get_all(&pod.metadata)
         .keys()
         .filter(is_member_label)
         .map(|it| (it.clone(), Value::Null));
     let annotations =
         [labels::INJECTED_ANNOTATION, ANNOTATION].map(|it| (it.to_owned(), Value::Null));
-    Some(build_metadata_patch(
-        pod,
-        removed.collect(),
-        Map::from_iter(annotations),
-    ))
+    build_metadata_patch(pod, removed.collect(), Map::from_iter(annotations))
 }
 
 /// Builds the merge patch that restores the labels of a member pod, or returns `None` if it has

@@ -1,5 +1,6 @@
 //! Turns objects into manifests that can be committed and applied any number of times.
 
+use crds::v1alpha1::MemberPlacement;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 
@@ -43,7 +44,7 @@ pub fn export_for_git(object: &Value) -> Value {
 ///
 /// It repeats the other labels, which `kubectl apply` might otherwise remove. Its annotations keep
 /// Argo CD and Flux from deleting the namespace together with the file.
-pub fn build_namespace_manifest(namespace: &ObjectMeta) -> Value {
+pub fn build_namespace_manifest(namespace: &ObjectMeta, placement: MemberPlacement) -> Value {
     let mut all = labels::get_all(namespace).clone();
     all.remove(labels::NAMESPACE_NAME_LABEL);
     if !labels::is_injection_enabled(&all) {
@@ -52,6 +53,10 @@ pub fn build_namespace_manifest(namespace: &ObjectMeta) -> Value {
             labels::INJECTION_ENABLED,
         )]));
     }
+    all.insert(
+        labels::NAMESPACE_PROTECTED_LABEL.to_owned(),
+        format!("{placement:?}"),
+    );
     let annotations = json!({
         "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
         "kustomize.toolkit.fluxcd.io/prune": "disabled",

@@ -1,13 +1,16 @@
 //! Builds Kubernetes Events from GroupMember status changes. Skips changes that another component
 //! already reports.
 
-use crds::v1alpha1::GroupMemberStatus;
+use crds::v1alpha1::{GroupMemberStatus, LeavingPhase};
 
 use super::pods::REASON_NODE_AGENT_UNAVAILABLE;
 use super::policy_coverage::CONDITION_TRAFFIC_UNENCRYPTED;
 use super::status::{CONDITION_INJECTION_ALLOWED, CONDITION_REGISTERED, REASON_NO_SIDECAR};
-use crate::objects::conditions::{CONDITION_STALLED, REASON_MIGRATION_FAILED, find_transition};
+use crate::objects::conditions::{
+    CONDITION_STALLED, REASON_MIGRATION_FAILED, find_condition, find_transition,
+};
 use crate::objects::events::{EventReason, PendingEvent};
+use crate::resources::deletion::CONDITION_LEAVING;
 
 /// Builds the Kubernetes Events for a GroupMember status change. Does not cover sidecars that fail
 /// to obtain keys, because those failures are reported on the pod.
@@ -26,6 +29,10 @@ pub fn build_status_change_events(
         [REASON_NO_SIDECAR, REASON_NODE_AGENT_UNAVAILABLE].contains(&condition.reason.as_str())
     });
     let unencrypted = transition(CONDITION_TRAFFIC_UNENCRYPTED, "True");
+    let stops_encrypting = before.leaving < Some(LeavingPhase::StoppingEncryption)
+        && after.leaving == Some(LeavingPhase::StoppingEncryption)
+        && after.pods.as_ref().is_some_and(|pods| pods.injected > 0);
+    let leaving = find_condition(&after.conditions, CONDITION_LEAVING).filter(|_| stops_encrypting);
     // Events that differ only in `note` are merged into one series. Give Events with the same
     // reason different `action` values to keep them separate.
     [
@@ -34,6 +41,7 @@ pub fn build_status_change_events(
         (EventReason::NotInjected, "Validate", not_allowed),
         (EventReason::NotInjected, "Observe", not_injected),
         (EventReason::TrafficInClear, "Observe", unencrypted),
+        (EventReason::EncryptionStopping, "Unprotect", leaving),
     ]
     .into_iter()
     .filter_map(|(reason, action, condition)| {

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::objects::labels;
-use crate::resources::pod_selection::{PodLabels, SelectorIndex, is_gateway};
+use crate::resources::pod_selection::{PodLabels, SelectorIndex, is_gateway, is_replaced};
 
 /// Grace period in seconds during which a new pod may be without keys.
 const STARTUP_GRACE_SECONDS: i64 = 60;
@@ -90,7 +90,10 @@ pub(crate) fn group_members_for_labels<'a>(
     let mut matched = members.members_for_pod(pod).unwrap_or_default();
     let injected_for = pod.injected_member_names().into_iter();
     let injected_for = injected_for.filter_map(|name| members.get(&name));
-    matched.extend(injected_for.filter(|it| !is_gateway(it)));
+    let injected_for = Vec::from_iter(
+        injected_for.filter(|member| !is_gateway(member) && !is_replaced(member, &matched)),
+    );
+    matched.extend(injected_for);
     matched.sort_by_key(|member| member.metadata.name.as_deref());
     matched.dedup_by_key(|member| member.metadata.name.as_deref());
     matched

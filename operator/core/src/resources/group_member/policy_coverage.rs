@@ -10,6 +10,7 @@ use ipnet::IpNet;
 
 use crate::objects::conditions::ConditionUpdate;
 use crate::objects::list_utils::{join, join_truncated};
+use crate::resources::deletion::desired_direction;
 use crate::resources::rule_expansion::{expand_rule, is_multicast, rule_covers};
 
 /// Condition type: pods send unencrypted traffic, and no setting explicitly allows that. The
@@ -53,7 +54,7 @@ pub fn find_uncovered_pods<'a>(
     pod_addresses: &'a [PodAddresses],
 ) -> Vec<UncoveredPod<'a>> {
     let spec = &member.spec;
-    let sends_plaintext = match spec.direction {
+    let sends_plaintext = match desired_direction(member) {
         MemberDirection::Inherit => policy.direction == Direction::ReceiveOnly,
         MemberDirection::InboundOnly => true,
         MemberDirection::Bidirectional | MemberDirection::InboundOptional => false,

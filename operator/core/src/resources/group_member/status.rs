@@ -17,11 +17,12 @@ use super::selector::CONDITION_NO_MATCHING_PODS;
 use super::warnings::collect_member_warnings;
 use crate::objects::conditions::{
     CONDITION_READY, CONDITION_RECONCILING, CONDITION_STALLED, ConditionStatus, ConditionUpdate,
-    build_conditions, find_condition, truncate_to_seconds,
+    build_conditions, find_condition, is_condition_true, truncate_to_seconds,
 };
 use crate::objects::labels;
 use crate::objects::list_utils::{counted, join_truncated};
 use crate::objects::versions::{self, ReportedVersion};
+use crate::resources::deletion::{CONDITION_LEAVING, desired_direction};
 use crate::resources::rejection::{Rejection, RejectionReason};
 
 /// Condition type: sidecar injection is allowed for the pods that the GroupMember selects.
@@ -141,6 +142,7 @@ pub fn compute_status_with_conditions(
         pods: Some(pods),
         host: previous.host,
         migration: previous.migration,
+        leaving: None,
         exposure: previous.exposure,
         traffic: previous.traffic,
     }
@@ -248,6 +250,9 @@ fn build_condition_updates(
     });
     // Ignore outdated sidecars when computing `Ready`. They still work, and a pod restart replaces
     // them.
+    let leaving = extra_conditions
+        .iter()
+        .find(|condition| condition.kind == CONDITION_LEAVING);
     let problem = stalled
         .iter()
         .chain(&parts)
@@ -257,7 +262,7 @@ fn build_condition_updates(
                 || part.kind == CONDITION_STALLED
                 || part.reason == REASON_NO_PERMIT_RULE
         });
-    let ready = match problem {
+    let ready = match leaving.or(problem) {
         Some(problem) => ConditionUpdate::new(
             CONDITION_READY,
             false,
@@ -282,14 +287,16 @@ fn build_condition_updates(
         .iter()
         .chain(&extra_conditions)
         .any(|it| it.kind == CONDITION_STALLED);
-    let reconciling = (!is_stalled && ready.status == ConditionStatus::False).then(|| {
-        ConditionUpdate::new(
-            CONDITION_RECONCILING,
-            true,
-            "Provisioning",
-            ready.message.clone(),
-        )
-    });
+    let has_left = leaving.is_some_and(|condition| condition.reason == "Left");
+    let reconciling =
+        (!is_stalled && !has_left && ready.status == ConditionStatus::False).then(|| {
+            ConditionUpdate::new(
+                CONDITION_RECONCILING,
+                true,
+                "Provisioning",
+                ready.message.clone(),
+            )
+        });
     let mut updates = vec![ready];
     updates.extend(parts);
     updates.extend(reconciling);
@@ -368,7 +375,8 @@ fn build_injected_pods_registered_condition(
     // `Registered` true while those pods are starting, so that the condition does not flap.
     let previously_registered = were_all_pods_registered(inputs);
     let is_starting = |pod: &&PodHealth<'_>| {
-        (previously_registered || pod.pod.runs_to_completion)
+        (previously_registered || (was_ready(inputs.member) && pod.pod.runs_to_completion))
+            && !pod.pod.is_adopted
             && pod.pod.is_in_startup_grace_period(&inputs.now)
     };
     if !unauthorized && unregistered.iter().all(is_starting) {
@@ -431,6 +439,19 @@ fn build_unreachable_pods_condition(pods: &[&PodHealth<'_>]) -> Option<Condition
     ))
 }
 
+pub(crate) fn was_ready(member: &GroupMember) -> bool {
+    (member.status.as_ref())
+        .is_some_and(|status| is_condition_true(&status.conditions, CONDITION_READY))
+}
+
+/// Builds the `Registered` condition while pods that were created before their GroupMember have
+/// neither a member nor a status that shows that they run.
+pub(crate) fn build_joining_pods_condition(count: usize) -> Option<ConditionUpdate> {
+    let message = format!("{} not joined yet", counted(count, "pod has", "pods have"));
+    (count > 0)
+        .then(|| ConditionUpdate::new(CONDITION_REGISTERED, false, "SomeUnregistered", message))
+}
+
 /// Returns whether the previous status reported all pods as registered.
 fn were_all_pods_registered(inputs: &MemberStatusInputs<'_>) -> bool {
     let before = inputs.member.status.as_ref();
@@ -452,7 +473,7 @@ fn build_policy_in_sync_condition(
         );
         return ConditionUpdate::new(CONDITION_POLICY_IN_SYNC, false, "StalePolicy", message);
     }
-    let (reason, message) = match inputs.member.spec.direction {
+    let (reason, message) = match desired_direction(inputs.member) {
         MemberDirection::InboundOnly | MemberDirection::InboundOptional => {
             ("PassiveMode", "`direction` allows some unencrypted traffic")
         }

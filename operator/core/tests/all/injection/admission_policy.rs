@@ -279,15 +279,22 @@ fn node_member_pod_must_wait_for_its_member_and_must_keep_its_annotation() {
         stays["spec"]["matchConstraints"].get("namespaceSelector"),
         None
     );
-    let allows_update = |after: &Value| {
-        let bindings = [("oldObject", pod.clone()), ("object", after.clone())];
+    let allows_update_by = |user: &str, after: &Value| {
+        let request = json!({ "userInfo": { "username": user } });
+        let bindings = [
+            ("oldObject", pod.clone()),
+            ("object", after.clone()),
+            ("request", request),
+        ];
         evaluate(&stays["spec"]["validations"][0]["expression"], &bindings)
             == cel::Value::Bool(true)
     };
+    let allows_update = |after: &Value| allows_update_by("admin", after);
     assert!(allows_update(&pod));
     let mut without = pod.clone();
     without["metadata"]["annotations"] = json!({});
     assert!(!allows_update(&without));
+    assert!(allows_update_by("OPERATOR_ACCOUNT", &without));
     without["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
     assert!(allows_update(&without), "the pod has opted out");
 }

@@ -1,0 +1,196 @@
+//! Takes the pods of a GroupMember out of their group, one phase at a time (ADR 30).
+
+use crds::v1alpha1::LeavingPhase::{self, Left, RemovingMembers, StoppingEncryption, Waiting};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStep};
+use kube::ResourceExt;
+
+use crate::cluster::index::View;
+use crate::migration::{format_problem_and_affected_objects, networks};
+use crate::objects::conditions::ConditionUpdate;
+use crate::resources::deletion::{
+    CONDITION_LEAVING, StrictPeers, UNPROTECT_ANNOTATION, UNPROTECT_FORCE, describe_lock,
+    should_leave, unprotect_request,
+};
+use crate::resources::group_sharing::GroupKey;
+use crate::workload::{Kind, Workload};
+
+/// Time for which a deleted GroupMember waits, because its pods may be deleted just after it.
+const PRUNE_DELAY_SECONDS: i64 = 15;
+
+pub(super) struct Departure<'a> {
+    pub(super) view: &'a View<'a>,
+    pub(super) member: &'a GroupMember,
+    /// `None` if the group is gone, or does not accept the GroupMember.
+    pub(super) group: Option<&'a GetVpnGroup>,
+    /// Whether the pods can take migration steps.
+    pub(super) has_steps: bool,
+    pub(super) pods: &'a [&'a Workload],
+    /// The GroupMembers of the same group, with their whole status.
+    pub(super) peers: &'a [&'a GroupMember],
+}
+
+impl Departure<'_> {
+    /// Moves by at most one phase.
+    pub(super) fn advance(&self) -> (LeavingPhase, ConditionUpdate) {
+        let current = self.member.leaving();
+        let (phase, blocker) = match current {
+            None => (Waiting, None),
+            Some(Waiting) => next(Waiting, StoppingEncryption, self.find_reason_to_encrypt()),
+            Some(StoppingEncryption) => next(
+                StoppingEncryption,
+                RemovingMembers,
+                (self.describe_unfinished_steps()).or_else(|| self.describe_strict_peers()),
+            ),
+            Some(_) => next(RemovingMembers, Left, self.describe_remaining_members()),
+        };
+        let (reason, summary) = match phase {
+            Waiting => ("Waiting", "the pods still encrypt"),
+            StoppingEncryption => ("StoppingEncryption", "the pods stop encrypting"),
+            RemovingMembers => ("RemovingMembers", "the pods send unencrypted"),
+            _ => ("Left", "the pods have left the group"),
+        };
+        let message = match blocker {
+            Some(blocker) => format!("{summary}; {blocker}"),
+            None => summary.to_owned(),
+        };
+        (
+            phase,
+            ConditionUpdate::new(CONDITION_LEAVING, true, reason, message),
+        )
+    }
+
+    fn namespace(&self) -> &str {
+        self.member
+            .metadata
+            .namespace
+            .as_deref()
+            .unwrap_or_default()
+    }
+
+    fn list_pods(&self) -> impl Iterator<Item = &Workload> {
+        self.pods.iter().copied().filter(|pod| !pod.is_finished)
+    }
+
+    /// Returns whether any pod may exchange encrypted packets with a peer.
+    fn has_encrypting_pods(&self) -> bool {
+        self.list_pods().next().is_some()
+            && self
+                .view
+                .group(GroupKey::from_member(self.member))
+                .is_some()
+            && !self.view.is_released(self.namespace())
+            && (self.member.migration())
+                .is_none_or(|status| status.step > MigrationStep::InboundOnly)
+    }
+
+    fn find_reason_to_encrypt(&self) -> Option<String> {
+        if !self.has_encrypting_pods() {
+            return None;
+        }
+        if unprotect_request(self.member).is_none()
+            && let Some(deleted) = &self.member.metadata.deletion_timestamp
+        {
+            let deadline = deleted.0.as_second() + PRUNE_DELAY_SECONDS;
+            if self.view.now.seconds() < deadline {
+                return Some("waiting whether they are deleted too".to_owned());
+            }
+            // Later pods do not count, because constant churn would hold the deletion forever.
+            let terminating = self.list_pods().filter(|pod| {
+                pod.is_terminating
+                    && self.view.is_on_ready_node(pod)
+                    && (pod.created.as_ref())
+                        .is_none_or(|created| created.0.as_second() <= deadline)
+            });
+            let names = terminating.map(|pod| format!("`{}`", pod.name));
+            if let reason @ Some(_) =
+                format_problem_and_affected_objects("waiting for terminating pods", names)
+            {
+                return reason;
+            }
+        }
+        let Some(group) = self.group else {
+            return Some("the group refuses this GroupMember, so its pods cannot step back; see the condition Stalled, and allow the namespace until they have left".to_owned());
+        };
+        if !self.has_steps {
+            let is_plain = networks::target_step(group) == MigrationStep::InboundOnly
+                && networks::migration_status(group).is_none_or(|status| status.from.is_none());
+            return (!is_plain).then(|| "rules with CIDRs cannot be turned off for single pods; set `direction: ReceiveOnly` in the group first".to_owned());
+        }
+        describe_lock(group, self.namespace())
+            .or_else(|| self.describe_strict_peers())
+            .or_else(|| {
+                self.member
+                    .migration()
+                    .is_none()
+                    .then(|| "waiting for the first step".to_owned())
+            })
+    }
+
+    /// Names only namespaces, because a tenant can read the message.
+    fn describe_strict_peers(&self) -> Option<String> {
+        if unprotect_request(self.member) == Some(UNPROTECT_FORCE)
+            || self.list_pods().next().is_none()
+        {
+            return None;
+        }
+        let staying = self
+            .peers
+            .iter()
+            .copied()
+            .filter(|peer| !self.view.is_released(&peer.namespace().unwrap_or_default()));
+        let called = StrictPeers::find(&[self.member], staying).called;
+        let outage = format_problem_and_affected_objects(
+            "they have called namespaces with `outsiders: Deny` in the last hour",
+            called.iter().map(|name| format!("`{name}`")),
+        )?;
+        Some(format!(
+            "{outage}; set `outsiders: Allow` there, or add `bypassPods` there and annotate this GroupMember `{UNPROTECT_ANNOTATION}={UNPROTECT_FORCE}`"
+        ))
+    }
+
+    fn describe_unfinished_steps(&self) -> Option<String> {
+        if self.group.is_none() || !self.has_steps {
+            return self.find_reason_to_encrypt();
+        }
+        let status = self.member.migration()?;
+        (status.step > MigrationStep::InboundOnly || status.from.is_some())
+            .then(|| "see the condition Migrated".to_owned())
+    }
+
+    fn describe_remaining_members(&self) -> Option<String> {
+        let members = &self.view.settings(self.namespace()).catalog().members;
+        let remaining = self.list_pods().filter(|pod| {
+            let stays = !pod.group_members(members).into_iter().all(should_leave);
+            // Only a kubelet can stop a pod or its sidecar.
+            let is_stranded = (pod.kind == Kind::Sidecar || pod.is_terminating)
+                && pod.node.is_some()
+                && !self.view.is_on_ready_node(pod);
+            !(stays || is_stranded)
+        });
+        let (sidecars, others): (Vec<_>, Vec<_>) =
+            remaining.partition(|pod| pod.kind == Kind::Sidecar && !pod.is_terminating);
+        let describe = |problem, pods: Vec<&Workload>| {
+            format_problem_and_affected_objects(
+                problem,
+                pods.iter().map(|pod| format!("`{}`", pod.name)),
+            )
+        };
+        describe("restart the pods that have a sidecar", sidecars)
+            .or_else(|| describe("pods are still members", others))
+    }
+}
+
+fn next(
+    current: LeavingPhase,
+    following: LeavingPhase,
+    blocker: Option<String>,
+) -> (LeavingPhase, Option<String>) {
+    (
+        if blocker.is_some() {
+            current
+        } else {
+            following
+        },
+        blocker,
+    )
+}

@@ -1,0 +1,141 @@
+//! What applies while a resource is being deleted, and when pods may leave their group (ADR 30).
+
+use std::collections::BTreeSet;
+
+use crds::feed::{FlowDirection, Treatment};
+use crds::v1alpha1::{
+    GetVpnGroup, GroupMember, LeavingPhase, MemberDirection, OnDeletion, Outsiders, PeerKind,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::ResourceExt;
+
+use super::group_sharing::GroupKey;
+use super::opt_out::is_locked;
+use crate::objects::labels;
+
+/// Holds a GroupMember with `onDeletion: Unprotect` until its pods have left.
+pub const UNPROTECT_FINALIZER: &str = "getvpn.dev/unprotect";
+/// Takes the pods of a GroupMember out of their group for as long as it is set.
+pub const UNPROTECT_ANNOTATION: &str = "getvpn.dev/unprotect";
+/// The value of [`UNPROTECT_ANNOTATION`] that ignores [`StrictPeers`].
+pub const UNPROTECT_FORCE: &str = "force";
+/// Lets a group go although pods use it.
+pub const ALLOW_DELETION_ANNOTATION: &str = "getvpn.dev/allow-deletion";
+
+/// Condition type: the pods leave the group, or have left it. The reason is the phase.
+pub const CONDITION_LEAVING: &str = "Leaving";
+/// Condition type: a deleted group keeps running for its pods.
+pub const CONDITION_DELETION_WAITING: &str = "DeletionWaiting";
+
+pub fn has_finalizer(object: &ObjectMeta, name: &str) -> bool {
+    let mut finalizers = object.finalizers.iter().flatten();
+    finalizers.any(|finalizer| finalizer == name)
+}
+
+/// Returns whether a resource applies. One that is being deleted does while it waits for its pods.
+pub fn is_in_effect(object: &ObjectMeta) -> bool {
+    object.deletion_timestamp.is_none()
+        || has_finalizer(object, UNPROTECT_FINALIZER)
+        || (has_finalizer(object, labels::FINALIZER)
+            && labels::annotation(object, ALLOW_DELETION_ANNOTATION) != Some("true"))
+}
+
+pub fn unprotects_on_deletion(member: &GroupMember) -> bool {
+    member.spec.on_deletion == OnDeletion::Unprotect && member.spec.host.is_none()
+}
+
+pub(crate) fn unprotect_request(member: &GroupMember) -> Option<&str> {
+    labels::annotation(&member.metadata, UNPROTECT_ANNOTATION)
+        .filter(|value| ["true", UNPROTECT_FORCE].contains(value))
+}
+
+/// Returns whether the user wants the GroupMember's pods to leave.
+pub fn should_leave(member: &GroupMember) -> bool {
+    member.spec.host.is_none()
+        && (unprotect_request(member).is_some()
+            || (member.metadata.deletion_timestamp.is_some() && unprotects_on_deletion(member)))
+}
+
+/// Returns whether the pods that the GroupMember selects become and stay members.
+pub fn admits_pods(member: &GroupMember) -> bool {
+    member.leaving() < Some(LeavingPhase::RemovingMembers)
+}
+
+/// Returns `spec.direction`, unless the pods leave.
+pub fn desired_direction(member: &GroupMember) -> MemberDirection {
+    match member.leaving() >= Some(LeavingPhase::StoppingEncryption) {
+        true => MemberDirection::InboundOnly,
+        false => member.spec.direction,
+    }
+}
+
+/// Returns why the pods of `namespace` may not stop encrypting.
+pub fn describe_lock(group: &GetVpnGroup, namespace: &str) -> Option<String> {
+    let key = GroupKey::from_group(group);
+    is_locked(group, namespace).then(|| {
+        format!("GetVpnGroup `{key}` denies opting out, so other namespaces drop the plaintext of `{namespace}`; add it to the group's `spec.optOut.except`")
+    })
+}
+
+/// The namespaces with `outsiders: Deny` that stay in a group, and who connects to them.
+#[derive(Debug, Default)]
+pub struct StrictPeers {
+    pub namespaces: BTreeSet<String>,
+    /// Those among them that the leaving pods have connected to in the last hour.
+    pub called: BTreeSet<String>,
+    pub connections: BTreeSet<String>,
+}
+
+impl StrictPeers {
+    /// `staying` are the GroupMembers that encrypt. All have their whole status.
+    pub fn find<'a>(
+        leaving: &[&GroupMember],
+        staying: impl IntoIterator<Item = &'a GroupMember>,
+    ) -> Self {
+        let mut found = Self::default();
+        for server in staying.into_iter().filter(|server| {
+            server.spec.outsiders == Outsiders::Deny
+                && !should_leave(server)
+                && (leaving.iter()).all(|own| own.namespace() != server.namespace())
+        }) {
+            let group = GroupKey::from_member(server);
+            for client in (leaving.iter()).filter(|own| GroupKey::from_member(own) == group) {
+                found.namespaces.extend(server.namespace());
+                // Read both ends, because each restarts its count at a migration step.
+                let outbound = list_connections(client, FlowDirection::Outbound, server);
+                let inbound = list_connections(server, FlowDirection::Inbound, client);
+                for connection in outbound.chain(inbound) {
+                    found.called.extend(server.namespace());
+                    found.connections.insert(connection);
+                }
+            }
+        }
+        found
+    }
+}
+
+/// Lists the connections between members that `own` has counted with the namespace of `other`.
+fn list_connections(
+    own: &GroupMember,
+    direction: FlowDirection,
+    other: &GroupMember,
+) -> impl Iterator<Item = String> {
+    let [namespace, other] =
+        [own, other].map(|member| member.namespace().unwrap_or_default() + "/");
+    let traffic = own.status.iter().flat_map(|status| &status.traffic);
+    let edges = traffic
+        .flat_map(|traffic| &traffic.edges)
+        .filter(move |edge| {
+            edge.direction == direction
+                && matches!(edge.peer_kind, PeerKind::Workload | PeerKind::Host)
+                && edge.peer.starts_with(&other)
+                && matches!(
+                    edge.treatment,
+                    Treatment::Encrypted | Treatment::Migrating | Treatment::NoRule
+                )
+        });
+    edges.map(move |edge| match direction {
+        FlowDirection::Outbound => format!("{namespace}{} to {}", edge.workload, edge.peer),
+        FlowDirection::Inbound => format!("{} to {namespace}{}", edge.peer, edge.workload),
+    })
+}
