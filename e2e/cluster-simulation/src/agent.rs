@@ -203,8 +203,7 @@ impl World {
                     .filter(|_| cx.is_api_up())
             };
             if let Some(joining) = joining.iter().find(|joining| joining.pod == pod.name)
-                && (!cx.is_api_up()
-                    || current().is_some_and(|current| has_joined(&pod.name, current)))
+                && current().is_some_and(|current| has_joined(&pod.name, current))
             {
                 pod.kind = Kind::OnNode;
                 pod.has_joined_running = pod.phase == Phase::Running;

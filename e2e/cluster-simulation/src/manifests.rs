@@ -70,7 +70,12 @@ pub(crate) fn group(hold_seconds: u32, has_pair_keys: bool) -> [Object; 3] {
 }
 
 /// `placement` is `None` for the host.
-pub(crate) fn group_member(namespace: &str, uid: u64, placement: Option<&str>) -> Object {
+pub(crate) fn group_member(
+    namespace: &str,
+    uid: u64,
+    placement: Option<&str>,
+    created: &Time,
+) -> Object {
     let group = json!({ "name": GROUP, "namespace": SYSTEM });
     let spec = match placement {
         Some(placement) => json!({ "groupRef": group, "podSelector": {}, "placement": placement }),
@@ -80,7 +85,7 @@ pub(crate) fn group_member(namespace: &str, uid: u64, placement: Option<&str>) -
             "token": { "sha256": "ab".repeat(32), "expiryTime": "2100-01-01T00:00:00Z" },
         } }),
     };
-    let metadata = json!({ "namespace": namespace, "name": GROUP_MEMBER, "uid": uid.to_string(), "generation": 1 });
+    let metadata = json!({ "namespace": namespace, "name": GROUP_MEMBER, "uid": uid.to_string(), "generation": 1, "creationTimestamp": created });
     Object::Member(parse(json!({ "metadata": metadata, "spec": spec })))
 }
 

@@ -320,10 +320,7 @@ impl World {
             Some("allowed: the receiver has started while the sender's member was down")
         } else if receiver.down_since.is_some()
             && !self.has_fresh_feed(sender)
-            && !sender
-                .kernel
-                .enforced()
-                .is_some_and(|rules| rules.peers.get(&to).is_some())
+            && (sender.kernel.enforced()).is_none_or(|rules| rules.peers.get(&to).is_none())
         {
             Some("allowed: the receiver's member has restarted, and sends no hellos")
         } else {

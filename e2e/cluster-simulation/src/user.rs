@@ -277,9 +277,10 @@ impl World {
             name, placement, ..
         } = self.namespaces[index];
         let uid = self.cx.new_id();
+        let now = self.cx.clock().time();
         self.cx
             .api
-            .put(manifests::group_member(name, uid, placement));
+            .put(manifests::group_member(name, uid, placement, &now));
         if placement.is_none() {
             let name = PodName {
                 namespace: name.to_owned(),

@@ -55,6 +55,9 @@ pub(super) async fn long_poll_membership_changes(
     }
 }
 
+/// Delay before a joining pod is read again from the API server.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Waits until pods on `node` must start or stop encrypting. `running` lists those for which its
 /// agent runs a member.
 async fn next_changes(context: &Context, node: &str, mut running: Vec<PodName>) -> Changes {
@@ -67,14 +70,12 @@ async fn next_changes(context: &Context, node: &str, mut running: Vec<PodName>) 
     loop {
         let (join, unknown) = reader.read(|view| compare_members(view, node, &running));
         let mut changes = Changes::default();
-        for (joining, current) in join
-            .iter()
-            .zip(join_all(join.iter().map(|joining| fetch(&joining.pod))).await)
-        {
-            let is_outdated = current.is_ok_and(|current| {
-                !current.is_some_and(|current| has_joined(&joining.pod, &current))
-            });
-            changes.join.extend((!is_outdated).then(|| joining.clone()));
+        let current = join_all(join.iter().map(|joining| fetch(&joining.pod))).await;
+        let has_failed = current.iter().any(Result::is_err);
+        for (joining, current) in join.into_iter().zip(current) {
+            if matches!(current, Ok(Some(current)) if has_joined(&joining.pod, &current)) {
+                changes.join.push(joining);
+            }
         }
         let mut deleted = Vec::new();
         for pod in unknown {
@@ -90,6 +91,9 @@ async fn next_changes(context: &Context, node: &str, mut running: Vec<PodName>) 
             return changes;
         }
         running.retain(|pod| !deleted.contains(pod));
-        context.cache.index.changed(reader.take_reads()).await;
+        match has_failed {
+            true => tokio::time::sleep(RETRY_INTERVAL).await,
+            false => context.cache.index.changed(reader.take_reads()).await,
+        }
     }
 }

@@ -211,6 +211,18 @@ fn is_inbound_only(view: &View<'_>, pod: &Identity) -> bool {
     members.into_iter().map(current_step).max() == Some(MigrationStep::InboundOnly)
 }
 
+/// Returns whether no group has admitted a member pod. This replica may not have seen the
+/// GroupMember through which the leader has just made it join.
+fn is_unknown(view: &View<'_>, workload: &Workload) -> bool {
+    let admissions = view
+        .settings(&workload.namespace)
+        .admissions(&workload.namespace);
+    workload.member_pod().is_some_and(|pod| {
+        let admitted = admissions.for_pod(pod);
+        admitted.accepted.is_empty() && admitted.withdrawn.is_empty()
+    })
+}
+
 /// Returns whether all of a pod's GroupMembers remove their members.
 fn is_unprotected(view: &View<'_>, pod: &Identity) -> bool {
     let members = pod.group_members(&view.settings(&pod.namespace).catalog().members);
@@ -239,7 +251,7 @@ pub fn compare_members<'r>(
             pod: pod.pod_name(),
             addresses: pod.addresses.clone(),
             member: serde_json::from_str(pod.member_pod()?.annotations().get(ANNOTATION)?).ok()?,
-            is_inbound_only: is_inbound_only(view, pod),
+            is_inbound_only: is_inbound_only(view, pod) || is_unknown(view, pod),
         })
     };
     let joining = missing.into_values().filter(|pod| pod.is_active());

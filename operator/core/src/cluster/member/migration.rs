@@ -210,9 +210,11 @@ impl AcceptedMember<'_> {
     /// A pod can run before its status says so. One on an unready node counts too, because it would
     /// join without steps.
     fn list_pods_without_member(&self) -> Vec<String> {
-        // An agent finds a pod by its address. One that was injected waits for its member.
+        // An agent finds a pod by its address. One that was injected waits for its member, unless
+        // it has left an earlier GroupMember since.
         let unreachable = self.pods.iter().filter(|pod| {
-            let is_injected = pod.member_pod().is_some_and(has_readiness_gate);
+            let is_injected = pod.member_pod().is_some_and(has_readiness_gate)
+                && pod.created >= self.member.metadata.creation_timestamp;
             pod.kind == Kind::OnNode
                 && pod.addresses.is_empty()
                 && !(pod.is_terminating || pod.is_finished)
