@@ -352,6 +352,7 @@ fn messages_reference_only_existing_events_and_conditions() {
         member::CONDITION_INJECTION_ALLOWED,
         member::CONDITION_POLICY_IN_SYNC,
         member::CONDITION_REGISTERED,
+        operator_core::resources::deletion::CONDITION_LEAVING,
     ]);
     known.extend(operator::messages::ALL.iter().map(|event| event.code));
     let all = keyserver::messages::ALL
