@@ -14,11 +14,7 @@ const PACKETS_PER_SECOND: u32 = 1_000;
 
 /// Returns the quickstart resources with a rule that encrypts only ICMP.
 fn icmp_only_resources() -> String {
-    read_example("quickstart.yaml").replacen(
-        "action: Permit\n",
-        "action: Permit\n      protocol: ICMP\n",
-        1,
-    )
+    read_example("quickstart.yaml").replacen("protocol: Any", "protocol: ICMP", 1)
 }
 
 /// Returns a copy of the policy's first SA that matches UDP, optionally restricted to one
