@@ -247,34 +247,8 @@ fn flux_expressions_report_expected_health_for_every_kind() {
     }
 }
 
-/// A pod that is created before the GroupMember that selects it gets no sidecar. Argo CD and Flux
-/// each have their own apply order, so the examples must set the order explicitly.
 #[test]
-fn groups_are_applied_before_protected_applications() {
-    let application = &read_documents("argocd/group.yaml")[0];
-    let patches = application["spec"]["source"]["kustomize"]["patches"].as_array();
-    let wave = |kind: &str| {
-        let mut patches = patches.into_iter().flatten();
-        let patch = patches.find(|it| {
-            it["target"]["kind"]
-                .as_str()
-                .is_some_and(|it| it.split('|').any(|it| it == kind))
-        })?;
-        let patch: Value = serde_saphyr::from_str(patch["patch"].as_str()?).expect("YAML");
-        patch["metadata"]["annotations"]["argocd.argoproj.io/sync-wave"]
-            .as_str()?
-            .parse()
-            .ok()
-    };
-    let kinds = [
-        "Namespace",
-        "GetVpnGroup",
-        "SecurityAssociation",
-        "GroupMember",
-        "Deployment",
-    ];
-    assert_eq!(kinds.map(|it| wave(it).unwrap_or(0)), [-2, -2, -2, -1, 0]);
-
+fn flux_applies_groups_before_protected_applications() {
     let documents = read_documents("flux/cluster.yaml");
     let excluding_kind = |kind: &str| {
         let mut documents = documents.iter();

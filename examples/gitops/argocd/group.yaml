@@ -10,28 +10,6 @@ spec:
     repoURL: https://git.example.com/platform/getvpn.git
     targetRevision: main
     path: examples/gitops/protected
-    kustomize:
-      patches:
-        # Argo CD creates Deployments before custom resources, regardless of file order. With these sync waves, the
-        # group is ready before pods join it, and new pods encrypt from their first packet.
-        - target:
-            kind: Namespace|GetVpnGroup|SecurityAssociation
-          patch: |-
-            apiVersion: v1
-            kind: Any
-            metadata:
-              name: any
-              annotations:
-                argocd.argoproj.io/sync-wave: "-2"
-        - target:
-            kind: GroupMember
-          patch: |-
-            apiVersion: v1
-            kind: Any
-            metadata:
-              name: any
-              annotations:
-                argocd.argoproj.io/sync-wave: "-1"
   destination:
     server: https://kubernetes.default.svc
     namespace: payments

@@ -11,7 +11,9 @@ metadata:
     getvpn.dev/protected: Node
     pod-security.kubernetes.io/enforce: restricted
   annotations:
+    argocd.argoproj.io/compare-options: IgnoreExtraneous
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    helm.sh/resource-policy: keep
     kustomize.toolkit.fluxcd.io/prune: disabled
 ---
 apiVersion: getvpn.dev/v1alpha1

@@ -58,7 +58,10 @@ pub fn build_namespace_manifest(namespace: &ObjectMeta, placement: MemberPlaceme
         format!("{placement:?}"),
     );
     let annotations = json!({
+        // Otherwise the Application stays OutOfSync after a revert.
+        "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
         "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
+        "helm.sh/resource-policy": "keep",
         "kustomize.toolkit.fluxcd.io/prune": "disabled",
     });
     let metadata = json!({ "name": namespace.name, "labels": all, "annotations": annotations });
