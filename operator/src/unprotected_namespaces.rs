@@ -5,7 +5,7 @@
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{ListParams, PostParams};
+use kube::api::PostParams;
 use kube::{Api, ResourceExt};
 use operator_core::objects::labels;
 use operator_core::pods::injection::NamespaceMark;
@@ -13,16 +13,12 @@ use serde_json::json;
 
 use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
-use crate::k8s::kube_requests::merge_patch;
+use crate::k8s::kube_requests::{by_name, merge_patch};
 
 const CONFIG_MAP: &str = "getvpn-unprotected-namespaces";
 
 fn config_maps(context: &Context) -> Api<ConfigMap> {
     Api::namespaced(context.client.clone(), &context.arguments.namespace)
-}
-
-fn by_name(name: &str) -> ListParams {
-    ListParams::default().fields(&format!("metadata.name={name}"))
 }
 
 async fn fetch(context: &Context) -> Result<Option<ConfigMap>, Error> {

@@ -18,9 +18,8 @@ use operator_core::pods::injection::{
     InjectionDecision, InjectionFailure, InjectionTemplate, NamespaceMark, OperatorIdentity,
     PROTECT_WEBHOOK_PATH, ResourceIndex, WEBHOOK_PATH, decide_injection,
     decide_injection_in_marked_namespace, decide_injection_in_protected_namespace,
-    default_sidecar_resources, may_precede_its_resources,
+    default_sidecar_resources, may_precede_its_resources, needs_current_resources,
 };
-use operator_core::resources::deletion::unprotects_on_deletion;
 use runtime::message::Message;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
@@ -113,21 +112,11 @@ async fn handle_admission_review(
         })
     };
     let (review, decision, resources) = webhook.decide_injection(&body, &from_cache, None).await?;
-    // A pod that joined a GroupMember whose pods have just left would wait for it forever.
-    let may_have_left = (resources.catalog().members.all()).any(unprotects_on_deletion);
-    if !may_have_left
-        && !matches!(
-            decision,
-            InjectionDecision::NotSelected | InjectionDecision::Reject(_)
-        )
-    {
+    if !needs_current_resources(&decision, resources.catalog()) {
         return Ok(Json(build_response(
             context, &review, &decision, &resources, started,
         )));
     }
-    // The cache may be missing a new GroupMember that selects this pod. The pod would then get no
-    // sidecar and send plaintext. Check with the API server before skipping or rejecting the pod.
-    //
     // To save memory, drop the parsed request while waiting for the API server.
     let namespace = namespace_from_admission_review(&review).to_owned();
     let rejected = matches!(decision, InjectionDecision::Reject(_));

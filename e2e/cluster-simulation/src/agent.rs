@@ -1,12 +1,13 @@
 //! The node agents: their relays, and their polls for pods that join or leave.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
 use crds::feed::FeedState;
 use gm_core::feed::{Relay, RelayOutput};
 use operator_core::cluster::Object;
-use operator_core::cluster::node_agents::{compare_members, has_joined, has_left};
+use operator_core::cluster::node_agents::{compare_members, confirm_joining, has_left};
 use operator_core::feed::Subscriber;
 use operator_core::pods::services::ServiceCatalog;
 use operator_core::workload::Kind;
@@ -202,8 +203,15 @@ impl World {
                     .pod(&pod.name.namespace, &pod.name.name)
                     .filter(|_| cx.is_api_up())
             };
-            if let Some(joining) = joining.iter().find(|joining| joining.pod == pod.name)
-                && current().is_some_and(|current| has_joined(&pod.name, current))
+            if joining.contains(&pod.name)
+                && let Some(current) = current()
+                && let members = Vec::from_iter(
+                    cx.api
+                        .group_member(&pod.name.namespace)
+                        .cloned()
+                        .map(Arc::new),
+                )
+                && let Some(joining) = confirm_joining(&pod.name, current.clone(), &members)
             {
                 pod.kind = Kind::OnNode;
                 pod.has_joined_running = pod.phase == Phase::Running;

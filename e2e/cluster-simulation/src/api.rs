@@ -90,10 +90,10 @@ impl Api {
         }
     }
 
-    pub(crate) fn group(&self) -> &GetVpnGroup {
-        match self.get(ObjectKind::Group, SYSTEM, GROUP) {
-            Some(Object::Group(group)) => group,
-            _ => unreachable!("the group is never deleted"),
+    pub(crate) fn group(&self) -> Option<&GetVpnGroup> {
+        match self.get(ObjectKind::Group, SYSTEM, GROUP)? {
+            Object::Group(group) => Some(group),
+            _ => None,
         }
     }
 

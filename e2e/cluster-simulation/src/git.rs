@@ -1,6 +1,10 @@
 //! A user who only applies and deletes objects, in any order and with pauses.
 
-use crds::v1alpha1::{LeavingPhase, MigrationStep, OnDeletion};
+use std::time::Instant;
+
+use crds::v1alpha1::{GetVpnGroup, LeavingPhase, MigrationStep, OnDeletion};
+use operator_core::cluster::Object;
+use operator_core::objects::labels;
 use operator_core::resources::group_member::pods::has_sidecar;
 
 use crate::user::State;
@@ -9,7 +13,85 @@ use crate::{Invariant, World};
 /// Time within which pods that are pruned with their GroupMember are deleted.
 const PRUNE_SECONDS: f64 = 10.0;
 
+/// The group as it is in Git, while its object is deleted.
+pub(crate) struct DeletedGroup {
+    manifest: GetVpnGroup,
+    /// Known once the object is gone.
+    apply_at: Option<Instant>,
+}
+
 impl World {
+    /// Deletes the group. Its GroupMembers follow, after a pause that can be long.
+    pub(crate) fn revert_with_group(&mut self) {
+        if let Some(group) = self.cx.api.group().filter(|_| self.deleted_group.is_none()) {
+            let manifest = group.clone();
+            let mut group = group.clone();
+            group.metadata.finalizers = Some(vec![labels::FINALIZER.to_owned()]);
+            group.metadata.deletion_timestamp = Some(self.cx.clock().time());
+            self.cx.record("the group is deleted", "");
+            self.cx.api.put(Object::Group(Box::new(group)));
+            self.deleted_group = Some(DeletedGroup {
+                manifest,
+                apply_at: None,
+            });
+        }
+        for index in 0..self.namespaces.len() {
+            if self.namespaces[index].state == State::Protected && self.cx.chance(0.8) {
+                self.start_reverting(index);
+            }
+        }
+    }
+
+    /// Applies the group again some time after it has gone. GroupMembers and pods may come first.
+    pub(crate) fn apply_deleted_group(&mut self) {
+        let Some(deleted) = self
+            .deleted_group
+            .as_mut()
+            .filter(|_| self.cx.api.group().is_none())
+        else {
+            return;
+        };
+        match deleted.apply_at {
+            None => {
+                deleted.apply_at = Some(self.cx.after(1.0, 60.0));
+                self.check_group_was_unused();
+            }
+            Some(at) if at <= self.cx.now => {
+                let mut group = deleted.manifest.clone();
+                group.metadata.uid = Some(self.cx.new_id().to_string());
+                group
+                    .status
+                    .iter_mut()
+                    .for_each(|status| status.admissions = Some(Vec::new()));
+                self.cx.record("the group is applied again", "");
+                self.cx.api.put(Object::Group(Box::new(group)));
+                self.deleted_group = None;
+            }
+            Some(_) => {}
+        }
+    }
+
+    fn check_group_was_unused(&mut self) {
+        for index in self.list_running() {
+            let pod = &self.pods[index];
+            let namespace = self.namespaces[pod.namespace].name;
+            let migration = self
+                .cx
+                .api
+                .group_member(namespace)
+                .and_then(|member| member.migration());
+            if pod.is_member_ready(self.cx.now)
+                && !pod.is_abandoned
+                && migration.is_some_and(|status| status.step > MigrationStep::InboundOnly)
+            {
+                self.cx.fail(
+                    Invariant::GroupOutlivesItsPods,
+                    format!("{} still encrypts", pod.name.name),
+                );
+            }
+        }
+    }
+
     /// Applies the namespace, and later its GroupMember. Pods may be created in between.
     pub(crate) fn start_applying(&mut self, index: usize) {
         self.cx

@@ -27,6 +27,8 @@ pub enum Invariant {
     NoPodStartsBeforeItsGroupMember,
     /// A protected namespace steps back only if the user wants it to.
     OnlyTheUserTurnsEncryptionOff,
+    /// A deleted group stays while a pod encrypts with its keys.
+    GroupOutlivesItsPods,
     /// A pod starts only when the members that have confirmed it have its public key.
     KeysPrecedeTraffic,
     /// Members use a Service for as long as its pods would serve without getvpn.

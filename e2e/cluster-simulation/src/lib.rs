@@ -65,6 +65,8 @@ struct Context {
     rng: Rng,
     api: Api,
     has_pair_keys: bool,
+    /// Whether the group is in Git too. All its namespaces then are, and it has no host.
+    is_group_in_git: bool,
     /// After a key reset, members that register get keys that they may use only from this time.
     keys_activate_at: Instant,
     next_id: u64,
@@ -83,6 +85,7 @@ struct World {
     endpoints: kubernetes::EndpointSlices,
     /// The SecurityAssociation while it is deleted, and when it is applied again.
     deleted_rules: Option<(Object, Instant)>,
+    deleted_group: Option<git::DeletedGroup>,
 }
 
 /// Runs one seed. With `is_traced`, prints its events.
@@ -116,6 +119,7 @@ impl World {
             started_at: now,
             now,
             has_pair_keys: rng.bool(),
+            is_group_in_git: seed.is_multiple_of(5),
             rng,
             api: Api::new(now),
             keys_activate_at: now,
@@ -132,6 +136,7 @@ impl World {
             nodes,
             pods: Vec::new(),
             deleted_rules: None,
+            deleted_group: None,
             namespaces,
             cx,
         }
@@ -143,6 +148,7 @@ impl World {
             if let Some((rules, _)) = self.deleted_rules.take_if(|(_, at)| *at <= self.cx.now) {
                 self.cx.api.put(rules);
             }
+            self.apply_deleted_group();
             self.run_commands();
             self.run_controllers();
         }

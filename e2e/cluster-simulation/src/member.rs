@@ -164,6 +164,7 @@ impl World {
         if member.feed.desired_state().is_some()
             && !member.has_policy
             && member.registers_at <= cx.now
+            && cx.api.group().is_some()
         {
             member.feed.prepare_policy(&between_members(), cx.now);
             member.flush(&mut pod.kernel, is_ready, cx.now);

@@ -278,11 +278,13 @@ impl World {
         let holders = || self.pods.iter().filter(|pod| pod.address == to);
         let recency = |pod: &&Pod| (pod.has_network(), pod.phase_since);
         let last_owner = holders().max_by_key(recency)?;
+        let endpoints = || holders().filter(|pod| pod.namespace == namespace);
+        // A sender without the feed still means the endpoint that it knew.
+        let outdated =
+            endpoints().filter(|pod| pod.kind == Kind::Outsider && !self.has_fresh_feed(sender));
         let receiver = match peer {
             Some(peer) => &self.pods[peer],
-            None => holders()
-                .filter(|pod| pod.namespace == namespace)
-                .max_by_key(recency)?,
+            None => (outdated.max_by_key(recency)).or_else(|| endpoints().max_by_key(recency))?,
         };
         let is_gone = receiver.phase == Phase::Stopped;
         let is_forgotten = self.cx.now >= receiver.phase_since + FORMER_MEMBER_TIMEOUT

@@ -69,7 +69,7 @@ impl Namespace {
                 },
                 activity: if cx.chance(0.2) { 0.002 } else { 0.1 },
                 service_address: [10, 96, 0, host].into(),
-                uses_git: name != SYSTEM && cx.chance(0.4),
+                uses_git: name != SYSTEM && (cx.is_group_in_git || cx.chance(0.4)),
                 is_pruned: false,
                 is_injected: false,
                 state: State::Plain,
@@ -120,6 +120,10 @@ impl World {
             let uses_git = self.namespaces[index].uses_git;
             match state {
                 State::Plain if uses_git => self.start_applying(index),
+                State::Plain if self.cx.is_group_in_git => {}
+                State::Protected if self.cx.is_group_in_git && self.cx.chance(0.6) => {
+                    self.revert_with_group()
+                }
                 State::Protected if uses_git => self.start_reverting(index),
                 State::Plain => {
                     self.cx.record("protect", name);

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use operator_core::cluster::{NamespaceResources, ValidatedNamespace};
 use operator_core::pods::injection::{
     InjectionDecision, NamespaceMark, decide_injection_in_marked_namespace,
-    decide_injection_in_protected_namespace,
+    decide_injection_in_protected_namespace, needs_current_resources,
 };
-use operator_core::resources::deletion::unprotects_on_deletion;
 use serde_json::{Value, json};
 
 use crate::Context;
@@ -45,9 +44,10 @@ impl Operator {
         let mut decision = decide(cached);
         let live = cx.api.group_member(namespace.name).cloned().map(Arc::new);
         let members = &cached.resources().members;
-        let is_checked =
-            members.is_empty() || members.iter().any(|member| unprotects_on_deletion(member));
-        if namespace.uses_git && is_checked && members.len() != live.iter().len() {
+        if namespace.uses_git
+            && needs_current_resources(&decision, cached.catalog())
+            && members.len() != live.iter().len()
+        {
             let resources = NamespaceResources {
                 members: Vec::from_iter(live),
                 ..NamespaceResources::default()

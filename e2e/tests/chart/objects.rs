@@ -353,6 +353,32 @@ fn autoscalers_can_add_nodes_for_member_pods_and_leave_the_agent_running() {
 
 #[test]
 #[ignore = "needs helm"]
+fn gitops_tools_prune_nothing_that_node_agents_need() {
+    let without = Helm::find().objects("getvpn", &[]);
+    let mut added = Helm::find().objects("getvpn", &["nodeAgent.enabled=true"]);
+    let identity = |object: &Value| json!([object["kind"], object["metadata"]["name"]]);
+    added.retain(|object| {
+        without
+            .iter()
+            .all(|other| identity(other) != identity(object))
+    });
+    find_object(&added, "DaemonSet", "getvpn-node-agent");
+    for object in added {
+        let annotations = &object["metadata"]["annotations"];
+        assert_eq!(
+            [
+                &annotations["argocd.argoproj.io/sync-options"],
+                &annotations["kustomize.toolkit.fluxcd.io/prune"]
+            ],
+            ["Prune=false", "disabled"],
+            "{}",
+            identity(&object)
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
 fn hooks_run_the_operators_checks() {
     let objects = Helm::find().objects("getvpn", &["watchNamespaces={blue,green}"]);
     let test = parse_pod_args(find_object(&objects, "Pod", "getvpn-test"));

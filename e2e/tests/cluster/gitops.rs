@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::NODES;
 use crate::command_line::Plugin;
 use crate::load::Load;
-use crate::shared_group::{EchoPod, TIMEOUT, pod_manifest, wait_for_condition};
+use crate::shared_group::{EchoPod, SharedGroup, TIMEOUT, pod_manifest, wait_for_condition};
+use crate::uninstallation::helm;
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/gitops/protected");
 
@@ -50,6 +51,34 @@ fn apply(cluster: &Cluster, files: &str) -> Vec<Value> {
         .collect()
 }
 
+fn clean_up(cluster: &Cluster) {
+    delete_test_namespaces(cluster)
+        .and_then(|()| delete_default_group(cluster))
+        .expect("deleted");
+}
+
+fn start_load(client: &EchoPod, server: &EchoPod) -> Load {
+    let mut load = Load::default();
+    load.add_persistent_client(&client.network, server.server(), false);
+    load.add_reconnecting_client(&client.network, server.server());
+    load
+}
+
+fn count_members(namespace: &Namespace<'_>) -> usize {
+    let members = namespace.kubectl(&["get", "pods", "-l", "getvpn.dev/role=member", "-o", "name"]);
+    members.expect("listed").lines().count()
+}
+
+/// Waits for `Ready`, which must not come before all `pods` encrypt.
+fn wait_until_protected(namespace: &Namespace<'_>, pods: usize) {
+    wait_for_condition(namespace, "groupmember/protected", "Ready", "healthy");
+    let status = &namespace
+        .json(&["groupmember/protected"])
+        .expect("a GroupMember")["status"];
+    assert_eq!(status["pods"]["summary"], format!("{pods}/{pods}"));
+    assert_eq!(status["migration"]["step"], "Bidirectional");
+}
+
 mod alone {
     use super::*;
 
@@ -57,9 +86,7 @@ mod alone {
     #[ignore = "needs a cluster"]
     fn committed_files_protect_a_namespace_and_never_drift() {
         let cluster = Cluster::connect().expect("a cluster");
-        delete_test_namespaces(&cluster)
-            .and_then(|()| delete_default_group(&cluster))
-            .expect("deleted");
+        clean_up(&cluster);
         let [first, second] = ["e2e-git-first", "e2e-git-second"]
             .map(|it| Namespace::new(&cluster, it).expect("a namespace"));
         let label = |namespace: &Namespace<'_>, label: &str| {
@@ -69,9 +96,7 @@ mod alone {
         };
         label(&first, "getvpn.dev/injection-");
         let [client, server] = EchoPod::start([(&first, "client", 0), (&second, "server", 1)]);
-        let mut load = Load::default();
-        load.add_persistent_client(&client.network, server.server(), false);
-        load.add_reconnecting_client(&client.network, server.server());
+        let load = start_load(&client, &server);
         let is_encrypted = |namespace: &Namespace<'_>| {
             wait_for_condition(
                 namespace,
@@ -111,24 +136,18 @@ mod alone {
             load.check(&format!("round {round}"));
         }
         drop((load, first, second));
-        delete_test_namespaces(&cluster)
-            .and_then(|()| delete_default_group(&cluster))
-            .expect("deleted");
+        clean_up(&cluster);
     }
 
     #[test]
     #[ignore = "needs a cluster"]
     fn files_are_applied_and_reverted_in_any_order_without_loss() {
         let cluster = Cluster::connect().expect("a cluster");
-        delete_test_namespaces(&cluster)
-            .and_then(|()| delete_default_group(&cluster))
-            .expect("deleted");
+        clean_up(&cluster);
         let namespace = Namespace::new(&cluster, "e2e-git-revert").expect("a namespace");
         let [client, server] =
             EchoPod::start([(&namespace, "client", 0), (&namespace, "server", 1)]);
-        let mut load = Load::default();
-        load.add_persistent_client(&client.network, server.server(), false);
-        load.add_reconnecting_client(&client.network, server.server());
+        let load = start_load(&client, &server);
         let printed = dry_run(&namespace, "--hold-seconds=1");
         let printed: Value = serde_saphyr::from_str(&printed).expect("YAML");
         let to_list = |items: &[Value]| {
@@ -136,25 +155,12 @@ mod alone {
         };
         let (marker, resources) = printed["items"].as_array().expect("items").split_at(1);
         let resources = to_list(resources);
-        let count_members = || {
-            let members =
-                namespace.kubectl(&["get", "pods", "-l", "getvpn.dev/role=member", "-o", "name"]);
-            members.expect("listed").lines().count()
-        };
         let revert = |flag: &str| {
             let arguments = ["delete", "--timeout=200s", flag, "-f", "-"];
             cluster
                 .kubectl_with_input(&arguments, &resources)
                 .expect("deleted");
-            assert_eq!(count_members(), 0);
-        };
-        let is_protected = |members: usize| {
-            wait_for_condition(&namespace, "groupmember/protected", "Ready", "healthy");
-            let status = &namespace
-                .json(&["groupmember/protected"])
-                .expect("a GroupMember")["status"];
-            assert_eq!(status["pods"]["summary"], format!("{members}/{members}"));
-            assert_eq!(status["migration"]["step"], "Bidirectional");
+            assert_eq!(count_members(&namespace), 0);
         };
 
         // A pod that comes before its GroupMember waits for it.
@@ -166,9 +172,9 @@ mod alone {
             .expect("applied");
         let early = pod_manifest("early", NODES[0], "sleep 86400");
         namespace.apply(&early.to_string()).expect("admitted");
-        assert_eq!(count_members(), 1);
+        assert_eq!(count_members(&namespace), 1);
         apply(&cluster, &resources);
-        is_protected(3);
+        wait_until_protected(&namespace, 3);
         load.check("applied");
 
         revert("--cascade=foreground");
@@ -176,13 +182,96 @@ mod alone {
         let events = namespace.kubectl(&["get", "events"]).expect("listed");
         assert!(events.contains("EncryptionStopping"), "{events}");
         EchoPod::start([(&namespace, "late", 1)]);
-        assert_eq!(count_members(), 0);
+        assert_eq!(count_members(&namespace), 0);
 
         apply(&cluster, &resources);
-        is_protected(4);
+        wait_until_protected(&namespace, 4);
         load.check("applied again");
         revert("--cascade=background");
         load.check("reverted again");
+    }
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn one_helm_release_is_installed_and_uninstalled_without_loss() {
+        let cluster = Cluster::connect().expect("a cluster");
+        clean_up(&cluster);
+        let namespace = Namespace::new(&cluster, "e2e-git-helm").expect("a namespace");
+        let [client, server] =
+            EchoPod::start([(&namespace, "client", 0), (&namespace, "server", 1)]);
+        let load = start_load(&client, &server);
+        let mut pod = pod_manifest("released", NODES[0], "sleep 86400");
+        pod["metadata"]["namespace"] = json!(namespace.name);
+        let chart = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir(chart.path().join("templates")).expect("created");
+        for (file, text) in [
+            (
+                "Chart.yaml",
+                "{ apiVersion: v2, name: shop, version: 1.0.0 }".to_owned(),
+            ),
+            ("templates/pod.yaml", pod.to_string()),
+            (
+                "templates/protect.yaml",
+                dry_run(&namespace, "--hold-seconds=1"),
+            ),
+        ] {
+            std::fs::write(chart.path().join(file), text).expect("written");
+        }
+
+        let chart = chart.path().display().to_string();
+        helm(&cluster, &["install", "shop", &chart, "--take-ownership"]).expect("installed");
+        // Helm has created the pod before the GroupMember.
+        let pod = namespace.json(&["pod", "released"]).expect("a pod");
+        assert!(pod["spec"]["readinessGates"].is_array(), "{pod}");
+        wait_until_protected(&namespace, 3);
+        load.check("installed");
+
+        helm(&cluster, &["uninstall", "shop", "--wait", "--timeout=200s"]).expect("uninstalled");
+        assert_eq!(count_members(&namespace), 0);
+        let groups = cluster.kubectl(&["get", "getvpngroups", "-A", "-o", "name"]);
+        assert_eq!(groups.expect("listed"), "");
+        load.check("uninstalled");
+    }
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn unprotect_removes_pods_that_were_left_behind() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = Namespace::new(&cluster, "e2e-git-left").expect("a namespace");
+        let [client, server] =
+            EchoPod::start([(&namespace, "client", 0), (&namespace, "server", 1)]);
+        let group = SharedGroup::new(&cluster, "e2e-git-left-keys", &[&namespace]);
+        group.expect("protect", &[&namespace], &[], (0, ""));
+        let load = start_load(&client, &server);
+
+        let withdraw = r#"{ "spec": { "allowedNamespaces": { "names": ["other"] } } }"#;
+        let patch = [
+            "patch",
+            "getvpngroup/g",
+            "--type=merge",
+            "--dry-run=server",
+            "--warnings-as-errors",
+            "-p",
+            withdraw,
+        ];
+        let warning = group.home.kubectl(&patch).expect_err("a warning");
+        assert!(
+            format!("{warning:#}").contains("evicted at once"),
+            "{warning:#}"
+        );
+
+        let keep = r#"{ "metadata": { "finalizers": null }, "spec": { "onDeletion": null } }"#;
+        namespace
+            .kubectl(&["patch", "groupmember/protected", "--type=merge", "-p", keep])
+            .expect("patched");
+        namespace
+            .kubectl(&["delete", "groupmember/protected"])
+            .expect("deleted");
+        assert_eq!(count_members(&namespace), 2);
+        load.check("left behind");
+        group.expect("unprotect", &[&namespace], &[], (0, ""));
+        assert_eq!(count_members(&namespace), 0);
+        load.check("unprotected");
     }
 
     #[test]
@@ -208,15 +297,11 @@ mod alone {
             namespace.apply(&pod).expect("applied");
         }
         let [client, server] = ["client", "server"].map(|name| EchoPod::attach(&namespace, name));
-        let mut load = Load::default();
-        load.add_persistent_client(&client.network, server.server(), false);
-        load.add_reconnecting_client(&client.network, server.server());
+        let load = start_load(&client, &server);
 
         Plugin::new(&namespace).run_until_ok(&["unprotect", "namespace", &namespace.name]);
         load.check("unprotected");
-        let members =
-            namespace.kubectl(&["get", "pods", "-l", "getvpn.dev/role=member", "-o", "name"]);
-        assert_eq!(members.expect("listed"), "");
+        assert_eq!(count_members(&namespace), 0);
         wait_for_condition(&namespace, "groupmember/own", "Leaving", "Left");
     }
 

@@ -20,7 +20,7 @@ use operator_core::resources::deletion::is_in_effect;
 
 use crate::cache::cluster_cache::ClusterCache;
 use crate::error::{Error, KubeResultExt as _};
-use crate::k8s::kube_requests::{self, NamespacedResource};
+use crate::k8s::kube_requests::{self, NamespacedResource, by_name};
 
 /// The term that error messages use for a PersistentVolumeClaim.
 pub(crate) const PVC_DISPLAY_NAME: &str = "volume claim";
@@ -30,19 +30,6 @@ pub async fn fetch_live_resources(
     client: &Client,
     namespace: &str,
 ) -> Result<NamespaceResources, Error> {
-    async fn list_in_effect<K: NamespacedResource>(
-        client: &Client,
-        namespace: &str,
-    ) -> Result<Vec<Arc<K>>, Error> {
-        let api: Api<K> = Api::namespaced(client.clone(), namespace);
-        let mut objects = api
-            .list(&ListParams::default())
-            .await
-            .api_context(|| format!("list {} in namespace {namespace}", K::plural(&())))?
-            .items;
-        objects.retain(|object| is_in_effect(object.meta()));
-        Ok(objects.into_iter().map(Arc::new).collect())
-    }
     let (groups, associations, members) = tokio::try_join!(
         list_in_effect(client, namespace),
         list_in_effect(client, namespace),
@@ -54,6 +41,20 @@ pub async fn fetch_live_resources(
         members,
         ..NamespaceResources::default()
     })
+}
+
+pub(crate) async fn list_in_effect<K: NamespacedResource>(
+    client: &Client,
+    namespace: &str,
+) -> Result<Vec<Arc<K>>, Error> {
+    let api: Api<K> = Api::namespaced(client.clone(), namespace);
+    let mut objects = api
+        .list(&ListParams::default())
+        .await
+        .api_context(|| format!("list {} in namespace {namespace}", K::plural(&())))?
+        .items;
+    objects.retain(|object| is_in_effect(object.meta()));
+    Ok(objects.into_iter().map(Arc::new).collect())
 }
 
 /// Reads a group's key server StatefulSet and pods from the watch cache. Does not query the key
@@ -90,8 +91,7 @@ pub async fn fetch_live_key_servers(
 ) -> Result<ObservedKeyServers, Error> {
     let sets: Api<StatefulSet> = Api::namespaced(client.clone(), namespace);
     let name = names::key_server_set_name(group);
-    let parameters = ListParams::default()
-        .fields(&format!("metadata.name={name}"))
+    let parameters = by_name(&name)
         // Use the same label filter as the watch, so that a third-party StatefulSet is ignored.
         .labels(&format!(
             "app.kubernetes.io/managed-by={}",

@@ -32,7 +32,7 @@ use operator_core::key_server::status::{
 };
 use operator_core::migration::networks;
 use operator_core::objects::labels;
-use operator_core::resources::deletion::{has_finalizer, is_in_effect};
+use operator_core::resources::deletion::has_finalizer;
 use operator_core::resources::group::Rejection;
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::namespace::GroupValidation;
@@ -83,12 +83,8 @@ pub(super) async fn reconcile(
 
 /// The key servers of a terminating namespace are deleted anyway.
 fn is_deleted_but_in_use(group: &GetVpnGroup, state: &ControllerState, reader: &Reader) -> bool {
-    let namespace = group.namespace().unwrap_or_default();
-    group.metadata.deletion_timestamp.is_some()
-        && is_in_effect(&group.metadata)
-        && !state.context.cache.is_namespace_terminating(&namespace)
-        && reader
-            .read(|view| view.is_listed(&namespace) && groups::describe_use(view, group).is_some())
+    reader.read(|view| groups::describe_waiting_deletion(view, group).is_some())
+        && !(state.context.cache).is_namespace_terminating(&group.namespace().unwrap_or_default())
 }
 
 /// Deletes the group's CAs and cached state. Kubernetes garbage-collects all other objects through

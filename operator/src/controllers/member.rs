@@ -31,6 +31,7 @@ use crate::backoff::with_jitter;
 use crate::cache::shared_index::Reader;
 use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
+use crate::k8s::kube_requests::by_name;
 use crate::node_agents::add_pods_to_groups;
 use crate::{host_records, status};
 
@@ -52,8 +53,11 @@ pub(super) async fn reconcile(
         return reconcile_host(&member, &state, &reader).await;
     }
     let context = &state.context;
-    if deletion::update_finalizer(context, &member).await? || !is_in_effect(&member.metadata) {
+    if deletion::update_finalizer(context, &member).await? {
         return Ok(Action::requeue(FINALIZER_RETRY_INTERVAL));
+    }
+    if !is_in_effect(&member.metadata) {
+        return Ok(Action::await_change());
     }
     let plugin_policies = &context.cache.plugin_policies;
     let replan = |joined| decide(&member, &state, &reader, joined, plan_member);
@@ -145,9 +149,8 @@ fn decide<T>(
 /// pods can be faster than that of GroupMembers.
 async fn still_exists(context: &Context, member: &GroupMember) -> Result<bool, Error> {
     let namespace = member.namespace().unwrap_or_default();
-    let by_name = ListParams::default().fields(&format!("metadata.name={}", member.name_any()));
     let api = Api::<GroupMember>::namespaced(context.client.clone(), &namespace);
-    let listed = api.list_metadata(&by_name).await;
+    let listed = api.list_metadata(&by_name(&member.name_any())).await;
     let listed = listed.api_context(|| format!("list the GroupMembers of {namespace}"))?;
     Ok(listed.iter().any(|current| current.uid() == member.uid()))
 }

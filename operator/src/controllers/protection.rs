@@ -27,7 +27,7 @@ use serde_json::Value;
 use crate::cli::FeatureToggle;
 use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
-use crate::k8s::kube_requests::{self, NamespacedResource};
+use crate::k8s::kube_requests::{self, NamespacedResource, by_name};
 use crate::k8s::watch_store::{WatchEvent, wait_for_change};
 use crate::messages::{NOT_PROTECTED, WEBHOOK_CYCLE};
 
@@ -101,8 +101,7 @@ async fn protect_namespace(
     let (operator_namespace, name) = (&context.arguments.namespace, namespace.name_any());
     // Read the group from the API server. The cached copy may be stale if this controller has just
     // added another namespace to the group.
-    let by_name = ListParams::default().fields(&format!("metadata.name={DEFAULT_GROUP_NAME}"));
-    let listed = groups_api(context).list(&by_name).await;
+    let listed = groups_api(context).list(&by_name(DEFAULT_GROUP_NAME)).await;
     let plan = NamespaceProtection {
         group: GroupName {
             namespace: operator_namespace.clone(),

@@ -1,5 +1,6 @@
 //! Long-poll endpoint that reports to a node agent which running pods must join or leave a group.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Json;
@@ -10,9 +11,10 @@ use crds::node_member::{CHANGES_WAIT_SECONDS, Changes, PodName, RunningPods, Sta
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
-use operator_core::cluster::node_agents::{compare_members, has_joined, has_left};
+use operator_core::cluster::node_agents::{compare_members, confirm_joining, has_left};
 
 use super::{EnrolmentError, EnrolmentState, caller, log_and_count_request};
+use crate::cache::fetch::list_in_effect;
 use crate::cache::shared_index::Reader;
 use crate::context::Context;
 
@@ -70,12 +72,21 @@ async fn next_changes(context: &Context, node: &str, mut running: Vec<PodName>) 
     loop {
         let (join, unknown) = reader.read(|view| compare_members(view, node, &running));
         let mut changes = Changes::default();
-        let current = join_all(join.iter().map(|joining| fetch(&joining.pod))).await;
-        let has_failed = current.iter().any(Result::is_err);
-        for (joining, current) in join.into_iter().zip(current) {
-            if matches!(current, Ok(Some(current)) if has_joined(&joining.pod, &current)) {
-                changes.join.push(joining);
-            }
+        let mut has_failed = false;
+        for namespace in BTreeSet::from_iter(join.iter().map(|pod| &pod.namespace)) {
+            let pods = Vec::from_iter(join.iter().filter(|pod| pod.namespace == *namespace));
+            let current = join_all(pods.iter().copied().map(fetch)).await;
+            let Ok(members) = list_in_effect(&context.client, namespace).await else {
+                has_failed = true;
+                continue;
+            };
+            has_failed |= current.iter().any(Result::is_err);
+            let confirm = |(pod, current): (_, kube::Result<_>)| {
+                confirm_joining(pod, current.ok()??, &members)
+            };
+            changes
+                .join
+                .extend(pods.into_iter().zip(current).filter_map(confirm));
         }
         let mut deleted = Vec::new();
         for pod in unknown {

@@ -11,7 +11,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::{Patch, PatchParams};
 use kube::core::PartialObjectMeta;
 use kube::{Api, Client, ResourceExt};
 use operator_core::key_server::ownership::{self, ConflictingObject};
@@ -21,7 +21,7 @@ use runtime::lock;
 use serde::Serialize;
 
 use crate::error::{Error, KubeResultExt as _};
-use crate::k8s::kube_requests::NamespacedResource;
+use crate::k8s::kube_requests::{NamespacedResource, by_name};
 use crate::k8s::watch_store::WatchStore;
 use crate::metrics::{Metrics, ResourceKindLabel};
 
@@ -257,8 +257,7 @@ async fn fetch_metadata<K: NamespacedResource>(
     let found = if key.kind == "Secret" {
         api.get_metadata_opt(&key.name).await?
     } else {
-        let parameters = ListParams::default().fields(&format!("metadata.name={}", key.name));
-        let listed = api.list_metadata(&parameters).await?;
+        let listed = api.list_metadata(&by_name(&key.name)).await?;
         listed.items.into_iter().next()
     };
     Ok(found.map(|found| found.metadata))

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt as _;
-use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -52,6 +52,11 @@ pub(crate) async fn read_metadata<K: NamespacedResource>(
     let found = api.get_metadata_opt(name).await;
     let found = found.api_context(|| format!("read {kind} {namespace}/{name}"))?;
     Ok(found.map(|found| found.metadata))
+}
+
+/// Selects one object, for kinds that the operator may list but not get.
+pub(crate) fn by_name(name: &str) -> ListParams {
+    ListParams::default().fields(&format!("metadata.name={name}"))
 }
 
 /// Updates an object with a JSON merge patch (RFC 7396).

@@ -18,7 +18,7 @@ use k8s_openapi::api::authorization::v1::{
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition,
 };
-use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::objects::conditions::time_from_millis;
 use operator_core::resources::deletion::is_in_effect;
@@ -31,7 +31,7 @@ use serde_json::json;
 use crate::ca::{CaError, MemberCertificate, parse_csr_dns_name};
 use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
-use crate::k8s::kube_requests::NamespacedResource;
+use crate::k8s::kube_requests::{NamespacedResource, by_name};
 use crate::messages;
 use crate::metrics::EnrolmentLabel;
 
@@ -171,9 +171,8 @@ async fn fetch_uncached_object<K: NamespacedResource>(
     name: &str,
 ) -> Result<Option<K>, Error> {
     let api: Api<K> = Api::namespaced(context.client.clone(), namespace);
-    let parameters = ListParams::default().fields(&format!("metadata.name={name}"));
     let list = api
-        .list(&parameters)
+        .list(&by_name(name))
         .await
         .api_context(|| format!("read {} {namespace}/{name}", K::kind(&())))?;
     let mut found = list.items.into_iter();

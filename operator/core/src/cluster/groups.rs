@@ -5,18 +5,19 @@ mod status;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crds::admin::status::MemberRow;
-use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember, Keying};
+use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember, Keying, MigrationStep};
 use kube::ResourceExt;
 
 use super::index::{Selection, View};
 use crate::key_server::status::MemberCounts;
+use crate::migration::pods::target_step;
 use crate::objects::list_utils::join_truncated;
 use crate::objects::versions::{self, ReportedVersion};
 use crate::pods::admissions::{
     NamespaceAdmissions, list_records, recorded_admissions, truncate_for_status,
 };
 use crate::pods::injection::injecting_operator_version;
-use crate::resources::deletion::{ALLOW_DELETION_ANNOTATION, UNPROTECT_FINALIZER, has_finalizer};
+use crate::resources::deletion::{ALLOW_DELETION_ANNOTATION, is_held, is_in_effect};
 use crate::resources::group_member::pods::{MemberPod, is_orphaned};
 use crate::resources::group_sharing::{self, GroupKey};
 use crate::workload::{Identity, Kind};
@@ -94,10 +95,9 @@ pub(super) fn requests_pair_keys(view: &View<'_>, key: GroupKey<'_>) -> bool {
 
 /// Returns whether the group's key servers keep a policy that no SecurityAssociation shows.
 pub(super) fn has_lost_rules(view: &View<'_>, key: GroupKey<'_>) -> bool {
-    let mut associations = view.settings(key.namespace).resources().associations.iter();
+    let catalog = view.settings(key.namespace).catalog();
     view.group(key)
-        .is_some_and(|group| group.spec.external_key_servers.is_none())
-        && associations.all(|association| association.spec.group_ref.name != key.name)
+        .is_some_and(|group| group.spec.external_key_servers.is_none() && !catalog.has_rules(group))
 }
 
 /// Names the pods whose getvpn version is too old for `between: Members` rules.
@@ -209,16 +209,27 @@ pub fn list_admissions(view: &View<'_>, group: &GetVpnGroup) -> Vec<Admission> {
     truncate_for_status(entries)
 }
 
-/// Returns why a deleted group must keep running. `group` has its whole status.
-pub fn describe_use(view: &View<'_>, group: &GetVpnGroup) -> Option<String> {
+/// Returns why `group` keeps running, if it is deleted and does. It has its whole status.
+pub fn describe_waiting_deletion(view: &View<'_>, group: &GetVpnGroup) -> Option<String> {
     let key = GroupKey::from_group(group);
+    group.metadata.deletion_timestamp.as_ref()?;
+    if !is_in_effect(&group.metadata) || !view.is_listed(key.namespace) {
+        return None;
+    }
     let admitted = list_admissions(view, group).into_iter();
     let admitted = admitted.map(|entry| format!("`{}/{}`", entry.namespace, entry.group_member));
-    let leaving = (list_members(view, key).into_iter())
-        .filter(|member| {
-            member.metadata.deletion_timestamp.is_some()
-                && has_finalizer(&member.metadata, UNPROTECT_FINALIZER)
-        })
+    let is_joining = |member: &GroupMember| {
+        let namespace = member.namespace().unwrap_or_default();
+        let pods = view.pods(Selection::GroupMember(&namespace, &member.name_any()));
+        target_step(group, member) > MigrationStep::InboundOnly
+            && !view.is_released(&namespace)
+            && pods
+                .iter()
+                .any(|pod| pod.is_member_pod() && !pod.is_finished)
+    };
+    // Pods at the step `InboundOnly` have no admission, but may be about to encrypt.
+    let migrating = (list_members(view, key).into_iter())
+        .filter(|member| is_held(member) || is_joining(member))
         .map(|member| {
             format!(
                 "`{}/{}`",
@@ -226,7 +237,7 @@ pub fn describe_use(view: &View<'_>, group: &GetVpnGroup) -> Option<String> {
                 member.name_any()
             )
         });
-    if let Some(names) = join_truncated(BTreeSet::from_iter(admitted.chain(leaving))) {
+    if let Some(names) = join_truncated(BTreeSet::from_iter(admitted.chain(migrating))) {
         return Some(format!(
             "the pods of these GroupMembers use the group: {names}; run `kubectl getvpn unprotect`, delete the pods, or annotate the group `{ALLOW_DELETION_ANNOTATION}=true` to cut them off"
         ));

@@ -77,8 +77,8 @@ pub struct MemberPlan {
     pub joining: Vec<String>,
     /// Whether the next step may start to encrypt, so that plugin policies must be current.
     pub may_begin: bool,
-    /// Whether the status becomes ready, moves towards encryption, or lets pods leave. That relies on knowing every
-    /// selected pod, so the caller must first check [`has_observed`], and plan again.
+    /// Whether the status becomes ready, moves towards encryption, or lets pods leave. That relies
+    /// on knowing every selected pod, so the caller must check [`has_observed`], and plan again.
     pub advances: bool,
     pub resync_interval: Duration,
 }

@@ -22,7 +22,7 @@ use crate::resources::group_member::pods::{
     REASON_NODE_AGENT_UNAVAILABLE, has_readiness_gate, is_ready, uses_node_agent,
 };
 use crate::resources::group_member::status::REASON_POD_CUT_OFF;
-use crate::resources::pod_selection::PodLabels;
+use crate::resources::pod_selection::{PodLabels, SelectorIndex};
 use crate::workload::{Identity, Kind, Workload};
 
 const REASON_MEMBER_NOT_READY: &str = "MemberNotReady";
@@ -128,8 +128,11 @@ pub fn plan_pod_updates(view: &View<'_>, namespace: &str) -> Vec<(PodName, PodUp
         };
         let mut add = |update| updates.push((workload.pod_name(), update));
         if let Some((node, is_open)) = read_readiness_gate(workload, pod) {
-            let problem = find_problem(view, workload, agents.running.contains(node))
-                .filter(|_| !is_inbound_only(view, workload) && !is_unprotected(view, workload));
+            let problem =
+                find_problem(view, workload, agents.running.contains(node)).filter(|_| {
+                    !is_inbound_only(&view.settings(namespace).catalog().members, workload)
+                        && !is_unprotected(view, workload)
+                });
             if is_open != Some(problem.is_none()) {
                 let (reason, message) = problem.unzip();
                 let condition = json!({
@@ -206,21 +209,9 @@ fn find_problem(
 }
 
 /// Returns whether all of a pod's GroupMembers are at the migration step `InboundOnly`.
-fn is_inbound_only(view: &View<'_>, pod: &Identity) -> bool {
-    let members = pod.group_members(&view.settings(&pod.namespace).catalog().members);
-    members.into_iter().map(current_step).max() == Some(MigrationStep::InboundOnly)
-}
-
-/// Returns whether no group has admitted a member pod. This replica may not have seen the
-/// GroupMember through which the leader has just made it join.
-fn is_unknown(view: &View<'_>, workload: &Workload) -> bool {
-    let admissions = view
-        .settings(&workload.namespace)
-        .admissions(&workload.namespace);
-    workload.member_pod().is_some_and(|pod| {
-        let admitted = admissions.for_pod(pod);
-        admitted.accepted.is_empty() && admitted.withdrawn.is_empty()
-    })
+fn is_inbound_only(members: &SelectorIndex<'_>, pod: &Identity) -> bool {
+    let steps = pod.group_members(members).into_iter().map(current_step);
+    steps.max() == Some(MigrationStep::InboundOnly)
 }
 
 /// Returns whether all of a pod's GroupMembers remove their members.
@@ -230,12 +221,12 @@ fn is_unprotected(view: &View<'_>, pod: &Identity) -> bool {
 }
 
 /// Compares the members that `node` should have with those `running` there. Returns the pods that
-/// may have to join, and those that may have to leave. See [`has_joined`] and [`has_left`].
+/// may have to join, and those that may have to leave. See [`confirm_joining`] and [`has_left`].
 pub fn compare_members<'r>(
     view: &View<'_>,
     node: &str,
     running: &'r [PodName],
-) -> (Vec<JoiningPod>, Vec<&'r PodName>) {
+) -> (Vec<PodName>, Vec<&'r PodName>) {
     let members = view
         .pods(Selection::Node(node))
         .into_iter()
@@ -246,22 +237,29 @@ pub fn compare_members<'r>(
             .iter()
             .filter(|pod| missing.remove(pod.uid.as_str()).is_none()),
     );
-    let to_message = |pod: &Arc<Workload>| {
-        Some(JoiningPod {
-            pod: pod.pod_name(),
-            addresses: pod.addresses.clone(),
-            member: serde_json::from_str(pod.member_pod()?.annotations().get(ANNOTATION)?).ok()?,
-            is_inbound_only: is_inbound_only(view, pod) || is_unknown(view, pod),
-        })
-    };
     let joining = missing.into_values().filter(|pod| pod.is_active());
-    (joining.filter_map(to_message).collect(), unknown)
+    (joining.map(|pod| pod.pod_name()).collect(), unknown)
 }
 
-/// Returns whether an agent may add `pod`. `current` must come from the API server, because a
-/// replica whose index lags would add a pod that has just left.
-pub fn has_joined(pod: &PodName, current: &Pod) -> bool {
-    current.metadata.uid.as_ref() == Some(&pod.uid) && uses_node_agent(current)
+/// Returns what an agent needs to add `pod`. `current` and the `members` of its namespace must come
+/// from the API server. A replica whose index lags would add a pod that has just left, or make it
+/// start at the step of an earlier GroupMember.
+pub fn confirm_joining(
+    pod: &PodName,
+    current: Pod,
+    members: &[Arc<GroupMember>],
+) -> Option<JoiningPod> {
+    let member = serde_json::from_str(current.annotations().get(ANNOTATION)?).ok()?;
+    let current = Workload::from_pod(current);
+    let members = SelectorIndex::new(members.iter().map(AsRef::as_ref));
+    (current.uid == pod.uid && current.kind == Kind::OnNode && current.is_active()).then(|| {
+        JoiningPod {
+            pod: pod.clone(),
+            addresses: current.addresses.clone(),
+            member,
+            is_inbound_only: is_inbound_only(&members, &current),
+        }
+    })
 }
 
 /// Returns whether the agent of `node` must stop encrypting for `pod`. `current` must come from the

@@ -79,12 +79,14 @@ impl FormerMembers {
 
     /// Blocks the addresses of the pods that went away, or began to, before their namespace
     /// encrypted. Members may still have unencrypted connections to them.
-    pub(super) fn insert_earlier_pods(
+    ///
+    /// Returns the namespaces in which such a pod has just finished terminating.
+    pub(super) fn insert_earlier_pods<'v>(
         &mut self,
         migrating_namespaces: &BTreeSet<&str>,
-        vacant: &[VacantAddress],
+        vacant: &'v [VacantAddress],
         outsiders: &[Arc<Workload>],
-    ) {
+    ) -> BTreeSet<&'v str> {
         let terminating = std::mem::take(&mut self.terminating);
         let is_earlier = |pod: &Workload| {
             migrating_namespaces.contains(&*pod.namespace) || terminating.contains(&pod.uid)
@@ -102,6 +104,9 @@ impl FormerMembers {
             .filter(|it| it.is_terminating && is_earlier(it))
             .map(|it| it.uid.clone())
             .collect();
+        let owners = vacant.iter().map(|vacant| &vacant.last_owner);
+        let stopped = owners.filter(|pod| terminating.contains(&pod.uid));
+        stopped.map(|pod| &*pod.namespace).collect()
     }
 
     /// Returns when the lists next change by themselves.

@@ -100,6 +100,7 @@ struct MemberPodEntry {
     is_terminating: bool,
     is_withdrawn: bool,
     is_released: bool,
+    has_probed: bool,
     /// Time at which the pod's opt-out was published.
     leaving_since: Option<Instant>,
     started_at: i64,

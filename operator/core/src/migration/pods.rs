@@ -287,7 +287,7 @@ impl MemberMigrationInputs<'_> {
             // Every pod loses its report just before it stops.
             let may_lack_keys = match pod.report {
                 Some((report, _)) => report.probe_rounds == 0,
-                None => pod.is_silent() || !self.is_overdue(),
+                None => pod.is_silent() || !pod.has_probed || !self.is_overdue(),
             };
             pod.is_terminating
                 && may_lack_keys

@@ -109,12 +109,8 @@ impl<'a> NamespaceAdmissions<'a> {
 
     fn encrypts(&self, member: &GroupMember, group: &GetVpnGroup) -> bool {
         // The rules may be applied after the GroupMember.
-        let mut associations = self.catalog.associations().iter();
-        let has_rules = associations.any(|association| {
-            GroupKey::from_association(association) == GroupKey::from_group(group)
-        });
-        let migrates =
-            group.spec.migration.is_some() && (self.catalog.has_member_rule(group) || !has_rules);
+        let migrates = group.spec.migration.is_some()
+            && (self.catalog.has_member_rule(group) || !self.catalog.has_rules(group));
         match member.migration() {
             Some(status) => status.step > MigrationStep::InboundOnly,
             // The first step depends on the record, so the record must not anticipate it.

@@ -32,6 +32,7 @@ pub use conflict::{MembershipConflict, find_conflict};
 pub use label_policy::{LABEL_POLICY, STRICT_LABEL_POLICY, build_strict_label_policy};
 pub use marked_namespace::{
     NamespaceMark, decide_injection_in_marked_namespace, may_precede_its_resources,
+    needs_current_resources,
 };
 pub use memberships::{PodMemberships, resolve_memberships};
 pub use node_placement::{
@@ -103,6 +104,12 @@ impl<'a> ResourceIndex<'a> {
         self.associations
             .extend(associations.iter().map(Borrow::borrow));
         self
+    }
+
+    pub(crate) fn has_rules(&self, group: &GetVpnGroup) -> bool {
+        (self.associations.iter()).any(|association| {
+            GroupKey::from_association(association) == GroupKey::from_group(group)
+        })
     }
 
     /// Returns whether the group has a rule with `between: Members`.

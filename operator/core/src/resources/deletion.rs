@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use crds::feed::{FlowDirection, Treatment};
 use crds::v1alpha1::{
-    GetVpnGroup, GroupMember, LeavingPhase, MemberDirection, OnDeletion, Outsiders, PeerKind,
+    GetVpnGroup, GroupMember, LeavingPhase, MemberDirection, NEVER_OBSERVED, OnDeletion, Outsiders,
+    PeerKind,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
@@ -26,6 +27,16 @@ pub const ALLOW_DELETION_ANNOTATION: &str = "getvpn.dev/allow-deletion";
 pub const CONDITION_LEAVING: &str = "Leaving";
 /// Condition type: a deleted group keeps running for its pods.
 pub const CONDITION_DELETION_WAITING: &str = "DeletionWaiting";
+
+/// Returns the reason of [`CONDITION_LEAVING`].
+pub(crate) fn leaving_reason(phase: LeavingPhase) -> &'static str {
+    match phase {
+        LeavingPhase::Waiting => "Waiting",
+        LeavingPhase::StoppingEncryption => "StoppingEncryption",
+        LeavingPhase::RemovingMembers => "RemovingMembers",
+        _ => "Left",
+    }
+}
 
 pub fn has_finalizer(object: &ObjectMeta, name: &str) -> bool {
     let mut finalizers = object.finalizers.iter().flatten();
@@ -54,6 +65,51 @@ pub fn should_leave(member: &GroupMember) -> bool {
     member.spec.host.is_none()
         && (unprotect_request(member).is_some()
             || (member.metadata.deletion_timestamp.is_some() && unprotects_on_deletion(member)))
+}
+
+/// Returns whether a GroupMember must have [`UNPROTECT_FINALIZER`]. `is_swept_away` says that its
+/// namespace or its CRD is being deleted, which is no decision for plaintext.
+pub fn needs_finalizer(member: &GroupMember, is_swept_away: bool) -> bool {
+    match member.metadata.deletion_timestamp {
+        None => unprotects_on_deletion(member),
+        Some(_) => {
+            is_held(member)
+                && should_leave(member)
+                && member.leaving() != Some(LeavingPhase::Left)
+                && !is_swept_away
+        }
+    }
+}
+
+/// Returns whether a deleted GroupMember waits for its pods.
+pub fn is_held(member: &GroupMember) -> bool {
+    member.metadata.deletion_timestamp.is_some()
+        && has_finalizer(&member.metadata, UNPROTECT_FINALIZER)
+}
+
+/// A change to the operator's record of the namespaces whose new pods may start unencrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NamespaceRecord {
+    Joins,
+    HasLeft,
+}
+
+/// Returns what to record before the finalizer changes. `neighbours` are the GroupMembers of the
+/// same namespace.
+pub fn plan_namespace_record<'a>(
+    member: &GroupMember,
+    neighbours: impl IntoIterator<Item = &'a GroupMember>,
+) -> Option<NamespaceRecord> {
+    if member.metadata.deletion_timestamp.is_none() {
+        let is_new = (member.status.as_ref())
+            .is_none_or(|status| status.observed_generation == NEVER_OBSERVED);
+        return (is_new && member.spec.pod_selector.is_some()).then_some(NamespaceRecord::Joins);
+    }
+    let mut selecting = neighbours
+        .into_iter()
+        .filter(|other| other.spec.pod_selector.is_some());
+    (is_held(member) && member.leaving() == Some(LeavingPhase::Left) && selecting.all(should_leave))
+        .then_some(NamespaceRecord::HasLeft)
 }
 
 /// Returns whether the pods that the GroupMember selects become and stay members.

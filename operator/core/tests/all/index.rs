@@ -1,6 +1,7 @@
 //! Tests the index: what it holds, and which decisions a change makes the operator repeat.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crds::feed::FORMER_MEMBER_TIMEOUT;
@@ -9,7 +10,7 @@ use crds::v1alpha1::{GroupMemberStatus, MigrationStep, PeerKind};
 use operator_core::cluster::configuration::{Caller, build_for_pod};
 use operator_core::cluster::member::{MemberInputs, plan_member};
 use operator_core::cluster::node_agents::{
-    compare_members, count_nodes_without_agent, has_joined, has_left,
+    compare_members, confirm_joining, count_nodes_without_agent, has_left,
 };
 use operator_core::cluster::{Index, Now, Object, ObjectKind, Options, Reads, Selection, View};
 use operator_core::traffic::ledgers::Ledgers;
@@ -238,7 +239,7 @@ fn only_running_pods_without_host_network_join() {
         let mut cluster = Cluster::new();
         cluster.apply(Object::Pod(parse(pod(3, change))));
         let (joining, _) = compare_members(&cluster.view(), "node-1", &[]);
-        let names = Vec::from_iter(joining.iter().map(|joining| joining.pod.to_string()));
+        let names = Vec::from_iter(joining.iter().map(PodName::to_string));
         assert_eq!(names, Vec::from_iter(joins.then_some("shop/web-3/3")));
     }
 }
@@ -261,11 +262,31 @@ fn a_pod_leaves_only_if_it_is_the_same_and_has_lost_its_annotation() {
 fn a_pod_joins_only_if_it_is_the_same_and_still_has_its_annotation() {
     let joined = |uid: &str, change| {
         let name: PodName = format!("shop/web-3/{uid}").parse().expect("a name");
-        has_joined(&name, &parse(pod(3, change)))
+        confirm_joining(&name, parse(pod(3, change)), &[]).is_some()
     };
     assert!(joined("3", |_| ()));
     assert!(!joined("2", |_| ()));
     assert!(!joined("3", |pod| pod["metadata"]["annotations"] = Value::Null));
+}
+
+#[test]
+fn a_pod_joins_unencrypted_only_if_its_group_member_is_at_the_first_step() {
+    let name: PodName = "shop/web-3/3".parse().expect("a name");
+    let is_inbound_only = |step: Option<&str>| {
+        let members = Vec::from_iter(step.map(|step| {
+            let mut member = group_member(|_| ());
+            member["status"] =
+                json!({ "migration": { "step": step, "sinceTime": "1970-01-01T00:00:00Z" } });
+            Arc::new(parse(member))
+        }));
+        confirm_joining(&name, parse(pod(3, |_| ())), &members)
+            .expect("it joins")
+            .is_inbound_only
+    };
+    assert_eq!(
+        [Some("InboundOnly"), Some("Bidirectional"), None].map(is_inbound_only),
+        [true, false, false]
+    );
 }
 
 #[test]

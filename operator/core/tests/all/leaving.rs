@@ -11,7 +11,8 @@ use operator_core::pods::injection::{
     decide_injection_in_marked_namespace,
 };
 use operator_core::resources::deletion::{
-    CONDITION_LEAVING, UNPROTECT_ANNOTATION, UNPROTECT_FINALIZER,
+    CONDITION_LEAVING, NamespaceRecord, UNPROTECT_ANNOTATION, UNPROTECT_FINALIZER, needs_finalizer,
+    plan_namespace_record,
 };
 use operator_core::traffic::ledgers::Ledgers;
 use serde_json::{Value, json};
@@ -115,6 +116,49 @@ fn the_deletion_waits_while_a_namespace_would_refuse_the_pods() {
     assert_eq!(
         plan(&mut cluster, 99, &forced, &[&server]).leaving,
         Some(LeavingPhase::StoppingEncryption)
+    );
+}
+
+#[test]
+fn the_deletion_waits_while_the_group_denies_opting_out() {
+    let mut cluster = Cluster::new();
+    let mut plan_with = |except: &[&str]| {
+        cluster.apply(Object::Group(parse(json!({
+            "metadata": { "namespace": "shop", "name": "wan" },
+            "spec": {
+                "groupID": 7, "authentication": { "mode": "Certificate" }, "keyServers": {},
+                "optOut": { "mode": "Deny", "except": except },
+            },
+            "status": { "encryptedNamespaces": ["shop"] },
+        }))));
+        plan(&mut cluster, 99, &deleted_member(|_| ()), &[])
+    };
+    assert_waits_for(&plan_with(&[]), "`spec.optOut.except`");
+    assert_eq!(
+        plan_with(&["shop"]).leaving,
+        Some(LeavingPhase::StoppingEncryption)
+    );
+}
+
+#[test]
+fn only_pods_that_have_left_let_new_pods_start_unencrypted() {
+    let waiting = deleted_member(|_| ());
+    assert!(needs_finalizer(&waiting, false));
+    // Its namespace or its CRD is being deleted.
+    assert!(!needs_finalizer(&waiting, true));
+    assert_eq!(plan_namespace_record(&waiting, [&waiting]), None);
+
+    let left = deleted_member(|member| member["status"]["leaving"] = json!("Left"));
+    let staying = parse(group_member(|_| ()));
+    assert!(!needs_finalizer(&left, false));
+    assert_eq!(
+        plan_namespace_record(&left, [&left]),
+        Some(NamespaceRecord::HasLeft)
+    );
+    assert_eq!(plan_namespace_record(&left, [&left, &staying]), None);
+    assert_eq!(
+        plan_namespace_record(&staying, []),
+        Some(NamespaceRecord::Joins)
     );
 }
 

@@ -1,11 +1,12 @@
 //! Holds a GroupMember with `onDeletion: Unprotect` until its pods have left.
 
-use crds::v1alpha1::{GroupMember, LeavingPhase, NEVER_OBSERVED};
+use crds::v1alpha1::GroupMember;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::{Api, ResourceExt};
 use operator_core::rbac::GROUP_MEMBER_CRD;
 use operator_core::resources::deletion::{
-    UNPROTECT_FINALIZER, has_finalizer, should_leave, unprotects_on_deletion,
+    NamespaceRecord, UNPROTECT_FINALIZER, has_finalizer, is_held, needs_finalizer,
+    plan_namespace_record,
 };
 
 use crate::context::Context;
@@ -19,38 +20,23 @@ pub(super) async fn update_finalizer(
     member: &GroupMember,
 ) -> Result<bool, Error> {
     let namespace = member.namespace().unwrap_or_default();
-    let is_held = has_finalizer(&member.metadata, UNPROTECT_FINALIZER);
-    let should_hold = match member.metadata.deletion_timestamp {
-        None => {
-            let is_new = (member.status.as_ref())
-                .is_none_or(|status| status.observed_generation == NEVER_OBSERVED);
-            if is_new && member.spec.pod_selector.is_some() {
-                unprotected_namespaces::forget(context, &namespace).await?;
-            }
-            unprotects_on_deletion(member)
+    let neighbours = context.cache.members.in_namespace(&namespace);
+    match plan_namespace_record(member, neighbours.iter().map(AsRef::as_ref)) {
+        Some(NamespaceRecord::Joins) => unprotected_namespaces::forget(context, &namespace).await?,
+        Some(NamespaceRecord::HasLeft) => {
+            unprotected_namespaces::record(context, &namespace).await?
         }
-        Some(_) if !is_held => false,
-        Some(_) if member.leaving() == Some(LeavingPhase::Left) => {
-            let members = context.cache.members.in_namespace(&namespace);
-            if members
-                .iter()
-                .all(|other| other.spec.pod_selector.is_none() || should_leave(other))
-            {
-                unprotected_namespaces::record(context, &namespace).await?;
-            }
-            false
-        }
-        // Nobody has decided on plaintext by deleting the namespace or the CRD.
-        Some(_) => {
-            should_leave(member)
-                && !context.cache.is_namespace_terminating(&namespace)
-                && !is_definition_terminating(context).await?
-        }
-    };
-    if is_held != should_hold {
-        set_finalizer(&context.client, member, UNPROTECT_FINALIZER, should_hold).await?;
+        None => {}
     }
-    Ok(is_held != should_hold)
+    let is_swept_away = is_held(member)
+        && (context.cache.is_namespace_terminating(&namespace)
+            || is_definition_terminating(context).await?);
+    let is_needed = needs_finalizer(member, is_swept_away);
+    let must_change = is_needed != has_finalizer(&member.metadata, UNPROTECT_FINALIZER);
+    if must_change {
+        set_finalizer(&context.client, member, UNPROTECT_FINALIZER, is_needed).await?;
+    }
+    Ok(must_change)
 }
 
 async fn is_definition_terminating(context: &Context) -> Result<bool, Error> {

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use crds::v1alpha1::{GroupMember, LeavingPhase};
-use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::objects::conditions::find_condition;
 use operator_core::resources::deletion::{
     CONDITION_LEAVING, UNPROTECT_ANNOTATION, UNPROTECT_FORCE,
 };
-use operator_core::resources::group_member::pods::{runs_member, uses_node_agent};
+use operator_core::resources::group_member::pods::runs_sidecar_member;
 use operator_core::resources::pod_selection::is_gateway;
 use serde_json::json;
 
@@ -65,19 +64,34 @@ pub(super) fn describe_progress(member: &GroupMember) -> String {
     }
 }
 
+/// Waits until the pods send unencrypted. Returns `false` on timeout.
+pub(super) async fn wait_for_plaintext(
+    connection: &Connection,
+    members: &[GroupMember],
+    deadline: Instant,
+) -> Result<bool, CommandError> {
+    wait_for_phase(
+        connection,
+        &list_namespaces(members),
+        LeavingPhase::RemovingMembers,
+        deadline,
+    )
+    .await
+}
+
+fn list_namespaces(members: &[GroupMember]) -> BTreeSet<String> {
+    members.iter().filter_map(ResourceExt::namespace).collect()
+}
+
 /// Restarts the pods that have sidecars, and waits until all have left. Returns `false` on timeout.
 pub(super) async fn finish(
     connection: &Connection,
     members: &[GroupMember],
     deadline: Instant,
 ) -> Result<bool, CommandError> {
-    let names = BTreeSet::from_iter(members.iter().filter_map(ResourceExt::namespace));
-    if !wait_for_phase(connection, &names, LeavingPhase::RemovingMembers, deadline).await? {
-        return Ok(false);
-    }
+    let names = list_namespaces(members);
     let namespaces = Vec::from_iter(names.iter().map(|name| connection.with_namespace(name)));
-    let has_sidecar = |pod: &Pod| runs_member(pod) && !uses_node_agent(pod);
-    restart_workloads(namespaces, has_sidecar, deadline).await?;
+    restart_workloads(namespaces, runs_sidecar_member, deadline).await?;
     if !wait_for_phase(connection, &names, LeavingPhase::Left, deadline).await? {
         return Ok(false);
     }

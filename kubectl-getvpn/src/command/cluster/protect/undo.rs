@@ -9,7 +9,7 @@ use crds::pod::RELEASED_LABEL;
 use crds::v1alpha1::{
     GetVpnGroup, GroupMember, LeavingPhase, MemberDirection, SecurityAssociation,
 };
-use k8s_openapi::api::core::v1::{Namespace, Pod};
+use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams};
 use kube::{Api, ResourceExt};
@@ -21,7 +21,7 @@ use operator_core::pods::namespace_protection::{
     is_created_by_namespace_protection, managed_namespace_names,
 };
 use operator_core::resources::group_member::pods::{
-    is_finished_or_terminating, is_leaving, runs_member, uses_node_agent,
+    is_finished_or_terminating, is_leaving, runs_member, runs_sidecar_member, uses_node_agent,
 };
 use operator_core::resources::group_sharing::GroupKey;
 use runtime::clock;
@@ -125,7 +125,8 @@ impl ClusterSession {
         for member in &leaving {
             own_resources::request_leaving(connection, member, force).await?;
         }
-        let mut is_done = stop_encrypting(connection, &remaining, deadline).await?;
+        let mut is_done = stop_encrypting(connection, &remaining, deadline).await?
+            && own_resources::wait_for_plaintext(connection, &own, deadline).await?;
         if is_done {
             // The migration can take minutes.
             let state = "The pods send unencrypted, and are still members";
@@ -192,8 +193,7 @@ async fn leave_groups(
         });
         label_namespace(connection, &namespaced.namespace, &disabled).await?;
     }
-    let has_sidecar = |pod: &Pod| runs_member(pod) && !uses_node_agent(pod);
-    restart_workloads(with_pods, has_sidecar, deadline).await?;
+    restart_workloads(with_pods, runs_sidecar_member, deadline).await?;
     for work in remaining {
         if work.has_pods_to_remove() && !work.remove_members(deadline).await? {
             return Ok(false);

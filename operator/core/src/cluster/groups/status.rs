@@ -4,7 +4,7 @@ use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::{RegisteredMembers, describe_use, list_members};
+use super::{RegisteredMembers, describe_waiting_deletion, list_members};
 use crate::cluster::index::View;
 use crate::feed::MembershipTopic;
 use crate::key_server::status::{GroupStatusInputs, compute_status_with_conditions};
@@ -68,9 +68,7 @@ pub fn build_status(
     if let Some(topic) = topic {
         conditions.extend(topic.unencrypted_namespaces().build_conditions());
     }
-    if group.metadata.deletion_timestamp.is_some()
-        && let Some(message) = describe_use(view, group)
-    {
+    if let Some(message) = describe_waiting_deletion(view, group) {
         conditions.push(ConditionUpdate::new(
             CONDITION_DELETION_WAITING,
             true,

@@ -9,7 +9,7 @@ use crate::migration::{format_problem_and_affected_objects, networks};
 use crate::objects::conditions::ConditionUpdate;
 use crate::resources::deletion::{
     CONDITION_LEAVING, StrictPeers, UNPROTECT_ANNOTATION, UNPROTECT_FORCE, describe_lock,
-    should_leave, unprotect_request,
+    leaving_reason, should_leave, unprotect_request,
 };
 use crate::resources::group_sharing::GroupKey;
 use crate::workload::{Kind, Workload};
@@ -43,11 +43,11 @@ impl Departure<'_> {
             ),
             Some(_) => next(RemovingMembers, Left, self.describe_remaining_members()),
         };
-        let (reason, summary) = match phase {
-            Waiting => ("Waiting", "the pods still encrypt"),
-            StoppingEncryption => ("StoppingEncryption", "the pods stop encrypting"),
-            RemovingMembers => ("RemovingMembers", "the pods send unencrypted"),
-            _ => ("Left", "the pods have left the group"),
+        let summary = match phase {
+            Waiting => "the pods still encrypt",
+            StoppingEncryption => "the pods stop encrypting",
+            RemovingMembers => "the pods send unencrypted",
+            _ => "the pods have left the group",
         };
         let message = match blocker {
             Some(blocker) => format!("{summary}; {blocker}"),
@@ -55,7 +55,7 @@ impl Departure<'_> {
         };
         (
             phase,
-            ConditionUpdate::new(CONDITION_LEAVING, true, reason, message),
+            ConditionUpdate::new(CONDITION_LEAVING, true, leaving_reason(phase), message),
         )
     }
 

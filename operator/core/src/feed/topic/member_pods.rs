@@ -121,11 +121,17 @@ impl MembershipTopic {
             .encrypting_namespaces
             .difference(&before)
             .map(String::as_str);
-        self.former_members.insert_earlier_pods(
+        let newly_blocked = self.former_members.insert_earlier_pods(
             &migrating.chain(begun).collect(),
             &cluster.vacant_addresses,
             &cluster.outsiders,
         );
+        // Announce the step again, so that its migration waits until the members have the block.
+        let rosters = newly_blocked
+            .into_iter()
+            .filter_map(|name| self.namespaces.get(name));
+        let uids = rosters.flat_map(|roster| &roster.uids);
+        self.changed.extend(uids.map(|uid| (uid.clone(), false)));
         removed
     }
 

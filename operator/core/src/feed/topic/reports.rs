@@ -35,6 +35,8 @@ pub struct PodState<'a> {
     /// The pod's latest status report and the report's age. Reports from earlier connections to the
     /// operator are ignored.
     pub report: Option<(&'a TrafficReport, Duration)>,
+    /// Whether any of its reports has shown a round of probes, which needs keys.
+    pub has_probed: bool,
     /// Time since the last acknowledgement from the pod's sidecar or node agent.
     pub silent_for: Duration,
     /// Time for which acknowledgements had arrived regularly before the last one.
@@ -65,6 +67,9 @@ impl MembershipTopic {
                 > TrafficReport::MAX_SAMPLES
         {
             return;
+        }
+        if let Some(entry) = self.pods.get_mut(&uid) {
+            entry.has_probed |= report.probe_rounds > 0;
         }
         let reports = self.reports.entry(id).or_default();
         if reports
@@ -118,6 +123,7 @@ impl MembershipTopic {
             applied: entry.last_applied_sequence(&self.publisher),
             report: report
                 .map(|(report, arrived)| (report, now.saturating_duration_since(*arrived))),
+            has_probed: entry.has_probed,
             silent_for: now.saturating_duration_since(contact.last),
             in_contact_for: contact.last.saturating_duration_since(contact.first),
         })

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::objects::labels;
 use crate::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
-use crate::resources::deletion::admits_pods;
+use crate::resources::deletion::{admits_pods, unprotects_on_deletion};
 use crate::resources::pod_selection::PodLabels;
 
 /// What the label [`labels::NAMESPACE_PROTECTED_LABEL`] says about the pods of a namespace.
@@ -35,6 +35,15 @@ impl NamespaceMark {
             },
         )
     }
+}
+
+/// Returns whether `decision` would do harm if `catalog` is outdated. A pod would send plaintext, be
+/// refused, or wait forever for a GroupMember whose pods have just left.
+pub fn needs_current_resources(decision: &InjectionDecision, catalog: &ResourceIndex<'_>) -> bool {
+    matches!(
+        decision,
+        InjectionDecision::NotSelected | InjectionDecision::Reject(_)
+    ) || catalog.members.all().any(unprotects_on_deletion)
 }
 
 /// Returns whether a [`NamespaceMark`] could change `decision`.

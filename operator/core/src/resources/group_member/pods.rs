@@ -125,6 +125,11 @@ pub fn is_adopted(pod: &Pod) -> bool {
     uses_node_agent(pod) && all_containers(pod).all(|container| container.name != WAIT_CONTAINER)
 }
 
+/// Returns whether the pod's member is a sidecar, which only a restart removes.
+pub fn runs_sidecar_member(pod: &Pod) -> bool {
+    runs_member(pod) && !uses_node_agent(pod)
+}
+
 /// Returns whether the pod has a sidecar with the `NET_ADMIN` capability, which encryption
 /// requires.
 pub fn has_sidecar(pod: &Pod) -> bool {

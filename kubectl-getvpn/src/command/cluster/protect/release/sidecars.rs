@@ -7,7 +7,7 @@ use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::resources::group_member::pods::{
-    is_finished_or_terminating, runs_member, uses_node_agent,
+    is_finished_or_terminating, runs_sidecar_member,
 };
 
 use crate::cluster::connection::Connection;
@@ -34,7 +34,7 @@ pub(super) async fn release(
     let check = async || {
         nodes.refresh(namespaced).await?;
         let mut pods = list_unfinished_pods(namespaced).await?;
-        pods.retain(|it| runs_member(it) && !uses_node_agent(it));
+        pods.retain(runs_sidecar_member);
         let untried = (pods.iter())
             .filter(|it| !nodes.has_pod(it) && !is_released_by_uid.contains_key(&it.uid()));
         let attempts = stream::iter(untried)
