@@ -83,7 +83,8 @@ impl World {
             .is_some_and(|member| member.feed.is_known_to_all_members(GROUP_ID));
         // A leader that was elected while the pod's node was cut off does not have its key.
         let is_connected = self.is_past(self.nodes[self.pods[new].node].link.get());
-        let has_left = self.namespaces[self.pods[new].namespace].state == State::Plain;
+        let has_left = self.namespaces[self.pods[new].namespace].state == State::Plain
+            || self.pods[new].is_abandoned;
         if !(self.cx.has_pair_keys && is_confirmed && is_connected) || has_left {
             return;
         }

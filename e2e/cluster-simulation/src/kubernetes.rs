@@ -237,6 +237,19 @@ impl World {
     }
 
     pub(crate) fn record_exceptions(&mut self) {
+        let has_empty_migration = self
+            .namespaces
+            .iter()
+            .enumerate()
+            .any(|(index, namespace)| {
+                namespace.state == State::Protecting
+                    && self.is_migrated(index)
+                    && self
+                        .cx
+                        .api
+                        .pods(namespace.name)
+                        .all(|pod| pod_ip_addresses(pod).is_empty())
+            });
         for index in 0..self.pods.len() {
             if !self.pods[index].has_object {
                 continue;
@@ -250,7 +263,8 @@ impl World {
                 object.is_some_and(|object| object.metadata.deletion_timestamp.is_some());
             pod.is_abandoned |= is_unready && is_deleted;
             pod.down_since.take_if(|_| is_fresh);
-            pod.was_skipped |= !is_fresh && (is_unready || is_deleted || pod.kind == Kind::Host);
+            pod.was_skipped |= !is_fresh
+                && (is_unready || is_deleted || pod.kind == Kind::Host || has_empty_migration);
             pod.was_skipped &= !is_informed;
         }
     }

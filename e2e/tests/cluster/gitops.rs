@@ -219,7 +219,18 @@ mod alone {
         }
 
         let chart = chart.path().display().to_string();
-        helm(&cluster, &["install", "shop", &chart, "--take-ownership"]).expect("installed");
+        // Test namespaces have a `managed-by` label of their own.
+        helm(
+            &cluster,
+            &[
+                "install",
+                "shop",
+                &chart,
+                "--take-ownership",
+                "--force-conflicts",
+            ],
+        )
+        .expect("installed");
         // Helm has created the pod before the GroupMember.
         let pod = namespace.json(&["pod", "released"]).expect("a pod");
         assert!(pod["spec"]["readinessGates"].is_array(), "{pod}");

@@ -37,7 +37,7 @@ pub struct ClusterState {
     pub nodes: BTreeSet<IpAddr>,
     /// The cluster's Service CIDRs. Left empty if the operator cannot see every Service.
     pub service_networks: BTreeSet<IpNet>,
-    /// The running pods that have no member.
+    /// The pods without a member that run, or may still be running.
     pub outsiders: Vec<Arc<Workload>>,
     /// Must be at least as recent as `outsiders`. Left empty if the operator cannot see every pod.
     pub vacant_addresses: Vec<VacantAddress>,

@@ -18,6 +18,7 @@ use crate::feed::{ClusterState, MembershipTopic, Subscriber, is_node_ready};
 use crate::pods::node_context::pod_location_for_node;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::opt_out::locked_namespaces;
+use crate::workload::Workload;
 use namespaces::NamespaceSources;
 
 /// Minimum interval between batches of pod and Service updates. The first change after an idle
@@ -228,8 +229,11 @@ impl Feeds {
             .map(ResourceExt::name_any)
             .collect();
         cluster.service_networks.clone_from(view.service_networks());
+        // A pod can be deleted before its status has shown its address.
+        let may_get_address =
+            |pod: &Workload| pod.is_terminating && !pod.is_finished && pod.addresses.is_empty();
         cluster.outsiders = (view.pods(Selection::All).into_iter())
-            .filter(|pod| !pod.is_member_pod() && pod.holds_addresses())
+            .filter(|pod| !pod.is_member_pod() && (pod.holds_addresses() || may_get_address(pod)))
             .cloned()
             .collect();
         cluster.vacant_addresses = view.vacant_addresses();

@@ -49,8 +49,8 @@ pub(super) struct FormerMembers {
     /// The time in which members may block addresses that only an earlier leader saw leave.
     takeover: Range<Instant>,
     next_change: Option<Instant>,
-    /// UIDs of the outsiders that were terminating when their namespace began to encrypt.
-    terminating: BTreeSet<String>,
+    /// The outsiders that were terminating when their namespace began to encrypt, by UID.
+    pub(super) terminating: BTreeMap<String, Arc<Workload>>,
 }
 
 impl FormerMembers {
@@ -60,7 +60,7 @@ impl FormerMembers {
             by_address: BTreeMap::new(),
             takeover: complete_at..complete_at + TRACKING_PERIOD,
             next_change: None,
-            terminating: BTreeSet::new(),
+            terminating: BTreeMap::new(),
         }
     }
 
@@ -89,7 +89,7 @@ impl FormerMembers {
     ) -> BTreeSet<&'v str> {
         let terminating = std::mem::take(&mut self.terminating);
         let is_earlier = |pod: &Workload| {
-            migrating_namespaces.contains(&*pod.namespace) || terminating.contains(&pod.uid)
+            migrating_namespaces.contains(&*pod.namespace) || terminating.contains_key(&pod.uid)
         };
         for vacant in vacant.iter().filter(|it| is_earlier(&it.last_owner)) {
             let former = FormerMember {
@@ -102,10 +102,10 @@ impl FormerMembers {
         }
         self.terminating = (outsiders.iter())
             .filter(|it| it.is_terminating && is_earlier(it))
-            .map(|it| it.uid.clone())
+            .map(|pod| (pod.uid.clone(), Arc::clone(pod)))
             .collect();
         let owners = vacant.iter().map(|vacant| &vacant.last_owner);
-        let stopped = owners.filter(|pod| terminating.contains(&pod.uid));
+        let stopped = owners.filter(|pod| terminating.contains_key(&pod.uid));
         stopped.map(|pod| &*pod.namespace).collect()
     }
 

@@ -169,7 +169,7 @@ impl AcceptedMember<'_> {
             let has_pods = self
                 .pods
                 .iter()
-                .any(|pod| pod.is_running && !pod.is_finished);
+                .any(|pod| pod.is_active() || (pod.is_running && !pod.is_finished));
             if has_pods
                 || !(not_joined.is_empty()
                     && terminating.is_empty()
@@ -240,7 +240,24 @@ impl AcceptedMember<'_> {
                     .pod_state(pod)
                     .is_none_or(|state| state.applied < state.step_since)
         });
-        let all = self.terminating.iter().chain(behind);
+        // The feed may not have seen yet that such a pod has stopped.
+        let unblocked = (self
+            .topic
+            .into_iter()
+            .flat_map(MembershipTopic::terminating_outsiders))
+        .filter(|pod| {
+            pod.namespace == self.namespace()
+                && self
+                    .view
+                    .pod(&pod.namespace, &pod.name)
+                    .is_none_or(|current| current.uid != pod.uid || !current.holds_addresses())
+        });
+        let all = self
+            .terminating
+            .iter()
+            .chain(behind)
+            .copied()
+            .chain(unblocked);
         let running = all.filter(|pod| !pod.uses_host_network && self.view.is_on_ready_node(pod));
         running.map(|pod| pod.name.clone()).collect()
     }

@@ -13,7 +13,7 @@ use super::contact::Contact;
 use super::{ADDRESS_ACK_TIMEOUT, MemberPodEntry, MembershipTopic, PendingAddressAck, Subscriber};
 use crate::feed::former_members::FormerMember;
 use crate::feed::{AdmittedWorkload, ClusterState};
-use crate::workload::Kind;
+use crate::workload::{Kind, Workload};
 
 /// A group's member pods in one namespace.
 #[derive(Debug, Default)]
@@ -233,6 +233,15 @@ impl MembershipTopic {
             }));
         roster.has_migrating_pods |= step < MigrationStep::Bidirectional;
         (entry.addresses, entry.step, entry.is_terminating) = (addresses, step, pod.is_terminating);
+    }
+
+    /// Returns the unencrypted pods whose addresses members will have to block once they stop.
+    pub(crate) fn terminating_outsiders(&self) -> impl Iterator<Item = &Workload> {
+        self.former_members
+            .terminating
+            .values()
+            .map(AsRef::as_ref)
+            .filter(|pod| pod.holds_addresses())
     }
 
     /// Returns `FeedState::hosts`. A network with two gateways follows the one at the later step, so
