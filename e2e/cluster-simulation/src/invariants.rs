@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use crds::feed::IDLE_TIMEOUT;
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use crds::v1alpha1::GroupMember;
+use operator_core::resources::group_member::pods::runs_member;
 use operator_core::workload::Kind;
 
 use crate::World;
@@ -177,7 +179,17 @@ impl World {
                 )
             });
         }
-        let is_current = self.has_settled_leader() && self.is_past(self.endpoints.stalled_until);
+        // The delayed heartbeats of a leader that now hangs restart the stream's timeout.
+        let reconnected = self.nodes[self.pods[client].node].link.get();
+        let has_found_leader = self
+            .operator
+            .leader
+            .as_ref()
+            .is_some_and(|leader| leader.elected_at + IDLE_TIMEOUT < reconnected)
+            || self.is_past(reconnected + IDLE_TIMEOUT);
+        let is_current = self.has_settled_leader()
+            && has_found_leader
+            && self.is_past(self.endpoints.stalled_until);
         let would_serve = |pod: &&Pod| {
             let node = &self.nodes[pod.node];
             let object = self.cx.api.pod(&pod.name.namespace, &pod.name.name);
@@ -185,7 +197,11 @@ impl World {
                 && pod.phase == Phase::Running
                 && pod.serves_since.is_some_and(|since| self.is_past(since))
                 && pod.is_member_ready(self.cx.now)
-                && object.is_some_and(|object| object.metadata.deletion_timestamp.is_none())
+                && object.is_some_and(|object| {
+                    // Only its kubelet can mark a pod ready that has just lost its member.
+                    object.metadata.deletion_timestamp.is_none()
+                        && (runs_member(object) || node.is_connected(self.cx.now))
+                })
                 && node.marks_pods_at.is_none_or(|at| self.cx.now < at)
                 && self.is_past(node.ready_since)
         };

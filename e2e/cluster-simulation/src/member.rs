@@ -231,11 +231,14 @@ impl World {
             }
         }
         let from = pod.address;
+        // Registered members can decrypt with a new key before it activates.
         for to in hellos {
-            if let Some(peer) = self
-                .find_owner(to)
-                .filter(|peer| self.pods[index].has_keys(now) && self.pods[*peer].has_keys(now))
-            {
+            if let Some(peer) = self.find_owner(to).filter(|peer| {
+                self.pods[*peer]
+                    .member
+                    .as_ref()
+                    .is_some_and(|member| member.has_policy)
+            }) {
                 self.pods[peer].kernel.receive_encrypted(from, now);
                 self.cx
                     .record("a hello arrives", format_args!("from {from} at {to}"));

@@ -32,7 +32,7 @@ use operator_core::key_server::status::{
 };
 use operator_core::migration::networks;
 use operator_core::objects::labels;
-use operator_core::resources::deletion::has_finalizer;
+use operator_core::resources::deletion::{has_finalizer, is_in_effect};
 use operator_core::resources::group::Rejection;
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::namespace::GroupValidation;
@@ -63,7 +63,7 @@ pub(super) async fn reconcile(
     reader: Arc<Reader>,
 ) -> Result<Action, Error> {
     let namespace = object.namespace().unwrap_or_default();
-    if is_deleted_but_in_use(&object, &state, &reader) {
+    if is_deleted_but_in_use(&object, &state, &reader).await? {
         // The garbage collector would remove the key servers first. An admission policy holds it
         // off until this finalizer is gone.
         if has_finalizer(&object.metadata, FOREGROUND_FINALIZER) {
@@ -82,9 +82,29 @@ pub(super) async fn reconcile(
 }
 
 /// The key servers of a terminating namespace are deleted anyway.
-fn is_deleted_but_in_use(group: &GetVpnGroup, state: &ControllerState, reader: &Reader) -> bool {
-    reader.read(|view| groups::describe_waiting_deletion(view, group).is_some())
-        && !(state.context.cache).is_namespace_terminating(&group.namespace().unwrap_or_default())
+async fn is_deleted_but_in_use(
+    group: &GetVpnGroup,
+    state: &ControllerState,
+    reader: &Reader,
+) -> Result<bool, Error> {
+    let namespace = group.namespace().unwrap_or_default();
+    if group.metadata.deletion_timestamp.is_none()
+        || !is_in_effect(&group.metadata)
+        || state.context.cache.is_namespace_terminating(&namespace)
+    {
+        return Ok(false);
+    }
+    let is_in_use = || reader.read(|view| groups::describe_waiting_deletion(view, group).is_some());
+    if is_in_use() {
+        return Ok(true);
+    }
+    let key = GroupKey::from_group(group);
+    let members =
+        reader.read(|view| Vec::from_iter(groups::list_members(view, key).into_iter().cloned()));
+    for member in &members {
+        super::member::catch_up_with_pods(&state.context, member).await?;
+    }
+    Ok(is_in_use())
 }
 
 /// Deletes the group's CAs and cached state. Kubernetes garbage-collects all other objects through

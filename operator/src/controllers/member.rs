@@ -157,7 +157,10 @@ async fn still_exists(context: &Context, member: &GroupMember) -> Result<bool, E
 
 /// Waits until the index has every scheduled pod that `member` selects. A watch can lag for minutes
 /// without any error.
-async fn catch_up_with_pods(context: &Context, member: &GroupMember) -> Result<(), Error> {
+pub(super) async fn catch_up_with_pods(
+    context: &Context,
+    member: &GroupMember,
+) -> Result<(), Error> {
     let Some(selector) = &member.spec.pod_selector else {
         return Ok(());
     };
@@ -184,7 +187,7 @@ async fn catch_up_with_pods(context: &Context, member: &GroupMember) -> Result<(
     };
     (tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await).map_err(|_| {
         Error::Transient(format!(
-            "the migration waits until the operator's watch has all pods of {namespace}"
+            "waiting until the operator's watch has all pods of {namespace}"
         ))
     })
 }

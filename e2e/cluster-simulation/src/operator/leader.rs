@@ -11,7 +11,7 @@ use operator_core::cluster::groups::{
 };
 use operator_core::cluster::member::{MemberInputs, has_observed, plan_host, plan_member};
 use operator_core::cluster::node_agents::{PodUpdate, plan_pod_updates};
-use operator_core::cluster::{Index, Object, ObjectKind, Reads};
+use operator_core::cluster::{Index, Object, ObjectKind, Reads, View};
 use operator_core::feed::Subscriber;
 use operator_core::pods::injection::build_group_join_patch;
 use operator_core::resources::deletion::{
@@ -144,6 +144,10 @@ impl Leader {
         let view = replica.index.view(cx.clock());
         if seen.metadata.deletion_timestamp.is_some()
             && describe_waiting_deletion(&view, seen).is_none()
+            && replica
+                .members
+                .keys()
+                .all(|namespace| has_caught_up(&view, namespace, cx))
         {
             cx.record("a deleted group goes", "");
             return cx.api.delete(ObjectKind::Group, SYSTEM, GROUP);
@@ -212,13 +216,7 @@ impl Leader {
                     cx.api.patch_pod(&namespace, name, &patch);
                 }
             }
-            let running = cx.api.pods(&namespace).filter(|pod| !is_finished(pod));
-            match !plan.advances
-                || has_observed(
-                    &view,
-                    &namespace,
-                    &Vec::from_iter(running.map(|pod| pod.metadata.clone())),
-                ) {
+            match !plan.advances || has_caught_up(&view, &namespace, cx) {
                 true => (Some(plan.status), plan.resync_interval),
                 false => (None, Duration::from_secs(2)),
             }
@@ -304,6 +302,15 @@ impl Leader {
             },
         );
     }
+}
+
+fn has_caught_up(view: &View<'_>, namespace: &str, cx: &Context) -> bool {
+    let running = cx.api.pods(namespace).filter(|pod| !is_finished(pod));
+    has_observed(
+        view,
+        namespace,
+        &Vec::from_iter(running.map(|pod| pod.metadata.clone())),
+    )
 }
 
 /// Returns whether the finalizer had to change. The change fails if `member` is outdated.

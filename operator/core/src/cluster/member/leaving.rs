@@ -71,20 +71,17 @@ impl Departure<'_> {
         self.pods.iter().copied().filter(|pod| !pod.is_finished)
     }
 
-    /// Returns whether any pod may exchange encrypted packets with a peer.
-    fn has_encrypting_pods(&self) -> bool {
-        self.list_pods().next().is_some()
-            && self
-                .view
-                .group(GroupKey::from_member(self.member))
-                .is_some()
+    fn is_encrypting(&self) -> bool {
+        self.view
+            .group(GroupKey::from_member(self.member))
+            .is_some()
             && !self.view.is_released(self.namespace())
             && (self.member.migration())
                 .is_none_or(|status| status.step > MigrationStep::InboundOnly)
     }
 
     fn find_reason_to_encrypt(&self) -> Option<String> {
-        if !self.has_encrypting_pods() {
+        if !self.is_encrypting() {
             return None;
         }
         if unprotect_request(self.member).is_none()
@@ -108,6 +105,7 @@ impl Departure<'_> {
                 return reason;
             }
         }
+        self.list_pods().next()?;
         let Some(group) = self.group else {
             return Some("the group refuses this GroupMember, so its pods cannot step back; see the condition Stalled, and allow the namespace until they have left".to_owned());
         };
