@@ -128,7 +128,7 @@ impl Fixture<'_> {
         assert_eq!(self.on_node.client.member_pid(), member);
     }
 
-    fn find_worker(&self, node: &str) -> Option<i32> {
+    pub(crate) fn find_worker(&self, node: &str) -> Option<i32> {
         let agent = self.agents(Some(node)).ok()?.pop()?;
         let processes = pod_processes(agent["metadata"]["uid"].as_str()?, None);
         let is_worker = |pid: &i32| {

@@ -191,9 +191,12 @@ mod alone {
         fixture.set_keying("Pairs");
         let (capture, lagging) = (fixture.capture(), &fixture.on_node.servers[0]);
         fixture.under_traffic(|| {
-            let agent = fixture.agent_pid(NODES[1]);
-            send_signal(agent, "-STOP");
-            let resume = OnDrop::new(|| send_signal(agent, "-CONT"));
+            // The agent would replace a worker that hangs.
+            let worker = fixture.find_worker(NODES[1]).expect("a worker");
+            let processes = [fixture.agent_pid(NODES[1]), worker];
+            let signal = |name| processes.iter().for_each(|pid| send_signal(*pid, name));
+            signal("-STOP");
+            let resume = OnDrop::new(|| signal("-CONT"));
             let names = Vec::from_iter((0..10).map(|it| format!("new-{it}")));
             for name in &names {
                 fixture

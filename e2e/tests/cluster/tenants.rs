@@ -32,6 +32,8 @@ fn hostile_specs(victim: &str) -> Vec<Value> {
         json!({ "failureMode": "FailOpen", "failClosed": null }),
         json!({ "failClosed": { "allowClear": [{ "name": "all" }] } }),
         json!({ "keyServerOrder": [7] }),
+        json!({ "onDeletion": "Unprotect" }),
+        json!({ "podSelector": null, "host": { "addresses": ["192.0.2.7/32"] } }),
         json!({ "outsiders": "Deny" }),
         json!({ "natTraversal": "Disabled" }),
         json!({ "networkPolicies": "Ignore" }),
@@ -103,7 +105,8 @@ impl Tenants<'_> {
     fn try_every_field(&self, original: &Value, plaintext: &NodeFilter<'_>) {
         for spec in hostile_specs(&self.victim.name) {
             let is_accepted = self.patch(&spec);
-            assert_eq!(is_accepted, spec.get("groupRef").is_none(), "{spec}");
+            let is_immutable = spec.get("groupRef").or(spec.get("host")).is_some();
+            assert_eq!(is_accepted, !is_immutable, "{spec}");
             self.check(&spec.to_string(), plaintext);
             if is_accepted && spec["direction"] != "InboundOnly" {
                 self.restore(original);
@@ -229,6 +232,14 @@ mod alone {
         );
         assert!(!first.reaches(opted_out.server()) && !opted_out.reaches(first.server()));
         first.wait_until_it_reaches(other.server());
+        let annotate = |annotation| {
+            run_as_tenant(tenant, &["annotate", MEMBER, annotation], &Value::Null)
+                .expect("annotated")
+        };
+        annotate("getvpn.dev/unprotect=force");
+        wait_for_condition(tenant, MEMBER, "Leaving", "`spec.optOut.except`");
+        test.check("the tenant wants to leave", &plaintext);
+        annotate("getvpn.dev/unprotect-");
         test.try_every_field(original, &plaintext);
         assert!(!first.reaches(other.server()));
         group.expect("unprotect", &[tenant], &[], (2, "`spec.optOut.except`"));
