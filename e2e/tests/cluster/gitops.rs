@@ -149,11 +149,11 @@ mod alone {
             EchoPod::start([(&namespace, "client", 0), (&namespace, "server", 1)]);
         let load = start_load(&client, &server);
         let printed = dry_run(&namespace, "--hold-seconds=1");
-        let printed: Value = serde_saphyr::from_str(&printed).expect("YAML");
+        let printed: Vec<Value> = serde_saphyr::from_multiple(&printed).expect("YAML");
         let to_list = |items: &[Value]| {
             json!({ "apiVersion": "v1", "kind": "List", "items": items }).to_string()
         };
-        let (marker, resources) = printed["items"].as_array().expect("items").split_at(1);
+        let (marker, resources) = printed.split_at(1);
         let resources = to_list(resources);
         let revert = |flag: &str| {
             let arguments = ["delete", "--timeout=200s", flag, "-f", "-"];
@@ -325,7 +325,7 @@ mod alone {
             .kubectl(&["apply", "--dry-run=server", "-k", EXAMPLE])
             .expect("a valid example");
         let printed = dry_run(&namespace, &format!("--group={OPERATOR_NAMESPACE}/apps"));
-        let mut printed = serde_saphyr::from_str::<Value>(&printed).expect("YAML")["items"].take();
+        let mut printed = json!(serde_saphyr::from_multiple::<Value>(&printed).expect("YAML"));
         let example =
             std::fs::read_to_string(format!("{EXAMPLE}/protect.yaml")).expect("the example");
         let example: Vec<Value> = serde_saphyr::from_multiple(&example).expect("YAML");

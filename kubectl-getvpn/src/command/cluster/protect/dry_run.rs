@@ -74,8 +74,18 @@ impl ClusterSession {
         if plan.placement == MemberPlacement::Sidecar {
             runtime::print_error!("note: running pods get their sidecars when you restart them");
         }
-        let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
-        try_print!("{}", render_structured(self.output, &list));
+        // Helm treats a List as one object of an unknown kind. It would apply the Namespace after
+        // the chart's pods, and ignore the annotation that keeps it.
+        let documents = if self.output.is_table() {
+            items
+        } else {
+            vec![json!({ "apiVersion": "v1", "kind": "List", "items": items })]
+        };
+        let documents: Vec<String> = documents
+            .iter()
+            .map(|document| render_structured(self.output, document))
+            .collect();
+        try_print!("{}", documents.join("---\n"));
         Ok(ExitCode::SUCCESS)
     }
 
