@@ -66,7 +66,8 @@ securityContext:
 {{- end }}
 
 {{/*
-Renders a ResourceQuota for a system priority class, and nothing for other classes. Takes (list root name class).
+Renders a ResourceQuota for a system priority class, and nothing for other classes. Takes
+(list root name metadataTemplate class).
 */}}
 {{- define "getvpn.priorityQuota" -}}
 {{- if hasPrefix "system-" (last .) }}
@@ -76,7 +77,7 @@ kind: ResourceQuota
 metadata:
   name: {{ index . 1 }}
   namespace: {{ (first .).Release.Namespace }}
-  {{- include "getvpn.metadata" (first .) | nindent 2 }}
+  {{- include (index . 2) (first .) | nindent 2 }}
 spec:
   hard:
     pods: 100k

@@ -4,7 +4,7 @@
 {{- fail "nodeAgent.enabled: agents serve the pods of all namespaces; leave watchNamespaces empty" }}
 {{- end }}
 {{- $priorityClass := .Values.nodeAgent.priorityClassName | default "system-node-critical" }}
-{{- include "getvpn.priorityQuota" (list . "getvpn-node-agent" $priorityClass) }}
+{{- include "getvpn.priorityQuota" (list . "getvpn-node-agent" "getvpn.nodeAgentMetadata" $priorityClass) }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:

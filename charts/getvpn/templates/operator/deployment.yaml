@@ -1,6 +1,6 @@
 {{- include "getvpn.addDefaults" . -}}
 {{- $priorityClass := .Values.operator.priorityClassName | default "system-cluster-critical" }}
-{{- include "getvpn.priorityQuota" (list . "getvpn-operator" $priorityClass) }}
+{{- include "getvpn.priorityQuota" (list . "getvpn-operator" "getvpn.metadata" $priorityClass) }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
