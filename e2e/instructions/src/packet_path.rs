@@ -174,7 +174,7 @@ fn install(
         &plane,
         1,
         LINK_MTU,
-        &mut CounterRegistry::default(),
+        &mut CounterRegistry::new(|_| {}),
         ciphers,
     )
     .expect("data plane is valid")

@@ -126,6 +126,11 @@ impl PacketSink for PacketCollector {
     fn reply(&mut self, _: &[u8]) {}
 }
 
+/// All counters start at 1. Random starts would hide a reused Sender-ID or counter from `NonceOnce`.
+fn new_counter_registry() -> CounterRegistry {
+    CounterRegistry::new(|_| {})
+}
+
 impl Site {
     pub(super) fn new(
         number: usize,
@@ -156,7 +161,7 @@ impl Site {
             installed: InstalledDataPlane::empty(LINK_MTU),
             activations: Vec::new(),
             peers: PeerTable::default(),
-            registry: CounterRegistry::default(),
+            registry: new_counter_registry(),
             outbound: Outbound::new(Arc::default(), 1),
             inbound: Inbound::new(MAX_REPLAY_WINDOWS),
             generation: 0,
@@ -250,7 +255,7 @@ impl Site {
     /// Simulates resuming from a snapshot taken before any packet was sent, which resets the packet
     /// counters.
     pub(super) fn restore_snapshot(&mut self) {
-        self.registry = CounterRegistry::default();
+        self.registry = new_counter_registry();
         let plane = self.member.build_data_plane();
         self.install_plane(&plane);
     }

@@ -123,7 +123,7 @@ fn install_data_plane(
         &plane,
         1,
         1500,
-        &mut CounterRegistry::default(),
+        &mut CounterRegistry::new(|_| {}),
         &CipherProvider::select_fastest(),
     )
     .expect("a valid data plane")

@@ -58,8 +58,6 @@ pub(super) struct TrafficKeys {
     deactivation_delay: Option<Duration>,
     /// The SA numbers whose last key was for pairs. They outlive the keys.
     pair_associations: BTreeSet<u16>,
-    /// Sender-IDs from the latest registration, used for newly installed keys.
-    senders: AssignedSenderIds,
     /// SPIs and fingerprints of expired keys, oldest first. A key server that was restored from a
     /// snapshot may reuse an SPI for a new key.
     expired_spis: VecDeque<(Spi, [u8; 32])>,
@@ -149,14 +147,11 @@ impl TrafficKeys {
     pub(super) fn install(&mut self, listed: Vec<TrafficKey>, now: Instant) {
         let mut by_chain = BTreeMap::<_, Vec<_>>::new();
         for mut new in listed {
-            match self.get(new.spi).filter(|it| it.secret == new.secret) {
-                Some(known) => {
-                    new.times.active_since = Some(known.activation()).filter(|at| *at <= now);
-                    new.times.early_start = known.times.early_start;
-                    (new.received, new.senders) = (known.received, known.senders.clone());
-                    new.volume.continue_from(known.volume);
-                }
-                None => new.senders = self.senders.clone(),
+            if let Some(known) = self.get(new.spi).filter(|it| it.secret == new.secret) {
+                new.times.active_since = Some(known.activation()).filter(|at| *at <= now);
+                new.times.early_start = known.times.early_start;
+                (new.received, new.senders) = (known.received, known.senders.clone());
+                new.volume.continue_from(known.volume);
             }
             self.retain(|it| {
                 it.spi != new.spi || (it.secret == new.secret && it.chain == new.chain)
@@ -182,6 +177,7 @@ impl TrafficKeys {
     ) {
         let unknown = listed.iter().filter(|it| !self.contains(it.spi));
         let unknown = Vec::from_iter(unknown.map(|it| (it.chain, it.activation())));
+        self.renew_sender_ids(&listed);
         self.install(listed, now);
         // A key server that was suspended can go back to a key that has expired here. The keys
         // after it then wait for their turn again.
@@ -285,7 +281,6 @@ impl TrafficKeys {
 
     pub(super) fn clear(&mut self) {
         self.chains.clear();
-        self.senders = AssignedSenderIds::default();
     }
 
     pub(super) fn set_deactivation_delay(&mut self, delay: Option<Duration>) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use super::sa_counters::CounterStart;
 use super::{CounterRegistry, ReplaySaId, SenderCounter, TrafficCounters};
 use crate::data_plane::{
     AntiReplaySettings, DataPlane, Direction, Pseudotime, SecurityAssociation,
@@ -102,13 +103,23 @@ impl InstalledSa {
             return Err(error(Some(*sender)));
         }
         let key = provider.fingerprint(&sa.key);
+        let has_pair_keys = sa.key.algorithm() == Algorithm::Aes256GcmPairs;
+        // Routers and other third parties may expect sequence numbers that start at 1 and never
+        // cycle. They cannot join a group with any of these extensions.
+        let is_only_for_getvpn = has_pair_keys
+            || sa.encapsulation == Encapsulation::Udp
+            || sa.anti_replay.time_window.is_some();
+        let start = match is_only_for_getvpn {
+            true => CounterStart::Random,
+            false => CounterStart::One,
+        };
         let mut senders: Vec<_> = sa
             .sender_ids
             .iter()
             .map(|&sender| {
                 (
                     sender,
-                    registry.sender_counter(key, sender, iv, sa.key.sequence_numbering()),
+                    registry.sender_counter(key, sender, iv, sa.key.sequence_numbering(), start),
                 )
             })
             .collect();
@@ -118,7 +129,7 @@ impl InstalledSa {
         // the same queue.
         let count = senders.len() as u32;
         senders.sort_by_key(|(sender, _)| sender.0 % count);
-        let pairs = (sa.key.algorithm() == Algorithm::Aes256GcmPairs).then(|| {
+        let pairs = has_pair_keys.then(|| {
             (
                 GroupSecret::new(&sa.key, group_id, sa.spi),
                 provider.pair_cipher_factory(),

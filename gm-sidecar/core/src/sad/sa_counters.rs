@@ -2,6 +2,8 @@
 //!
 //! Reusing an IV with the same key would compromise the key. Each pair of key and Sender-ID
 //! therefore has one counter for the lifetime of the process, even if its SPI changes.
+//!
+//! Key servers never assign a Sender-ID twice. As a second defence, counters start at random.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,9 +28,9 @@ pub struct SenderCounter {
 pub struct IvCounterExhausted;
 
 impl SenderCounter {
-    fn new(last: u64) -> Self {
+    fn new(first: u64, last: u64) -> Self {
         Self {
-            next: AtomicU64::new(1),
+            next: AtomicU64::new(first),
             last,
         }
     }
@@ -98,10 +100,19 @@ pub struct TrafficTotals {
     pub received_bytes: u64,
 }
 
+/// The first value of a sender's counter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CounterStart {
+    One,
+    /// A value in the lower half, so that at least the upper half is left.
+    Random,
+}
+
 /// All counters created by this process. Entries are never removed, and each key adds a few dozen
 /// bytes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct CounterRegistry {
+    fill_random: fn(&mut [u8]),
     senders: BTreeMap<(KeyFingerprint, SenderId), Arc<SenderCounter>>,
     /// ESP sequence number counters for keys with sequential numbering. Each key has one counter,
     /// regardless of the Sender-ID.
@@ -110,22 +121,40 @@ pub struct CounterRegistry {
 }
 
 impl CounterRegistry {
-    /// Returns the IV counter for this key and Sender-ID, creating it if necessary. `format` and
-    /// `numbering` are ignored if the counter already exists.
-    pub fn sender_counter(
+    /// If `fill_random` leaves its buffer zeroed, all counters start at 1.
+    pub fn new(fill_random: fn(&mut [u8])) -> Self {
+        Self {
+            fill_random,
+            senders: BTreeMap::new(),
+            sequences: BTreeMap::new(),
+            totals: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the IV counter for this key and Sender-ID, creating it if necessary. The other
+    /// arguments are ignored if the counter already exists. Sequential numbers always start at 1.
+    pub(super) fn sender_counter(
         &mut self,
         key: KeyFingerprint,
         sender: SenderId,
         format: IvFormat,
         numbering: SequenceNumbering,
+        start: CounterStart,
     ) -> Arc<SenderCounter> {
         let new = || match numbering {
-            SequenceNumbering::PerSender => Arc::new(SenderCounter::new(format.max_counter())),
+            SequenceNumbering::PerSender => {
+                let mut random = [0; 8];
+                if start == CounterStart::Random {
+                    (self.fill_random)(&mut random);
+                }
+                let first = 1 + u64::from_be_bytes(random) % (format.max_counter() / 2);
+                Arc::new(SenderCounter::new(first, format.max_counter()))
+            }
             SequenceNumbering::Sequential => {
                 // Cap the counter, so that the 32-bit ESP sequence number cannot wrap.
                 let last = format.max_counter().min(u32::MAX.into());
                 let counter = self.sequences.entry(key);
-                Arc::clone(counter.or_insert_with(|| Arc::new(SenderCounter::new(last))))
+                Arc::clone(counter.or_insert_with(|| Arc::new(SenderCounter::new(1, last))))
             }
         };
         self.senders
@@ -141,6 +170,7 @@ impl CounterRegistry {
 
 #[cfg(test)]
 mod tests {
+    use super::CounterStart::{One, Random};
     use super::*;
     use crate::esp::SequenceNumbering::{PerSender, Sequential};
 
@@ -150,14 +180,30 @@ mod tests {
 
     #[test]
     fn counters_start_at_one_and_never_repeat() {
-        let counter = SenderCounter::new(format(24).max_counter());
+        let counter = SenderCounter::new(1, format(24).max_counter());
         assert_eq!(counter.reserve(3), Ok(1..4));
         assert_eq!(counter.reserve(1), Ok(4..5));
     }
 
     #[test]
+    fn a_random_start_leaves_the_upper_half_and_spares_sequential_numbers() {
+        let key = KeyFingerprint([1; 16]);
+        for bits in [8, 12, 16, 24, 32] {
+            let format = format(bits);
+            let mut registry = CounterRegistry::new(|bytes| bytes.fill(0xfd));
+            let counter = registry.sender_counter(key, SenderId(1), format, PerSender, Random);
+            let left = counter.remaining_ivs();
+            assert!((format.max_counter() / 2..format.max_counter() - 1).contains(&left));
+            assert!(counter.reserve(left.try_into().expect("64-bit")).is_ok());
+            assert_eq!(counter.reserve(1), Err(IvCounterExhausted));
+            let counter = registry.sender_counter(key, SenderId(2), format, Sequential, Random);
+            assert_eq!(counter.reserve(1), Ok(1..2));
+        }
+    }
+
+    #[test]
     fn an_exhausted_counter_stays_exhausted_and_never_wraps() {
-        let counter = SenderCounter::new(format(32).max_counter());
+        let counter = SenderCounter::new(1, format(32).max_counter());
         let all = usize::try_from(u32::MAX - 1).expect("64-bit");
         assert_eq!(counter.reserve(all), Ok(1..u64::from(u32::MAX)));
         for count in [1, 2, usize::MAX] {
@@ -168,7 +214,7 @@ mod tests {
 
     #[test]
     fn threads_share_a_counter_without_repeating() {
-        let counter = Arc::new(SenderCounter::new(format(24).max_counter()));
+        let counter = Arc::new(SenderCounter::new(1, format(24).max_counter()));
         let mut all: Vec<u64> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..4)
                 .map(|_| {
@@ -193,25 +239,31 @@ mod tests {
 
     #[test]
     fn the_same_key_and_sender_get_the_same_counter() {
-        let mut registry = CounterRegistry::default();
+        let mut registry = CounterRegistry::new(|bytes| bytes.fill(0x55));
         let key = KeyFingerprint([1; 16]);
-        let first = registry.sender_counter(key, SenderId(5), format(24), PerSender);
+        let first = registry.sender_counter(key, SenderId(5), format(24), PerSender, One);
         assert_eq!(first.reserve(10), Ok(1..11));
         assert_eq!(
             registry
-                .sender_counter(key, SenderId(5), format(24), PerSender)
+                .sender_counter(key, SenderId(5), format(24), PerSender, One)
                 .reserve(1),
             Ok(11..12)
         );
         assert_eq!(
             registry
-                .sender_counter(key, SenderId(6), format(24), PerSender)
+                .sender_counter(key, SenderId(6), format(24), PerSender, One)
                 .reserve(1),
             Ok(1..2)
         );
         assert_eq!(
             registry
-                .sender_counter(KeyFingerprint([2; 16]), SenderId(5), format(24), PerSender)
+                .sender_counter(
+                    KeyFingerprint([2; 16]),
+                    SenderId(5),
+                    format(24),
+                    PerSender,
+                    One
+                )
                 .reserve(1),
             Ok(1..2)
         );
@@ -219,10 +271,10 @@ mod tests {
 
     #[test]
     fn sequential_counter_continues_across_sender_ids_and_never_wraps() {
-        let mut registry = CounterRegistry::default();
+        let mut registry = CounterRegistry::new(|bytes| bytes.fill(0x55));
         let key = KeyFingerprint([1; 16]);
         let mut counter = |sender, numbering| {
-            registry.sender_counter(key, SenderId(sender), format(24), numbering)
+            registry.sender_counter(key, SenderId(sender), format(24), numbering, One)
         };
         assert_eq!(counter(5, Sequential).reserve(10), Ok(1..11));
         assert_eq!(counter(6, Sequential).reserve(1), Ok(11..12));

@@ -326,6 +326,7 @@ fn old_epoch_key_keeps_its_original_sender_id() {
     group.begin_epoch();
     group.sender_id_bits = 16;
     group.add_tek(0x2000, now + seconds(5), seconds(3600));
+    group.teks[0].key = 1;
     group.teks[0].association = 2;
     group.access_list.entries[0].action = AccessAction::Permit { association: 2 };
     world.member.memberships_mut()[0].force_reregistration(now, false);
@@ -394,6 +395,20 @@ fn rejects_sender_id_wider_than_its_field() {
     assert!(world.spis().is_empty());
     assert!(world.has_event(|event| matches!(event,
         MemberEventKind::PolicyUnusable { cause } if cause.contains("Sender-ID does not fit in GWP_SENDER_ID_BITS"))));
+}
+
+#[test]
+fn rejects_a_known_key_with_another_sender_id_width() {
+    let mut world = World::registered(1);
+    world.groups[0].sender_id_bits = 32;
+    let now = world.now;
+    world.member.memberships_mut()[0].force_reregistration(now, false);
+    world.run_for(seconds(3));
+    assert!(world.has_event(|event| matches!(event,
+        MemberEventKind::PolicyUnusable { cause } if cause.contains("from 24 to 32 bits"))));
+    let sa = &world.member.build_data_plane().associations[0];
+    assert_eq!(sa.sender_id_bits, 24);
+    assert_eq!(sa.sender_ids, [SenderId(0)]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Member 3 has the TEK and its own private key, and attacks the traffic from member 1 to member 2.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -150,8 +151,43 @@ fn keys_and_packets_equal_the_published_vectors() {
     );
     assert_eq!(bytes(group_secret().hello_key()), vector("hello"));
     let [mut from, mut to, _] = members(PAIRS);
+    from.restart(|_| {});
+    update(&mut from, &roster(1));
     assert_eq!(send(&mut from, &mut to, &vector("inner")), Ok(()));
     assert_eq!(from.wire.packets(), [vector("ESP")]);
+}
+
+#[test]
+fn a_sender_id_that_is_assigned_twice_repeats_no_nonce() {
+    for algorithm in [GROUP, PAIRS] {
+        let seal_in_new_process = || {
+            let [mut member, ..] = members(algorithm);
+            (0..1_000).for_each(|_| _ = member.seal(&secret()));
+            member.wire.packets()
+        };
+        let packets = seal_in_new_process()
+            .into_iter()
+            .chain(seal_in_new_process());
+        let nonces = BTreeSet::from_iter(packets.map(|packet| packet[8..16].to_vec()));
+        assert_eq!(nonces.len(), 2_000);
+    }
+}
+
+#[test]
+fn sequence_numbers_cross_their_maximum_without_loss_or_replay() {
+    for algorithm in [GROUP, PAIRS] {
+        let [mut from, mut to, _] = members(algorithm);
+        from.restart(|bytes| bytes.copy_from_slice(&(u64::from(u32::MAX) - 2).to_be_bytes()));
+        update(&mut from, &roster(1));
+        (0..4).for_each(|_| assert_eq!(send(&mut from, &mut to, &secret()), Ok(())));
+        let mut numbers = Vec::new();
+        for (route, packet, _) in &from.wire.bursts {
+            numbers.push(u32::from_be_bytes(*packet[4..].first_chunk().expect("ESP")));
+            let again = to.open(&outer_header(route), packet);
+            assert_eq!(again, Err(DropReason::Replayed));
+        }
+        assert_eq!(numbers, [u32::MAX - 1, u32::MAX, 0, 1]);
+    }
 }
 
 #[test]

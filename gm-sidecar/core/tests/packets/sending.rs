@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use gm_core::DropReason;
 use gm_core::data_plane::{AntiReplaySettings, Direction};
+use gm_core::esp::Encapsulation;
 use gm_core::ip::Family;
 use gm_core::ip::virtio::VirtioHeader;
 use gm_core::sad::{MAX_GSO_SEGMENTS, OutboundOutcome};
@@ -330,6 +331,15 @@ fn outbound_sa_follows_activation_and_expiry_times() {
     assert_eq!(spi_at(5 * second), 0x4003);
     assert_eq!(spi_at(20 * second - nearly), 0x4003);
     assert_eq!(spi_at(20 * second), 0);
+}
+
+#[test]
+fn counters_start_at_one_where_routers_can_receive() {
+    let mut member = member();
+    member.reinstall_sas(|sa| sa.encapsulation = Encapsulation::Raw);
+    member.restart(|bytes| bytes.fill(0x55));
+    member.seal(&PacketSpec::default().build());
+    assert_eq!(member.wire.packets()[0][4..8], [0, 0, 0, 1]);
 }
 
 #[test]

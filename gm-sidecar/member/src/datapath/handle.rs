@@ -149,7 +149,7 @@ impl Handle {
         let mut handle = Self {
             shared: Arc::clone(&shared),
             provider,
-            registry: Mutex::new(CounterRegistry::default()),
+            registry: Mutex::new(CounterRegistry::new(runtime::entropy::fill)),
             threads: Vec::new(),
             fds,
             queues: config.queues,

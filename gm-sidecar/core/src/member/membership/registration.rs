@@ -9,7 +9,6 @@ use gikev2::Entropy;
 use super::keep_alive::KeepAlive;
 use super::protocol::Registration;
 use super::{Membership, PendingReset, RegistrationInfo, Standing};
-use crate::esp::SenderId;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::policy::GroupPolicy;
 use crate::member::pseudotime::TIME_QUERY_TIMEOUT;
@@ -32,7 +31,8 @@ impl Membership {
         };
         let (local, key_server) = (session.initiator.local_addr(), session.key_server);
         self.keep_alive = KeepAlive::new(local, now);
-        let (policy, candidates) = match self.validate_registration(now, &registration, entropy) {
+        let validated = self.validate_registration(now, &registration, entropy);
+        let (policy, senders, candidates) = match validated {
             Ok(accepted) => accepted,
             Err(error) => {
                 self.block_rejected_flows(now, Some(registration.gsa()));
@@ -60,7 +60,10 @@ impl Membership {
             let kind = FailureKind::KeyServerNotReady;
             return self.fail_registration_attempt(now, key_server, kind, cause, entropy);
         }
-        if let Err(cause) = self.rekey_sa.install(now, &mut registration, behind) {
+        if let Err(cause) = self
+            .rekey_sa
+            .install(now, &mut registration, senders, behind)
+        {
             self.block_rejected_flows(now, Some(registration.gsa()));
             return self.reject_registration(now, key_server, cause, entropy);
         }
@@ -80,12 +83,6 @@ impl Membership {
         if self.reset.take() == Some(PendingReset::GroupRecreated) {
             self.keys.schedule_deletion(now, |_| true);
         }
-        let ids = registration.sender_ids().iter().copied();
-        let senders = AssignedSenderIds {
-            ids: ids.map(SenderId).collect(),
-            bits: self.policy.sender_id_bits,
-        };
-        self.keys.assign_sender_ids(senders, &candidates);
         self.keys.install_registration(candidates, now, epoch_start);
         self.registration_check.schedule_next_check(now, entropy);
         let group_wide = registration.gsa().group_wide.as_ref();
@@ -129,14 +126,9 @@ impl Membership {
         now: Instant,
         registration: &Registration,
         entropy: &mut dyn Entropy,
-    ) -> Result<(GroupPolicy, Vec<TrafficKey>), UnusablePolicy> {
+    ) -> Result<(GroupPolicy, AssignedSenderIds, Vec<TrafficKey>), UnusablePolicy> {
         let policy = self.policy.rebuild_from_gsa(registration.gsa());
-        if let Some(bits) = policy.sender_id_bits {
-            let too_big = |id: &&u32| bits < 32 && u64::from(**id) >= 1_u64 << bits;
-            if let Some(&sender_id) = registration.sender_ids().iter().find(too_big) {
-                return Err(UnusablePolicy::SenderId { sender_id, bits });
-            }
-        }
+        let senders = AssignedSenderIds::new(registration.sender_ids(), policy.sender_id_bits)?;
         let delays = KeyDelays {
             // Activate the new SAs immediately, unless they specify a delay or a group reset is
             // pending.
@@ -151,10 +143,12 @@ impl Membership {
         let mut candidates = Vec::new();
         for (association, data) in policy.data_sa_policies_by_id(registration.gsa()) {
             let secret = registration.tek_secret(data.spi);
-            let candidate = TrafficKey::new(association, data, secret, now, delays, entropy)?;
+            let candidate =
+                senders.build_traffic_key(association, data, secret, now, delays, entropy)?;
+            self.keys.check_sender_id_width(&candidate)?;
             candidates.push(candidate);
         }
-        Ok((policy, candidates))
+        Ok((policy, senders, candidates))
     }
 
     /// Notifies the key server that its policy is unsupported (RFC 9838 §2.3.2), and retries after

@@ -1,4 +1,7 @@
-//! A member's Rekey SA, which GDOI calls the KEK.
+//! A member's Rekey SA, which GDOI calls the KEK, and the Sender-IDs for the keys that it brings.
+//!
+//! Both come from one registration and are replaced together. A rekey of an earlier epoch would
+//! otherwise bring keys for which another member has the same Sender-IDs.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,11 +11,12 @@ use gikev2::rekey::receiver::Receiver;
 use gikev2::wire::GroupSecurityAssociation;
 
 use super::protocol::{Registration, RekeyPosition, RekeyReceiver};
-use crate::member::traffic_keys::compute_soft_expiry;
+use crate::member::traffic_keys::{AssignedSenderIds, TrafficKeys, compute_soft_expiry};
 
 #[derive(Default)]
 pub(super) struct RekeySa {
     receiver: Option<RekeyReceiver>,
+    senders: AssignedSenderIds,
     /// Time at which the member re-registers, unless a rekey replaces the SA.
     soft_expiry: Option<Instant>,
     multicast_address: Option<SocketAddr>,
@@ -27,6 +31,15 @@ impl RekeySa {
 
     pub(super) fn receiver_mut(&mut self) -> Option<&mut RekeyReceiver> {
         self.receiver.as_mut()
+    }
+
+    pub(super) fn senders(&self) -> &AssignedSenderIds {
+        &self.senders
+    }
+
+    /// Returns `false` if there is no spare Sender-ID.
+    pub(super) fn use_next_sender_id(&mut self, keys: &mut TrafficKeys) -> bool {
+        keys.discard_first_sender_id(&mut self.senders)
     }
 
     pub(super) fn gikev2(&self) -> Option<&Receiver> {
@@ -56,9 +69,11 @@ impl RekeySa {
         &mut self,
         now: Instant,
         registration: &mut Registration,
+        senders: AssignedSenderIds,
         behind: bool,
     ) -> Result<(), String> {
         registration.install_rekey_sa(now, &mut self.receiver, behind)?;
+        self.senders = senders;
         self.update_multicast_address(registration.gsa());
         self.mark_applied();
         Ok(())
@@ -77,6 +92,7 @@ impl RekeySa {
 
     pub(super) fn discard(&mut self) {
         (self.receiver, self.soft_expiry) = (None, None);
+        self.senders = AssignedSenderIds::default();
     }
 
     pub(super) fn schedule_refresh(&mut self, now: Instant, entropy: &mut dyn Entropy) {

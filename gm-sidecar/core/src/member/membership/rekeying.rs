@@ -237,7 +237,8 @@ impl Membership {
                 deactivation: self.policy.deactivation_delay.unwrap_or_default(),
             };
             for (association, data) in self.policy.data_sa_policies_by_id(gsa) {
-                if must_send && self.keys.sender_ids().is_empty() {
+                let senders = self.rekey_sa.senders();
+                if must_send && senders.first().is_none() {
                     // Skip this SA and re-register to get a Sender-ID. All supported ciphers use
                     // counter mode, so sending requires one (RFC 9838 §2.4.1.4).
                     lacks_sender_id = true;
@@ -245,7 +246,10 @@ impl Membership {
                 }
                 let secret = accepted.data.iter().find(|(spi, _)| *spi == data.spi);
                 let secret = secret.map(|(_, secret)| secret);
-                match TrafficKey::new(association, data, secret, receipt, delays, entropy) {
+                let candidate = senders
+                    .build_traffic_key(association, data, secret, receipt, delays, entropy)
+                    .and_then(|key| self.keys.check_sender_id_width(&key).map(|()| key));
+                match candidate {
                     // Skip a key that this member has already retired. A key server with a slow
                     // clock can send such a key again.
                     Ok(candidate) if self.keys.is_already_replaced(&candidate, now) => {}

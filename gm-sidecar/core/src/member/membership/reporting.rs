@@ -98,7 +98,7 @@ impl Membership {
             registered_seconds: registered.map(|info| since(info.at)),
             next_registration_seconds: deadlines.into_iter().flatten().min().map(until),
             sends_encrypted: group.direction == Direction::Both,
-            sender_id: self.keys.sender_ids().first().map(|sender| sender.0),
+            sender_id: self.rekey_sa.senders().first().map(|sender| sender.0),
             pseudotime_milliseconds: group.pseudotime.map(|time| time.milliseconds_at(now)),
             policy_revision: self.policy.revision,
             rekey_sa_remaining_seconds: self.rekey_sa.expires_at().map(until),

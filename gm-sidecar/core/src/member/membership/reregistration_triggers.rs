@@ -68,11 +68,11 @@ impl Membership {
     ///
     /// Does nothing if a later registration has already assigned new Sender-IDs.
     pub fn handle_sender_id_exhausted(&mut self, now: Instant, exhausted: &[Spi]) {
-        let uses_latest_ids = |spi: &Spi| self.keys.uses_latest_sender_ids(*spi);
+        let uses_latest_ids = |spi: &Spi| self.keys.uses_sender_ids(*spi, self.rekey_sa.senders());
         if !exhausted.iter().any(uses_latest_ids) {
             return;
         }
-        if self.keys.discard_first_sender_id() {
+        if self.rekey_sa.use_next_sender_id(&mut self.keys) {
             self.changed = true;
             return;
         }

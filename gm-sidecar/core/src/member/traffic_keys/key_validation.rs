@@ -44,6 +44,14 @@ pub(in crate::member) enum UnusablePolicy {
         /// The group's Sender-ID width in bits.
         bits: u8,
     },
+    #[error(
+        "SA {spi}: the width of Sender-IDs changed from {old_bits} to {new_bits} bits, but the key did not"
+    )]
+    SenderIdWidth {
+        spi: Spi,
+        old_bits: u8,
+        new_bits: u8,
+    },
 }
 
 /// The activation and deactivation delays of a group's keys.
@@ -56,17 +64,19 @@ pub(in crate::member) struct KeyDelays {
     pub(in crate::member) deactivation: Duration,
 }
 
-impl TrafficKey {
-    /// Validates an SA policy and its key. `receipt` is the time at which the activation delay and
-    /// the lifetime start.
-    pub(in crate::member) fn new(
+impl AssignedSenderIds {
+    /// Validates an SA policy and its key, which must come from the registration that assigned
+    /// these Sender-IDs, or from its rekeys. The activation delay and the lifetime start at
+    /// `receipt`.
+    pub(in crate::member) fn build_traffic_key(
+        &self,
         association: u16,
         policy: &DataSaPolicy,
         secret: Option<&Secret>,
         receipt: Instant,
         delays: KeyDelays,
         entropy: &mut dyn Entropy,
-    ) -> Result<Self, UnusablePolicy> {
+    ) -> Result<TrafficKey, UnusablePolicy> {
         let spi = Spi(policy.spi.0);
         let algorithm = parse_algorithm(policy, spi)?;
         let secret = secret
@@ -87,7 +97,7 @@ impl TrafficKey {
             Some(SequenceNumbersId::SEQUENTIAL_32) => SequenceNumbering::Sequential,
             _ => SequenceNumbering::PerSender,
         };
-        Ok(Self {
+        Ok(TrafficKey {
             spi,
             chain: (
                 association,
@@ -116,7 +126,7 @@ impl TrafficKey {
                 Some(WireEncapsulation::Udp) => Encapsulation::Udp,
                 Some(WireEncapsulation::Raw) | None => Encapsulation::Raw,
             },
-            senders: AssignedSenderIds::default(),
+            senders: self.clone(),
             volume: VolumeLifetime::new(policy.lifetime_kilobytes, entropy),
             times: KeyTimes::new(Announced {
                 activates: receipt + delay,

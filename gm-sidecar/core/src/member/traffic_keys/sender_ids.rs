@@ -1,6 +1,6 @@
 //! Tracks which Sender-IDs this member may use with each key.
 
-use super::{TrafficKey, TrafficKeys};
+use super::{TrafficKey, TrafficKeys, UnusablePolicy};
 use crate::esp::{SenderId, SequenceNumbering, Spi};
 
 /// The Sender-IDs that this member received in one registration.
@@ -11,57 +11,75 @@ use crate::esp::{SenderId, SequenceNumbering, Spi};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::member) struct AssignedSenderIds {
     /// The Sender-IDs, one for each send queue.
-    pub(in crate::member) ids: Vec<SenderId>,
+    pub(super) ids: Vec<SenderId>,
     /// Width of the Sender-ID field in the IV. If `None`, senders cannot be distinguished.
-    pub(in crate::member) bits: Option<u8>,
+    pub(super) bits: Option<u8>,
+}
+
+impl AssignedSenderIds {
+    pub(in crate::member) fn new(ids: &[u32], bits: Option<u8>) -> Result<Self, UnusablePolicy> {
+        if let Some(bits) = bits.filter(|bits| *bits < 32)
+            && let Some(&sender_id) = ids.iter().find(|id| **id >> bits != 0)
+        {
+            return Err(UnusablePolicy::SenderId { sender_id, bits });
+        }
+        let ids = ids.iter().copied().map(SenderId).collect();
+        Ok(Self { ids, bits })
+    }
+
+    pub(in crate::member) fn first(&self) -> Option<SenderId> {
+        self.ids.first().copied()
+    }
 }
 
 impl TrafficKeys {
-    /// Assigns the Sender-IDs from a registration to traffic keys.
-    ///
-    /// `listed` holds the keys from that registration. They get the new IDs, even if they are
-    /// already installed. So do all keys received later.
-    ///
-    /// Other installed keys keep their old Sender-IDs, even if the key server has since given those
-    /// IDs to another member.
-    pub(in crate::member) fn assign_sender_ids(
-        &mut self,
-        senders: AssignedSenderIds,
-        listed: &[TrafficKey],
-    ) {
+    /// Refuses a known key with another width. Its IVs would overlap those that were used before.
+    pub(in crate::member) fn check_sender_id_width(
+        &self,
+        new: &TrafficKey,
+    ) -> Result<(), UnusablePolicy> {
+        let known = self.keys().filter(|key| key.secret == new.secret);
+        let mut widths = known.filter_map(|key| key.senders.bits.zip(new.senders.bits));
+        match widths.find(|(old, new)| old != new) {
+            Some((old_bits, new_bits)) => Err(UnusablePolicy::SenderIdWidth {
+                spi: new.spi,
+                old_bits,
+                new_bits,
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Gives installed keys the Sender-IDs of a registration that has `listed` them. Other keys
+    /// keep theirs, even if the key server has since assigned them to another member.
+    pub(super) fn renew_sender_ids(&mut self, listed: &[TrafficKey]) {
         for key in self.keys_mut() {
-            if listed.iter().any(|it| it.spi == key.spi) {
-                key.senders = senders.clone();
+            if let Some(new) = listed.iter().find(|new| new.spi == key.spi) {
+                key.senders = new.senders.clone();
             }
         }
-        self.senders = senders;
     }
 
-    /// Returns the Sender-IDs from the latest registration.
-    pub(in crate::member) fn sender_ids(&self) -> &[SenderId] {
-        &self.senders.ids
-    }
-
-    /// Returns whether the SA's Sender-IDs come from the latest registration. Always `false` for an
-    /// SA without per-sender sequence numbers.
-    pub(in crate::member) fn uses_latest_sender_ids(&self, spi: Spi) -> bool {
+    /// Returns whether the SA has per-sender sequence numbers and uses `senders`.
+    pub(in crate::member) fn uses_sender_ids(&self, spi: Spi, senders: &AssignedSenderIds) -> bool {
         self.get(spi).is_some_and(|key| {
-            key.senders == self.senders && key.numbering == SequenceNumbering::PerSender
+            key.senders == *senders && key.numbering == SequenceNumbering::PerSender
         })
     }
 
-    /// Discards the first Sender-ID from the latest registration. Does nothing and returns `false`
-    /// if fewer than two Sender-IDs are left.
-    pub(in crate::member) fn discard_first_sender_id(&mut self) -> bool {
-        if self.senders.ids.len() < 2 {
+    /// Discards the first of `senders`, also in the keys that use them. Does nothing and returns
+    /// `false` if fewer than two are left.
+    pub(in crate::member) fn discard_first_sender_id(
+        &mut self,
+        senders: &mut AssignedSenderIds,
+    ) -> bool {
+        if senders.ids.len() < 2 {
             return false;
         }
-        let mut rest = self.senders.clone();
-        rest.ids.remove(0);
-        let old = std::mem::replace(&mut self.senders, rest.clone());
-        for key in self.keys_mut().filter(|key| key.senders == old) {
-            key.senders = rest.clone();
+        for key in self.keys_mut().filter(|key| key.senders == *senders) {
+            key.senders.ids.remove(0);
         }
+        senders.ids.remove(0);
         true
     }
 }
