@@ -1461,7 +1461,7 @@ spec:
       message: "the account of getvpn's operator may only create the group `cluster`, and the GroupMember `protected` in namespaces labelled `getvpn.dev/injection=protect`"
       reason: Forbidden
 ---
-# Limits the operator's StatefulSets to what key servers need: a service account without permissions and no host access.
+# Lists what the operator's StatefulSets may contain. It must admit those of all released operators.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -1484,22 +1484,84 @@ spec:
     - name: by-the-operator
       expression: request.userInfo.username == 'system:serviceaccount:getvpn-system:getvpn-operator'
   variables:
+    # `dyn` lets the expressions list an object's fields.
     - name: pod
-      expression: object.spec.template.spec
+      expression: dyn(object.spec.template.spec)
+    - name: container
+      expression: variables.pod.containers[0]
+    - name: unlisted
+      expression: >-
+        variables.pod.filter(field, !(field in ['affinity', 'automountServiceAccountToken', 'containers', 'dnsConfig',
+        'dnsPolicy', 'enableServiceLinks', 'imagePullSecrets', 'nodeSelector', 'priorityClassName', 'restartPolicy',
+        'schedulerName', 'securityContext', 'serviceAccount', 'serviceAccountName', 'terminationGracePeriodSeconds',
+        'tolerations', 'topologySpreadConstraints', 'volumes']))
+        + variables.container.filter(field, !(field in ['args', 'env', 'image', 'imagePullPolicy', 'livenessProbe', 'name',
+        'ports', 'readinessProbe', 'resources', 'securityContext', 'startupProbe', 'terminationMessagePath',
+        'terminationMessagePolicy', 'volumeMounts']))
   validations:
     - expression: >-
-        has(variables.pod.serviceAccountName) && variables.pod.serviceAccountName == object.metadata.name
-        && has(variables.pod.automountServiceAccountToken) && !variables.pod.automountServiceAccountToken
-      message: "key servers must use the service account named after their StatefulSet and must not mount its token"
+        object.metadata.name.endsWith('-ks') && variables.pod.?serviceAccountName.orValue('') == object.metadata.name
+        && !variables.pod.?automountServiceAccountToken.orValue(true)
+      message: "key servers must use the service account named after their StatefulSet, `GROUP-ks`, and must not mount its token"
+      reason: Forbidden
+    - expression: size(variables.unlisted) == 0
+      messageExpression: "'key servers must not have the field `' + string(variables.unlisted[0]) + '`'"
       reason: Forbidden
     - expression: >-
-        !(has(variables.pod.hostNetwork) && variables.pod.hostNetwork) && !(has(variables.pod.hostPID) && variables.pod.hostPID)
-        && !(has(variables.pod.hostIPC) && variables.pod.hostIPC)
-        && (!has(variables.pod.volumes) || variables.pod.volumes.all(volume, !has(volume.hostPath)))
-        && (variables.pod.containers + (has(variables.pod.initContainers) ? variables.pod.initContainers : [])).all(container,
-        !has(container.securityContext) || !has(container.securityContext.privileged)
-        || !container.securityContext.privileged)
-      message: "key servers must not access their node: no host namespace, hostPath volume or privileged container"
+        size(variables.pod.containers) == 1 && variables.container.?ports.orValue([]).all(port, !has(port.hostPort))
+        && ['livenessProbe', 'readinessProbe', 'startupProbe'].all(probe, !(probe in variables.container)
+        || (has(variables.container[probe].httpGet) && !has(variables.container[probe].httpGet.host)))
+      message: "key servers must have one container, with no host port, and only HTTP probes of the pod"
+      reason: Forbidden
+    - expression: >-
+        variables.pod.?volumes.orValue([]).all(volume,
+        volume.all(field, field in ['name', 'configMap', 'emptyDir', 'projected', 'secret'])
+        && volume.?projected.?sources.orValue([]).all(source, source.all(field, field == 'secret')))
+        && dyn(object.spec).?volumeClaimTemplates.orValue([]).all(claim,
+        claim.spec.all(field, field in ['accessModes', 'resources', 'storageClassName', 'volumeMode']))
+      message: "key servers must not access their node or a token: they can mount only ConfigMaps, Secrets and new volumes"
+      reason: Forbidden
+    - expression: >-
+        variables.pod.securityContext.?runAsNonRoot.orValue(false)
+        && variables.pod.securityContext.?seccompProfile.?type.orValue('') == 'RuntimeDefault'
+        && variables.pod.securityContext.all(field, field in ['fsGroup', 'fsGroupChangePolicy', 'runAsGroup', 'runAsNonRoot',
+        'runAsUser', 'seccompProfile', 'sysctls'])
+        && variables.pod.securityContext.?sysctls.orValue([]).all(sysctl, sysctl.name == 'net.ipv4.ip_unprivileged_port_start')
+        && variables.container.?securityContext.orValue(null)
+        == {'allowPrivilegeEscalation': dyn(false), 'capabilities': dyn({'drop': ['ALL']}), 'readOnlyRootFilesystem': dyn(true)}
+      message: "key servers must run without root, capabilities or privilege escalation, and with the default seccomp profile"
+      reason: Forbidden
+---
+# Keeps the operator from widening its webhooks to other requests or namespaces.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-operator-sets-ca-bundles
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [admissionregistration.k8s.io]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [mutatingwebhookconfigurations]
+  matchConditions:
+    - name: by-the-operator
+      expression: request.userInfo.username == 'system:serviceaccount:getvpn-system:getvpn-operator'
+  validations:
+    - expression: >-
+        size(object.webhooks) == size(oldObject.webhooks)
+        && dyn(object.webhooks).all(new, dyn(oldObject.webhooks).exists(old, size(new) == size(old)
+        && new.all(field, field == 'clientConfig' || (field in old && new[field] == old[field]))
+        && new.clientConfig.all(field, field == 'caBundle'
+        || (field in old.clientConfig && new.clientConfig[field] == old.clientConfig[field]))))
+      message: "the account of getvpn's operator may only set the `caBundle` of its webhooks"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -1670,6 +1732,16 @@ metadata:
 spec:
   policyName: getvpn-namespaces-stay-strict
   validationActions: [Deny]
+  # The operator writes this policy, so the binding limits what it can refuse.
+  matchResources:
+    namespaceSelector:
+      matchExpressions:
+      - { key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-node-lease, kube-public, kube-system] }
+    resourceRules:
+    - apiGroups: [""]
+      apiVersions: [v1]
+      operations: [CREATE]
+      resources: [pods]
   paramRef:
     selector: {}
     parameterNotFoundAction: Allow
@@ -1714,4 +1786,18 @@ metadata:
     app.kubernetes.io/managed-by: Kustomize
 spec:
   policyName: getvpn-operator-runs-key-servers
+  validationActions: [Deny]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-operator-sets-ca-bundles
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  policyName: getvpn-operator-sets-ca-bundles
   validationActions: [Deny]

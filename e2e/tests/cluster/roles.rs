@@ -77,18 +77,100 @@ fn operator_has_declared_permissions_and_lacks_dangerous_ones() {
     }
 }
 
+/// Runs kubectl as the operator in a server-side dry run, which changes nothing.
+fn dry_run_as_operator(
+    cluster: &Cluster,
+    arguments: &[&str],
+    input: &Value,
+) -> Result<String, String> {
+    let operator = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
+    let common = ["--as", &operator, "--dry-run=server", "-n", "default"];
+    let result = cluster.kubectl_with_input(&[&common, arguments].concat(), &input.to_string());
+    result.map_err(|error| format!("{error:#}"))
+}
+
+#[test]
+#[ignore = "needs a cluster"]
+fn operator_account_can_run_only_unprivileged_key_servers() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let create = |name: &str, pointer: &str, field: &str, value: &Value| {
+        let labels = json!({ "getvpn.dev/group": "wan" });
+        let mut pod = json!({
+            "serviceAccountName": name, "automountServiceAccountToken": false,
+            "securityContext": { "runAsNonRoot": true, "seccompProfile": { "type": "RuntimeDefault" } },
+            "containers": [{ "name": "key-server", "image": "getvpn/keyserver", "securityContext": {
+                "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": { "drop": ["ALL"] },
+            } }],
+        });
+        pod.pointer_mut(pointer).expect(pointer)[field] = value.clone();
+        let set = json!({
+            "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": name, "labels": labels },
+            "spec": { "serviceName": name, "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": pod } },
+        });
+        dry_run_as_operator(&cluster, &["create", "-f", "-"], &set)
+    };
+    let secret =
+        json!([{ "name": "ike", "projected": { "sources": [{ "secret": { "name": "wan" } }] } }]);
+    create("wan-ks", "", "volumes", &secret).expect("key servers");
+    let rejection =
+        create("billing", "", "volumes", &secret).expect_err("an application's account");
+    assert!(rejection.contains("service account"), "{rejection}");
+
+    let container = "/containers/0";
+    let context = "/containers/0/securityContext";
+    let token = json!({ "sources": [{ "serviceAccountToken": { "path": "token" } }] });
+    #[rustfmt::skip]
+    let changes = [
+        ("", "serviceAccountName", json!("default"), "service account"),
+        ("", "automountServiceAccountToken", json!(true), "service account"),
+        ("", "volumes", json!([{ "name": "token", "projected": token }]), "can mount only"),
+        ("", "volumes", json!([{ "name": "node", "hostPath": { "path": "/" } }]), "can mount only"),
+        ("", "volumes", json!([{ "name": "data", "persistentVolumeClaim": { "claimName": "db" } }]), "can mount only"),
+        ("", "hostPID", json!(true), "`hostPID`"),
+        ("", "initContainers", json!([{ "name": "first", "image": "shell" }]), "`initContainers`"),
+        ("/securityContext", "runAsNonRoot", json!(false), "without root"),
+        ("/securityContext", "seLinuxOptions", json!({ "type": "spc_t" }), "without root"),
+        (container, "command", json!(["sh"]), "`command`"),
+        (container, "ports", json!([{ "containerPort": 53, "hostPort": 53 }]), "no host port"),
+        (container, "livenessProbe", json!({ "exec": { "command": ["sh"] } }), "HTTP probes"),
+        (context, "runAsUser", json!(0), "without root"),
+        (context, "capabilities", json!({ "drop": ["ALL"], "add": ["SYS_ADMIN"] }), "without root"),
+    ];
+    for (pointer, field, value, expected) in changes {
+        let rejection = create("wan-ks", pointer, field, &value).expect_err(field);
+        assert!(rejection.contains(expected), "{field}: {rejection}");
+    }
+}
+
+#[test]
+#[ignore = "needs a cluster"]
+fn operator_account_can_set_only_the_ca_bundle_of_its_webhooks() {
+    let cluster = Cluster::connect().expect("a cluster");
+    let replace = |path: &str, value: Value| {
+        let patch =
+            json!([{ "op": "replace", "path": format!("/webhooks/0/{path}"), "value": value }]);
+        let object = "mutatingwebhookconfiguration/getvpn-injection";
+        let arguments = ["patch", object, "--type=json", "-p", &patch.to_string()];
+        dry_run_as_operator(&cluster, &arguments, &Value::Null)
+    };
+    replace("clientConfig/caBundle", json!("YQ==")).expect("the CA bundle");
+    for (path, value) in [
+        ("namespaceSelector", json!({})),
+        ("rules/0/resources", json!(["secrets"])),
+        ("matchConditions", json!([])),
+        ("clientConfig/service/namespace", json!("default")),
+    ] {
+        let rejection = replace(path, value).expect_err(path);
+        assert!(rejection.contains("only set the `caBundle`"), "{rejection}");
+    }
+}
+
 #[test]
 #[ignore = "needs a cluster"]
 fn operator_account_can_change_only_getvpn_objects() {
     let cluster = Cluster::connect().expect("a cluster");
-    let operator = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
-    // Runs kubectl as the operator in a server-side dry run, which changes nothing.
-    let dry_run = |arguments: &[&str], object: &Value| {
-        let mut all = vec!["--as", &operator, "--dry-run=server", "-n", "default"];
-        all.extend(arguments);
-        let result = cluster.kubectl_with_input(&all, &object.to_string());
-        result.map_err(|error| format!("{error:#}"))
-    };
+    let dry_run =
+        |arguments: &[&str], object: &Value| dry_run_as_operator(&cluster, arguments, object);
     let create = |object: &Value| dry_run(&["create", "-f", "-"], object);
     let group_labels = json!({ "getvpn.dev/group": "wan" });
     let config_map = |labels: &Value| json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "settings", "labels": labels } });
@@ -97,34 +179,12 @@ fn operator_account_can_change_only_getvpn_objects() {
         "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token",
         "metadata": { "name": "token", "labels": group_labels, "annotations": { "kubernetes.io/service-account.name": "default" } },
     });
-    let stateful_set = |account: &str, volumes: &Value| {
-        json!({
-            "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": "wan-ks", "labels": group_labels },
-            "spec": { "serviceName": "wan-ks", "selector": { "matchLabels": group_labels }, "template": {
-                "metadata": { "labels": group_labels },
-                "spec": {
-                    "serviceAccountName": account, "automountServiceAccountToken": false, "volumes": volumes,
-                    "containers": [{ "name": "keyserver", "image": "keyserver" }],
-                },
-            } },
-        })
-    };
-    create(&stateful_set("wan-ks", &json!([]))).expect("key servers");
-    let host_path_volume = json!([{ "name": "node", "hostPath": { "path": "/" } }]);
     let delete_in_kube_system = ["delete", "-n", "kube-system"];
     let dns = [delete_in_kube_system.as_slice(), &["service", "kube-dns"]].concat();
     let pods = [delete_in_kube_system.as_slice(), &["pods", "--all"]].concat();
     for (result, expected) in [
         (create(&config_map(&json!({}))), "only change objects"),
         (create(&token), "tokens of other accounts"),
-        (
-            create(&stateful_set("default", &json!([]))),
-            "service account",
-        ),
-        (
-            create(&stateful_set("wan-ks", &host_path_volume)),
-            "must not access their node",
-        ),
         (dry_run(&pods, &Value::Null), "only change objects"),
         (dry_run(&dns, &Value::Null), "cannot delete resource"),
     ] {

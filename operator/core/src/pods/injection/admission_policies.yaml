@@ -263,6 +263,16 @@ metadata:
 spec:
   policyName: getvpn-namespaces-stay-strict
   validationActions: [Deny]
+  # The operator writes this policy, so the binding limits what it can refuse.
+  matchResources:
+    namespaceSelector:
+      matchExpressions:
+      - { key: kubernetes.io/metadata.name, operator: NotIn, values: [kube-node-lease, kube-public, kube-system] }
+    resourceRules:
+    - apiGroups: [""]
+      apiVersions: [v1]
+      operations: [CREATE]
+      resources: [pods]
   paramRef:
     selector: {}
     parameterNotFoundAction: Allow
