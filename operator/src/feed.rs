@@ -182,8 +182,8 @@ impl FeedServer {
                     index.update(|index| index.record_activity(&member.uid));
                 }
             }
-            Output::ClaimRefused(member, network) => {
-                pair_keys::report_refused_claim(context, member, network)
+            Output::KeyWarning(member, warning) => {
+                pair_keys::report_key_warning(context, member, warning)
             }
             Output::OverBudget { namespace, service } => {
                 let service =

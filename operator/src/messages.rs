@@ -82,6 +82,16 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    PAIR_KEY_REPLACED {
+        code: "PairKeyReplaced",
+        severity: Warning,
+        text: "a member has published another public key for pair keys than before",
+        advice: "This is expected if the member has lost its `pair.key`, as after a reboot of its \
+                 node or `member add --replace`. Otherwise, an attacker may be acting as the \
+                 member. Delete the pod, and check who can create its service account's tokens.",
+        cisco: "",
+        kubernetes: "",
+    }
     BUDGET_EXCEEDED {
         code: "BudgetExceeded",
         severity: Warning,

@@ -1,16 +1,15 @@
-//! When a group may start to use pair keys.
+//! When a group may start to use pair keys, and the Events about those keys.
 
 use crds::node_member::PodName;
 use crds::v1alpha1::GetVpnGroup;
-use ipnet::IpNet;
 use operator_core::cluster::groups::list_pods;
-use operator_core::feed::MembershipTopic;
+use operator_core::feed::{KeyWarning, MembershipTopic};
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::objects::list_utils::join_truncated;
 use operator_core::resources::group_sharing::GroupKey;
 
 use crate::context::Context;
-use crate::messages::ADDRESS_CONTESTED;
+use crate::messages::{ADDRESS_CONTESTED, PAIR_KEY_REPLACED};
 
 /// An older key server could not read the Raft log any more. One that does not respond is assumed
 /// to be like the others only if the group is new.
@@ -51,24 +50,33 @@ pub(crate) fn check_members(context: &Context, group: &GetVpnGroup) -> Result<()
     })
 }
 
-pub(crate) fn report_refused_claim(context: &Context, member: PodName, network: IpNet) {
+pub(crate) fn report_key_warning(context: &Context, member: PodName, warning: KeyWarning) {
     let context = context.clone();
     tokio::spawn(async move {
         let (cache, events) = (&context.cache, &context.events);
-        let note = format!(
-            "{network} is also claimed on another node, or by a host with another key; this member gets no pair keys for it"
-        );
+        let (message, note) = match warning {
+            KeyWarning::ClaimRefused(network) => (
+                &ADDRESS_CONTESTED,
+                format!(
+                    "{network} is also claimed on another node, or by a host with another key; this member gets no pair keys for it"
+                ),
+            ),
+            KeyWarning::Replaced => (
+                &PAIR_KEY_REPLACED,
+                "the member has published another public key, which its peers now use for pair keys".to_owned(),
+            ),
+        };
         let pod = cache.index.read(|view| {
             let pod = view.pod(&member.namespace, &member.name)?;
             pod.pod.clone().filter(|_| pod.uid == member.uid)
         });
         if let Some(pod) = pod {
             events
-                .log_and_publish(&*pod, &ADDRESS_CONTESTED, "Publish", &note)
+                .log_and_publish(&*pod, message, "Publish", &note)
                 .await;
         } else if let Some(host) = cache.members.get(&member.namespace, &member.name) {
             events
-                .log_and_publish(&*host, &ADDRESS_CONTESTED, "Publish", &note)
+                .log_and_publish(&*host, message, "Publish", &note)
                 .await;
         }
     });

@@ -27,7 +27,9 @@ use crate::resources::group_sharing::GroupKey;
 use crate::workload::Workload;
 
 pub use former_members::VacantAddress;
-pub use topic::{MembershipTopic, POD_START_DELAY_AFTER_ELECTION, PodState, Subscriber};
+pub use topic::{
+    KeyWarning, MembershipTopic, POD_START_DELAY_AFTER_ELECTION, PodState, Subscriber,
+};
 
 /// The pods, Services and nodes that the operator publishes to group members.
 #[derive(Debug, Default)]

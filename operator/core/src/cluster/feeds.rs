@@ -9,12 +9,11 @@ use crds::feed::{
     EncodedMessage, FAST_HEARTBEAT_INTERVAL, Request, Response, TrafficCounts, encode,
 };
 use crds::node_member::PodName;
-use ipnet::IpNet;
 use kube::ResourceExt;
 
 use super::index::{Index, Reads, Selection};
 use super::{Now, groups};
-use crate::feed::{ClusterState, MembershipTopic, Subscriber, is_node_ready};
+use crate::feed::{ClusterState, KeyWarning, MembershipTopic, Subscriber, is_node_ready};
 use crate::pods::node_context::pod_location_for_node;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::opt_out::locked_namespaces;
@@ -38,8 +37,7 @@ pub enum Output {
         member: PodName,
         counts: TrafficCounts,
     },
-    /// A member gets no pair keys for a network, because another one claims it.
-    ClaimRefused(PodName, IpNet),
+    KeyWarning(PodName, KeyWarning),
     OverBudget {
         namespace: String,
         service: String,
@@ -165,8 +163,8 @@ impl Feeds {
         }
         let outputs = &mut self.outputs;
         for topic in self.topics.values_mut() {
-            let refused = topic.take_refused_claims().into_iter();
-            outputs.extend(refused.map(|(member, network)| Output::ClaimRefused(member, network)));
+            let warnings = topic.take_key_warnings().into_iter();
+            outputs.extend(warnings.map(|(member, warning)| Output::KeyWarning(member, warning)));
             outputs.extend(
                 topic
                     .take_pods_with_changed_flows()

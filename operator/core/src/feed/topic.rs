@@ -27,6 +27,7 @@ use super::ClusterState;
 use super::former_members::FormerMembers;
 use crate::resources::host::OFFLINE_TIMEOUT;
 use contact::Contact;
+pub use pair_keys::KeyWarning;
 pub use reports::PodState;
 
 /// Maximum time to wait for existing members to acknowledge a new pod's addresses. After the

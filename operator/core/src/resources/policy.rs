@@ -157,6 +157,21 @@ pub fn compute_revision_hash(policy: &GroupPolicy) -> String {
     fingerprint::hash_hex(policy)
 }
 
+/// Returns the policy to push while a switch to pair keys waits. `active` has no pair keys, so the
+/// result weakens nothing.
+pub fn with_previous_keying(desired: &GroupPolicy, active: &GroupPolicy) -> GroupPolicy {
+    let mut policy = desired.clone();
+    for association in &mut policy.security_associations {
+        if association.encryption == EspEncryption::Aes256GcmPairs {
+            let previous =
+                (active.security_associations.iter()).find(|old| old.name == association.name);
+            association.encryption =
+                previous.map_or(EspEncryption::Aes256Gcm, |old| old.encryption);
+        }
+    }
+    policy
+}
+
 fn require_object_name(object: &ObjectMeta) -> Result<String, BuildError> {
     let name = object.name.clone();
     name.ok_or(BuildError::Missing("metadata.name"))

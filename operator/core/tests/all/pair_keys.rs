@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use crds::feed::{FeedState, JoinRequest, MigrationStep, Request, Response};
 use crds::pair_keys::PublicKey;
 use ipnet::IpNet;
-use operator_core::feed::{AdmittedWorkload, ClusterState, MembershipTopic, Subscriber};
+use operator_core::feed::{
+    AdmittedWorkload, ClusterState, KeyWarning, MembershipTopic, Subscriber,
+};
 use operator_core::workload::{Identity, Kind};
 
 use crate::support::admitted;
@@ -109,9 +111,10 @@ impl Fixture {
 
     fn refused(&mut self) -> Vec<String> {
         self.topic
-            .take_refused_claims()
+            .take_key_warnings()
             .into_iter()
-            .map(|it| it.0.name)
+            .filter(|(_, warning)| matches!(warning, KeyWarning::ClaimRefused(_)))
+            .map(|(member, _)| member.name)
             .collect()
     }
 }
@@ -175,6 +178,27 @@ fn a_network_has_one_key_and_no_pod_inside() {
     it.join(4, 0, 129, Some(4));
     assert_eq!((it.key(network), it.key(address(129))), (Some(1), None));
     assert_eq!(it.refused(), ["3", "4"]);
+}
+
+#[test]
+fn a_second_key_of_a_pod_is_reported_once() {
+    let mut fixture = Fixture::new();
+    fixture.add(1, 0, &[1]);
+    for (key, is_reported) in [
+        (Some(1), false),
+        (Some(1), false),
+        (None, false),
+        (Some(2), true),
+        (Some(2), false),
+    ] {
+        fixture.join(1, 0, 1, key);
+        let warnings = fixture.topic.take_key_warnings().into_iter();
+        assert_eq!(
+            Vec::from_iter(warnings.map(|(member, warning)| (member.name, warning))),
+            Vec::from_iter(is_reported.then(|| ("1".to_owned(), KeyWarning::Replaced))),
+            "{key:?}"
+        );
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@ use operator_core::objects::names::member_subject;
 use operator_core::resources::group::validate_with_associations;
 use operator_core::resources::policy::{
     REKEY_EXEMPTION_RULE_NAME, build, build_with_group_isolation, compute_revision_hash, summarize,
+    with_previous_keying,
 };
 
 fn policy(text: &[String]) -> GroupPolicy {
@@ -384,4 +385,26 @@ fn a_group_that_allows_gdoi_admits_routers_by_their_addresses() {
         build(&validated.expect("served")).expect_err("GDOI cannot express UDP encapsulation");
     let error = error.to_string();
     assert!(error.contains("encapsulation is Udp"), "{error}");
+}
+
+#[test]
+fn a_waiting_switch_to_pair_keys_changes_everything_but_the_keying() {
+    let rule = permit("all", "10.0.0.0/8");
+    let mut active = policy(&[
+        group("wan", 1, ""),
+        association("pods", "wan", 1, &[&rule], ""),
+    ]);
+    active.security_associations[0].encryption = EspEncryption::ChaCha20Poly1305;
+    let mut expected = active.clone();
+    expected.sender_id_bits = 16;
+    let mut added = active.security_associations[0].clone();
+    added.name = "added".to_owned();
+    added.encryption = EspEncryption::Aes256Gcm;
+    expected.security_associations.push(added);
+
+    let mut desired = expected.clone();
+    for association in &mut desired.security_associations {
+        association.encryption = EspEncryption::Aes256GcmPairs;
+    }
+    assert_eq!(with_previous_keying(&desired, &active), expected);
 }

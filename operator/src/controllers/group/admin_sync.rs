@@ -186,42 +186,73 @@ impl PrimaryKeyServerSession<'_> {
         view: Option<&GroupStatus>,
     ) -> Result<PolicyPushOutcome, Error> {
         let revision = policy::compute_revision_hash(desired);
-        let needs_roster = |policy: &GroupPolicy| policy.rules().any(Rule::is_between_members);
-        let mut introduces_pairs = desired.pair_associations().next().is_some();
-        let mut introduces_roster = needs_roster(desired);
+        let mut current = None;
         if let Some(view) = view {
             let active = Some((view.policy_revision, revision.clone()));
             if self.group_state.active_policy == active {
                 return Ok(PolicyPushOutcome::Unchanged);
             }
-            let current = self.client.policy(&desired.name).await;
-            let current = current.admin_context("read the policy of the key servers")?;
-            if current == *desired {
+            let policy = self.client.policy(&desired.name).await;
+            let policy = policy.admin_context("read the policy of the key servers")?;
+            if policy == *desired {
                 self.group_state.active_policy = active;
                 return Ok(PolicyPushOutcome::Unchanged);
             }
-            introduces_pairs &= current.pair_associations().next().is_none();
-            introduces_roster &= !needs_roster(&current);
+            current = Some(policy);
         }
-        if introduces_roster
-            && let Some(message) = (self.state.context.cache.index)
-                .read(|view| describe_outdated_pods(view, GroupKey::from_group(self.group)))
-        {
-            return Ok(PolicyPushOutcome::Rejected(message));
-        }
-        if introduces_pairs {
-            // Key servers refuse older members that register later, so a new group need not wait.
-            let members = || {
-                view.map_or(Ok(()), |_| {
-                    pair_keys::check_members(&self.state.context, self.group)
-                })
+        // A change that waits must not hold back others, such as a narrower authorization.
+        let (reason, interim) = if let Some(reason) = self.check_roster(desired, current.as_ref()) {
+            let with_previous_rules = |current: &GroupPolicy| {
+                let mut policy = desired.clone();
+                policy.security_associations = current.security_associations.clone();
+                policy
             };
-            if let Err(message) =
-                pair_keys::check_key_servers(observed, view.is_none()).and_then(|()| members())
-            {
-                return Ok(PolicyPushOutcome::Rejected(message));
-            }
+            (reason, current.as_ref().map(with_previous_rules))
+        } else if let Some(reason) = self.check_pair_keys(desired, current.as_ref(), observed) {
+            let with_previous_keying = |current| policy::with_previous_keying(desired, current);
+            (reason, current.as_ref().map(with_previous_keying))
+        } else {
+            return self.put_policy(desired).await;
+        };
+        if interim != current
+            && let Some(interim) = interim
+            && let PolicyPushOutcome::Rejected(cause) = self.put_policy(&interim).await?
+        {
+            return Ok(PolicyPushOutcome::Rejected(format!("{reason}; {cause}")));
         }
+        Ok(PolicyPushOutcome::Rejected(reason))
+    }
+
+    /// Returns why the group's first rule between members must wait.
+    fn check_roster(&self, desired: &GroupPolicy, current: Option<&GroupPolicy>) -> Option<String> {
+        let needs_roster = |policy: &GroupPolicy| policy.rules().any(Rule::is_between_members);
+        if !needs_roster(desired) || current.is_some_and(needs_roster) {
+            return None;
+        }
+        (self.state.context.cache.index)
+            .read(|view| describe_outdated_pods(view, GroupKey::from_group(self.group)))
+    }
+
+    /// Returns why the group's switch to pair keys must wait.
+    fn check_pair_keys(
+        &self,
+        desired: &GroupPolicy,
+        current: Option<&GroupPolicy>,
+        observed: &ObservedKeyServers,
+    ) -> Option<String> {
+        let has_pairs = |policy: &GroupPolicy| policy.pair_associations().next().is_some();
+        if !has_pairs(desired) || current.is_some_and(has_pairs) {
+            return None;
+        }
+        // Key servers refuse older members that register later, so a new group need not wait.
+        let members = || {
+            current.and_then(|_| pair_keys::check_members(&self.state.context, self.group).err())
+        };
+        (pair_keys::check_key_servers(observed, current.is_none()).err()).or_else(members)
+    }
+
+    async fn put_policy(&mut self, desired: &GroupPolicy) -> Result<PolicyPushOutcome, Error> {
+        let revision = policy::compute_revision_hash(desired);
         let view = match self.client.put_group(desired).await {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidPolicy => {
                 return Ok(PolicyPushOutcome::Rejected(body.message));

@@ -7,12 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crds::feed::FeedState;
 use crds::node_member::PodName;
-use crds::pair_keys::{Owner, PeerKey};
+use crds::pair_keys::{Owner, PeerKey, PublicKey};
 use ipnet::IpNet;
 
 use super::{MemberPodEntry, MembershipTopic};
 use crate::objects::fingerprint;
 use crate::objects::list_utils::join_truncated;
+
+/// A change of trust that an administrator should see.
+#[derive(Debug, PartialEq, Eq)]
+pub enum KeyWarning {
+    /// The member gets no pair keys for this network, because another one claims it.
+    ClaimRefused(IpNet),
+    /// The member has published another public key than before.
+    Replaced,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Keys {
@@ -21,7 +30,9 @@ pub(super) struct Keys {
     owners: BTreeMap<IpNet, Owner>,
     /// UIDs of the members that claim what another member has, or may have.
     refused: BTreeSet<String>,
-    unreported: Vec<(PodName, IpNet)>,
+    /// The last key of each member, by UID. It outlasts a join without a key.
+    latest: BTreeMap<String, PublicKey>,
+    unreported: Vec<(PodName, KeyWarning)>,
 }
 
 impl Keys {
@@ -46,7 +57,15 @@ impl MembershipTopic {
     pub(super) fn add_keys(&mut self, items: &mut FeedState) {
         let Some(keys) = &mut self.keys else { return };
         let mut claims = BTreeMap::<IpNet, Vec<Claim<'_>>>::new();
-        for claim @ (_, entry) in &self.pods {
+        keys.latest.retain(|uid, _| self.pods.contains_key(uid));
+        for claim @ (uid, entry) in &self.pods {
+            if let Some(key) = entry.public_key
+                && keys.latest.get(uid) != Some(&key)
+                && keys.latest.insert(uid.clone(), key).is_some()
+            {
+                keys.unreported
+                    .push((name_member(claim), KeyWarning::Replaced));
+            }
             let addresses = entry.addresses.iter().copied().map(IpNet::from);
             for network in addresses.chain(entry.networks.iter().copied()) {
                 claims.entry(network).or_default().push(claim);
@@ -68,12 +87,8 @@ impl MembershipTopic {
                 let is_refused = entry.public_key.is_some()
                     && !winner.is_some_and(|(_, it)| may_replace(entry, it));
                 if is_refused && keys.refused.insert(uid.clone()) && !was_refused.contains(uid) {
-                    let name = PodName {
-                        namespace: entry.namespace.clone(),
-                        name: entry.name.clone(),
-                        uid: uid.clone(),
-                    };
-                    keys.unreported.push((name, network));
+                    let warning = KeyWarning::ClaimRefused(network);
+                    keys.unreported.push((name_member((uid, entry)), warning));
                 }
             }
             let Some((uid, entry)) = winner else { continue };
@@ -88,8 +103,8 @@ impl MembershipTopic {
         }
     }
 
-    /// Returns each refused claim once.
-    pub fn take_refused_claims(&mut self) -> Vec<(PodName, IpNet)> {
+    /// Returns each warning once.
+    pub fn take_key_warnings(&mut self) -> Vec<(PodName, KeyWarning)> {
         self.keys
             .iter_mut()
             .flat_map(|it| it.unreported.drain(..))
@@ -113,6 +128,14 @@ impl MembershipTopic {
         join_truncated(BTreeSet::from_iter(
             missing.map(|(_, it)| format!("`{}/{}`", it.namespace, it.name)),
         ))
+    }
+}
+
+fn name_member((uid, entry): Claim<'_>) -> PodName {
+    PodName {
+        namespace: entry.namespace.clone(),
+        name: entry.name.clone(),
+        uid: uid.clone(),
     }
 }
 
