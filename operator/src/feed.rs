@@ -51,7 +51,7 @@ struct FeedHandleInner {
 impl FeedHandle {
     /// Serves the feed. Dropping the future closes every stream.
     pub async fn serve(self, context: Context) {
-        context.cache.relist_resources().await;
+        crate::catch_up::wait_for_published_state(&context).await;
         let (sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         *lock(&context.feeds) = Some(Feeds::new(now()));
         lock(&context.traffic).ledgers.leading_since = now().seconds();

@@ -11,6 +11,7 @@
 mod backoff;
 pub mod ca;
 pub mod cache;
+mod catch_up;
 pub mod cli;
 pub mod context;
 pub mod controllers;

@@ -8,9 +8,10 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
+use operator_core::cluster::member::has_observed;
 use operator_core::cluster::{Index, Object, ObjectKind, Options};
 use operator_core::feed::Subscriber;
-use operator_core::resources::group_member::pods::{is_finished, pod_ip_addresses};
+use operator_core::resources::group_member::pods::{is_finished, pod_ip_addresses, runs_member};
 use operator_core::resources::host;
 use operator_core::workload::Kind;
 
@@ -86,12 +87,18 @@ impl Replica {
         }
     }
 
-    fn relist_resources(&mut self, cx: &mut Context) {
+    fn wait_for_published_state(&mut self, cx: &mut Context) {
+        let members = cx.api.objects.values().filter_map(|object| match object {
+            Object::Pod(pod) if runs_member(pod) && !is_finished(pod) => Some(pod.metadata.clone()),
+            _ => None,
+        });
+        let has_members = has_observed(&self.index.view(cx.clock()), &Vec::from_iter(members));
         for watch in &mut self.watches {
             if matches!(
                 watch.kind,
                 ObjectKind::Group | ObjectKind::Association | ObjectKind::Member
-            ) {
+            ) || (watch.kind == ObjectKind::Pod && !has_members)
+            {
                 watch.position = None;
                 watch.stalled_until = cx.now;
             }
@@ -225,7 +232,7 @@ impl Operator {
         {
             cx.record("a leader is elected", replica);
             let elected = self.replicas[replica].as_mut().expect("it runs");
-            elected.relist_resources(cx);
+            elected.wait_for_published_state(cx);
             self.leader = Some(Leader::new(replica, cx));
         }
     }

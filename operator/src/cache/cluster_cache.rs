@@ -7,7 +7,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, Resources, SecurityAssociation};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, LimitRange, Namespace, ResourceQuota, Service, ServiceAccount,
+    ConfigMap, LimitRange, Namespace, Pod, ResourceQuota, Service, ServiceAccount,
 };
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -39,6 +39,8 @@ pub struct ClusterCache {
     pub groups: WatchStore<GetVpnGroup>,
     pub associations: WatchStore<SecurityAssociation>,
     pub members: WatchStore<GroupMember>,
+    /// Empty, because only the index keeps pods.
+    pub(crate) pods: WatchStore<Pod>,
     /// The StatefulSets of key servers.
     pub stateful_sets: WatchStore<StatefulSet>,
     pub owned: OwnedObjectWatches,
@@ -115,7 +117,7 @@ impl ClusterCache {
             namespaced_api(client),
             Object::Member,
         );
-        watches.start(
+        let pods = watches.start(
             ObjectKind::Pod,
             &scopes,
             namespaced_api(client),
@@ -179,6 +181,7 @@ impl ClusterCache {
             groups,
             associations,
             members,
+            pods,
             stateful_sets,
             owned,
             plugin_policies,
@@ -227,16 +230,6 @@ impl ClusterCache {
         );
         operator_core::pods::injection::find_quota_conflict(resources, &quotas, &ranges)
             .filter(|_| self.limit_ranges.sync_state.is_namespace_synced(namespace))
-    }
-
-    /// Lists getvpn's resources again. A standby's watches may lag, and an old migration step in
-    /// its feed would turn encryption off.
-    pub(crate) async fn relist_resources(&self) {
-        tokio::join!(
-            self.groups.relist(),
-            self.associations.relist(),
-            self.members.relist()
-        );
     }
 
     /// Waits until all watch caches have synced. Skips namespaces in which the operator lacks the

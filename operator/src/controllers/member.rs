@@ -8,16 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crds::v1alpha1::{GroupMember, GroupMemberStatus};
-use k8s_openapi::api::core::v1::Pod;
-use kube::api::ListParams;
-use kube::core::PartialObjectMeta;
 use kube::runtime::controller::Action;
-use kube::{Api, Resource, ResourceExt};
+use kube::{Api, ResourceExt};
 use operator_core::cluster::View;
-use operator_core::cluster::member::{
-    MemberInputs, SCHEDULED_PODS, has_observed, plan_host, plan_member,
-};
-use operator_core::objects::decode::Decoded;
+use operator_core::cluster::member::{MemberInputs, plan_host, plan_member};
 use operator_core::objects::labels;
 use operator_core::resources::deletion::{is_in_effect, should_leave};
 use operator_core::resources::group_member::events::build_status_change_events;
@@ -29,6 +23,7 @@ use runtime::lock;
 use super::shared_state::ControllerState;
 use crate::backoff::with_jitter;
 use crate::cache::shared_index::Reader;
+use crate::catch_up;
 use crate::context::Context;
 use crate::error::{Error, KubeResultExt as _};
 use crate::k8s::kube_requests::by_name;
@@ -37,8 +32,6 @@ use crate::{host_records, status};
 
 /// Maximum age of the plugin policies that a waiting migration reports.
 const MAX_PLUGIN_POLICY_AGE: Duration = Duration::from_secs(2);
-/// Maximum time to wait until the watch of pods has caught up with a list.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a change of the finalizers is repeated, if it has met a conflict.
 const FINALIZER_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval for noticing that a host has become silent, which causes no event.
@@ -155,8 +148,7 @@ async fn still_exists(context: &Context, member: &GroupMember) -> Result<bool, E
     Ok(listed.iter().any(|current| current.uid() == member.uid()))
 }
 
-/// Waits until the index has every scheduled pod that `member` selects. A watch can lag for minutes
-/// without any error.
+/// Waits until the index has every scheduled pod that `member` selects.
 pub(super) async fn catch_up_with_pods(
     context: &Context,
     member: &GroupMember,
@@ -165,31 +157,8 @@ pub(super) async fn catch_up_with_pods(
         return Ok(());
     };
     let namespace = member.namespace().unwrap_or_default();
-    let scheduled = ListParams::default()
-        .fields(SCHEDULED_PODS)
-        .labels(&labels::format_pod_selector(selector));
-    let api =
-        Api::<Decoded<PartialObjectMeta<Pod>>>::namespaced(context.client.clone(), &namespace);
-    let listed = api
-        .list(&scheduled)
-        .await
-        .api_context(|| format!("list the pods of {namespace}"))?;
-    let listed = Vec::from_iter(
-        listed
-            .into_iter()
-            .map(|mut pod| std::mem::take(pod.meta_mut())),
-    );
-    let index = &context.cache.index;
-    let caught_up = async {
-        while let (false, reads) = index.track(|view| has_observed(view, &namespace, &listed)) {
-            index.changed(reads).await;
-        }
-    };
-    (tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await).map_err(|_| {
-        Error::Transient(format!(
-            "waiting until the operator's watch has all pods of {namespace}"
-        ))
-    })
+    let selector = labels::format_pod_selector(selector);
+    catch_up::wait_for_pods(context, Some(&namespace), &selector).await
 }
 
 async fn write_status(

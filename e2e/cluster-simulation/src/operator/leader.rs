@@ -308,7 +308,6 @@ fn has_caught_up(view: &View<'_>, namespace: &str, cx: &Context) -> bool {
     let running = cx.api.pods(namespace).filter(|pod| !is_finished(pod));
     has_observed(
         view,
-        namespace,
         &Vec::from_iter(running.map(|pod| pod.metadata.clone())),
     )
 }

@@ -88,8 +88,9 @@ pub const SCHEDULED_PODS: &str = "spec.nodeName!=,status.phase!=Succeeded,status
 
 /// Returns whether the index has caught up with `scheduled`, a consistent list of
 /// [`SCHEDULED_PODS`].
-pub fn has_observed(view: &View<'_>, namespace: &str, scheduled: &[ObjectMeta]) -> bool {
+pub fn has_observed(view: &View<'_>, scheduled: &[ObjectMeta]) -> bool {
     scheduled.iter().all(|listed| {
+        let namespace = listed.namespace.as_deref().unwrap_or_default();
         view.pod(namespace, listed.name.as_deref().unwrap_or_default())
             .is_some_and(|pod| {
                 listed.uid.as_ref() == Some(&pod.uid)
