@@ -263,6 +263,9 @@ impl World {
                 object.is_some_and(|object| object.metadata.deletion_timestamp.is_some());
             pod.is_abandoned |= is_unready && is_deleted;
             pod.down_since.take_if(|_| is_informed);
+            if is_fresh {
+                pod.fresh_at = self.cx.now;
+            }
             pod.was_skipped |= !is_fresh
                 && (is_unready || is_deleted || pod.kind == Kind::Host || has_empty_migration);
             pod.was_skipped &= !is_informed;

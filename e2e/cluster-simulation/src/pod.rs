@@ -53,6 +53,8 @@ pub(crate) struct Pod {
     pub(crate) was_skipped: bool,
     /// When its member was restarted, until it has caught up with the feed.
     pub(crate) down_since: Option<Instant>,
+    /// When its feed was last fresh.
+    pub(crate) fresh_at: Instant,
     /// Whether another pod has got its address.
     pub(crate) has_lost_address: bool,
     pub(crate) has_object: bool,
@@ -102,6 +104,7 @@ impl Pod {
             was_skipped: false,
             has_lost_address: false,
             down_since: None,
+            fresh_at: cx.now,
             has_object: true,
             next_sync: cx.after(0.0, 2.0),
             stops_at: None,

@@ -313,6 +313,13 @@ impl World {
             Some("allowed: the leader did not see the pod leave")
         } else if sender.namespace != receiver.namespace && sender.was_skipped {
             Some("allowed: a migration has skipped the sender")
+        } else if sender.fresh_at < receiver.phase_since
+            && sender
+                .kernel
+                .enforced()
+                .is_some_and(|rules| rules.peers.get(&to) == Some(&Peer::Member(InboundOnly)))
+        {
+            Some("allowed: the sender still lists the address for an earlier member at InboundOnly")
         } else if !is_gone
             && sender
                 .down_since

@@ -210,16 +210,8 @@ impl AcceptedMember<'_> {
     /// A pod can run before its status says so. One on an unready node counts too, because it would
     /// join without steps.
     fn list_pods_without_member(&self) -> Vec<String> {
-        // An agent finds a pod by its address. One that was injected waits for its member, unless
-        // it has left an earlier GroupMember since.
-        let unreachable = self.pods.iter().filter(|pod| {
-            let is_injected = pod.member_pod().is_some_and(has_readiness_gate)
-                && pod.created >= self.member.metadata.creation_timestamp;
-            pod.kind == Kind::OnNode
-                && pod.addresses.is_empty()
-                && !(pod.is_terminating || pod.is_finished)
-                && !(is_injected && self.view.is_on_ready_node(pod))
-        });
+        let unreachable =
+            (self.pods.iter()).filter(|pod| !pod.is_terminating && self.is_unreachable(pod));
         // An agent adds a pod whenever it starts, but a pod without a sidecar never gets one.
         let joins_later = |pod: &Workload| {
             (pod.kind == Kind::OnNode || has_node_placement(self.member))
@@ -230,15 +222,27 @@ impl AcceptedMember<'_> {
         may_run.map(|pod| pod.name.clone()).collect()
     }
 
+    /// Returns whether a member pod may run although its agent, which finds a pod by its address,
+    /// cannot give it a member.
+    fn is_unreachable(&self, pod: &Workload) -> bool {
+        // An injected pod waits for its member, unless it has left an earlier GroupMember since.
+        let is_injected = pod.member_pod().is_some_and(has_readiness_gate)
+            && pod.created >= self.member.metadata.creation_timestamp;
+        pod.kind == Kind::OnNode
+            && pod.addresses.is_empty()
+            && !pod.is_finished
+            && !(is_injected && self.view.is_on_ready_node(pod))
+    }
+
     /// Lists the pods that are being deleted and may send plaintext until they stop. Deleting those
     /// of a dead node is how a user lets the migration continue.
     fn list_terminating_pods(&self) -> Vec<String> {
         let behind = self.pods.iter().filter(|pod| {
-            pod.is_terminating
-                && pod.holds_addresses()
+            let is_behind = pod.holds_addresses()
                 && self
                     .pod_state(pod)
-                    .is_none_or(|state| state.applied < state.step_since)
+                    .is_none_or(|state| state.applied < state.step_since);
+            pod.is_terminating && (is_behind || self.is_unreachable(pod))
         });
         // The feed may not have seen yet that such a pod has stopped.
         let unblocked = (self
