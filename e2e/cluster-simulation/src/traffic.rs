@@ -295,7 +295,7 @@ impl World {
                 .contains(&receiver.name.uid);
         let is_behind = !self.has_fresh_feed(sender) || !self.has_settled_leader();
         let mut neighbours = self.pods.iter().filter(|pod| pod.namespace == namespace);
-        let is_empty = neighbours.all(|pod| pod.phase != Phase::Running);
+        let is_empty = neighbours.all(|pod| pod.phase != Phase::Running || pod.is_abandoned);
         if sender.is_abandoned || receiver.is_abandoned {
             Some("allowed: a pod was deleted on an unready node")
         } else if !self.is_migrated(last_owner.namespace) || (is_gone && receiver.has_lost_address)

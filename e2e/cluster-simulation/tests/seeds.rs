@@ -33,3 +33,20 @@ fn a_seed_always_takes_the_same_course() {
         run(7, false).expect("passes")
     );
 }
+
+#[test]
+fn seeds_that_found_rare_faults_pass() {
+    for (seed, situation) in [
+        (325, "a new leader's watch of pods lags"),
+        (
+            1_072_367_899_411,
+            "a deleted pod has never reported its address",
+        ),
+        (
+            1_072_367_900_205,
+            "a new leader finds a terminating pod without keys",
+        ),
+    ] {
+        run(seed, false).unwrap_or_else(|violation| panic!("{situation}: {violation}"));
+    }
+}

@@ -294,9 +294,17 @@ impl MemberMigrationInputs<'_> {
                 && !(pod.is_silent() && self.unready_nodes.contains(pod.node))
                 && self.pods.iter().any(|own| own.uid == pod.uid)
         });
+        // A new leader has no roster until the first member connects.
+        let unknown = self.pods.iter().filter(|pod| {
+            self.roster.is_empty()
+                && pod.is_terminating
+                && pod.holds_addresses()
+                && !self.is_on_unready_node(pod)
+        });
         format_problem_and_affected_objects(
             "waiting for keys",
-            without_keys.map(|pod| self.display_name(pod)),
+            (without_keys.map(|pod| self.display_name(pod)))
+                .chain(unknown.map(|pod| format!("`{}`", pod.name))),
         )
     }
 
