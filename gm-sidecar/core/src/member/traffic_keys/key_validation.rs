@@ -9,9 +9,9 @@ use gikev2::wire::{
 use gikev2::{Entropy, Secret};
 
 use super::schedule::{Announced, KeyTimes};
-use super::{AssignedSenderIds, TrafficKey, VolumeLifetime};
+use super::{AssignedSenderIds, TrafficKey, TrafficKeys, VolumeLifetime};
 use crate::data_plane::AntiReplaySettings;
-use crate::esp::{Algorithm, Encapsulation, SequenceNumbering, Spi};
+use crate::esp::{Algorithm, Encapsulation, SenderId, SequenceNumbering, Spi};
 use crate::ip::Family;
 use crate::member::jitter;
 
@@ -64,7 +64,36 @@ pub(in crate::member) struct KeyDelays {
     pub(in crate::member) deactivation: Duration,
 }
 
+impl TrafficKeys {
+    /// Refuses a known key with another width. Its IVs would overlap those that were used before.
+    pub(in crate::member) fn check_sender_id_width(
+        &self,
+        new: &TrafficKey,
+    ) -> Result<(), UnusablePolicy> {
+        let known = self.keys().filter(|key| key.secret == new.secret);
+        let mut widths = known.filter_map(|key| key.senders.bits.zip(new.senders.bits));
+        match widths.find(|(old, new)| old != new) {
+            Some((old_bits, new_bits)) => Err(UnusablePolicy::SenderIdWidth {
+                spi: new.spi,
+                old_bits,
+                new_bits,
+            }),
+            None => Ok(()),
+        }
+    }
+}
+
 impl AssignedSenderIds {
+    pub(in crate::member) fn new(ids: &[u32], bits: Option<u8>) -> Result<Self, UnusablePolicy> {
+        if let Some(bits) = bits.filter(|bits| *bits < 32)
+            && let Some(&sender_id) = ids.iter().find(|id| **id >> bits != 0)
+        {
+            return Err(UnusablePolicy::SenderId { sender_id, bits });
+        }
+        let ids = ids.iter().copied().map(SenderId).collect();
+        Ok(Self { ids, bits })
+    }
+
     /// Validates an SA policy and its key, which must come from the registration that assigned
     /// these Sender-IDs, or from its rekeys. The activation delay and the lifetime start at
     /// `receipt`.

@@ -1,6 +1,6 @@
 //! Tracks which Sender-IDs this member may use with each key.
 
-use super::{TrafficKey, TrafficKeys, UnusablePolicy};
+use super::{TrafficKey, TrafficKeys};
 use crate::esp::{SenderId, SequenceNumbering, Spi};
 
 /// The Sender-IDs that this member received in one registration.
@@ -17,39 +17,12 @@ pub(in crate::member) struct AssignedSenderIds {
 }
 
 impl AssignedSenderIds {
-    pub(in crate::member) fn new(ids: &[u32], bits: Option<u8>) -> Result<Self, UnusablePolicy> {
-        if let Some(bits) = bits.filter(|bits| *bits < 32)
-            && let Some(&sender_id) = ids.iter().find(|id| **id >> bits != 0)
-        {
-            return Err(UnusablePolicy::SenderId { sender_id, bits });
-        }
-        let ids = ids.iter().copied().map(SenderId).collect();
-        Ok(Self { ids, bits })
-    }
-
     pub(in crate::member) fn first(&self) -> Option<SenderId> {
         self.ids.first().copied()
     }
 }
 
 impl TrafficKeys {
-    /// Refuses a known key with another width. Its IVs would overlap those that were used before.
-    pub(in crate::member) fn check_sender_id_width(
-        &self,
-        new: &TrafficKey,
-    ) -> Result<(), UnusablePolicy> {
-        let known = self.keys().filter(|key| key.secret == new.secret);
-        let mut widths = known.filter_map(|key| key.senders.bits.zip(new.senders.bits));
-        match widths.find(|(old, new)| old != new) {
-            Some((old_bits, new_bits)) => Err(UnusablePolicy::SenderIdWidth {
-                spi: new.spi,
-                old_bits,
-                new_bits,
-            }),
-            None => Ok(()),
-        }
-    }
-
     /// Gives installed keys the Sender-IDs of a registration that has `listed` them. Other keys
     /// keep theirs, even if the key server has since assigned them to another member.
     pub(super) fn renew_sender_ids(&mut self, listed: &[TrafficKey]) {
