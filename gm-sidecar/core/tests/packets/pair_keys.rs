@@ -151,8 +151,6 @@ fn keys_and_packets_equal_the_published_vectors() {
     );
     assert_eq!(bytes(group_secret().hello_key()), vector("hello"));
     let [mut from, mut to, _] = members(PAIRS);
-    from.restart(|_| {});
-    update(&mut from, &roster(1));
     assert_eq!(send(&mut from, &mut to, &vector("inner")), Ok(()));
     assert_eq!(from.wire.packets(), [vector("ESP")]);
 }
@@ -160,14 +158,16 @@ fn keys_and_packets_equal_the_published_vectors() {
 #[test]
 fn a_sender_id_that_is_assigned_twice_repeats_no_nonce() {
     for algorithm in [GROUP, PAIRS] {
-        let seal_in_new_process = || {
+        let seal_in_new_process = |fill_random: fn(&mut [u8])| {
             let [mut member, ..] = members(algorithm);
+            member.restart(fill_random);
+            update(&mut member, &roster(1));
             (0..1_000).for_each(|_| _ = member.seal(&secret()));
             member.wire.packets()
         };
-        let packets = seal_in_new_process()
+        let packets = seal_in_new_process(|bytes| bytes.fill(0x11))
             .into_iter()
-            .chain(seal_in_new_process());
+            .chain(seal_in_new_process(|bytes| bytes.fill(0x22)));
         let nonces = BTreeSet::from_iter(packets.map(|packet| packet[8..16].to_vec()));
         assert_eq!(nonces.len(), 2_000);
     }

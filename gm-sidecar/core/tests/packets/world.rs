@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use gm_core::data_plane::{
@@ -117,13 +116,6 @@ pub(crate) fn association(
     }
 }
 
-/// Stands in for entropy. Successive values are far apart in their high and in their low bits.
-fn fill_distinct(bytes: &mut [u8]) {
-    static NEXT: AtomicU64 = AtomicU64::new(0);
-    let value = NEXT.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-    bytes.copy_from_slice(&value.to_be_bytes());
-}
-
 impl Member {
     /// Forgets all counters, as a new process does.
     pub(crate) fn restart(&mut self, fill_random: fn(&mut [u8])) {
@@ -132,7 +124,7 @@ impl Member {
     }
 
     /// Creates a member with an IPv4 SA (SPI 0x4001), an IPv6 SA (SPI 0x6002) and rules that
-    /// encrypt all traffic.
+    /// encrypt all traffic. Its counters start at 1.
     pub(crate) fn new(sender: u32, now: Instant) -> Self {
         let plane = DataPlane {
             groups: vec![Group {
@@ -154,7 +146,7 @@ impl Member {
         let drops = Arc::new(DropCounters::default());
         let mut member = Self {
             plane,
-            registry: CounterRegistry::new(fill_distinct),
+            registry: CounterRegistry::new(|_| {}),
             installed: InstalledDataPlane::empty(LINK_MTU),
             outbound: Outbound::new(Arc::clone(&drops), 1),
             inbound: Inbound::new(16),
