@@ -80,6 +80,21 @@ impl Election {
             .then_some(Verdict::ReplaceKeys)
     }
 
+    /// Returns whether the candidate should not win with the votes so far. It would have to replace
+    /// the keys, although the voters that are silent or have refused may be enough witnesses for a
+    /// later election.
+    pub fn should_wait_for_witnesses(&self, candidate: &Candidate) -> bool {
+        let may_be_witness = |id: &&u64| {
+            let vote = self.vote(candidate, **id);
+            vote.is_none_or(|vote| vote.is_witness || !vote.granted)
+        };
+        let may_have_enough = |voters: &BTreeSet<u64>| {
+            2 * voters.iter().filter(may_be_witness).count() >= voters.len()
+        };
+        self.verdict(candidate) != Some(Verdict::KeepKeys)
+            && candidate.voters.iter().all(may_have_enough)
+    }
+
     /// Decides for a leader that regained its quorum and asked the voters whether they follow it.
     ///
     /// Returns `None` unless a majority does. The leader must then ask again, because slow voters
@@ -193,6 +208,30 @@ mod tests {
                     Some(expected)
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_candidate_waits_only_while_a_later_election_could_keep_the_keys() {
+        let restarted = Vote {
+            is_witness: false,
+            ..WITNESS
+        };
+        for (is_witness, votes, expected) in [
+            (true, &[WITNESS][..], false),
+            (true, &[restarted], true),
+            (true, &[restarted, Vote::default()], true),
+            (true, &[restarted, WITNESS], false),
+            (true, &[restarted, restarted], false),
+            (false, &[WITNESS], true),
+            (false, &[restarted], false),
+        ] {
+            let mut election = Election::default();
+            for (voter, vote) in (1..).zip(votes) {
+                election.record_vote(5, voter, *vote);
+            }
+            let waits = election.should_wait_for_witnesses(&candidate(is_witness, &[&[0, 1, 2]]));
+            assert_eq!(waits, expected, "{is_witness} {votes:?}");
         }
     }
 

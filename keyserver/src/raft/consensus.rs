@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use prometheus_client::metrics::counter::Counter;
 use rustls::{ClientConfig, ServerConfig};
@@ -20,6 +21,7 @@ use super::listener::serve_raft_connections;
 use super::membership::MembershipManager;
 use super::role::Role;
 use super::role_watcher::watch_role;
+use super::rollback_check::describe_candidate;
 use super::rpc_server::RaftService;
 use super::state_machine::{Application, StateMachine};
 use super::transport::{Network, PeerPool};
@@ -108,7 +110,7 @@ impl<A: Application> Consensus<A> {
         );
         let (leader_contact_tx, leader_contact) = watch::channel(None);
         let node_id = store.node_id();
-        let vote_tracker = VoteTracker::default();
+        let vote_tracker = Arc::new(VoteTracker::new(timing.election_maximum));
         let network = Network::new(
             peers.clone(),
             node_id,
@@ -119,6 +121,11 @@ impl<A: Application> Consensus<A> {
         let raft = Raft::new(node_id, Arc::new(config), network, store.clone(), machine)
             .await
             .map_err(|error| ConsensusError::Start(error.to_string()))?;
+        let (metrics, candidate) = (raft.metrics(), application.clone());
+        vote_tracker.set_candidate(Box::new(move |term| {
+            let membership = Arc::clone(&metrics.borrow_watched().membership_config);
+            describe_candidate(node_id, &membership, &candidate, term)
+        }));
         let (role_tx, role) = watch::channel(Role::Joining);
         let (removals, removal_rx) = mpsc::channel(16);
         let handle = RaftHandle {

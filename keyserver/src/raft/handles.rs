@@ -76,7 +76,7 @@ pub struct RaftHandle<A: Application> {
     /// a lost quorum.
     pub recovery: watch::Sender<Option<(Membership, Vec<Eviction>)>>,
     pub(super) application: A,
-    pub(super) vote_tracker: VoteTracker,
+    pub(super) vote_tracker: Arc<VoteTracker>,
     pub(super) join_requests: Arc<JoinRequests>,
     pub(super) removals: mpsc::Sender<RemovalRequest>,
     pub(super) timing: RaftTiming,

@@ -16,7 +16,7 @@ use crate::raft_types::{NodeId, StoredMembership, Vote};
 impl<A: Application> RaftHandle<A> {
     /// Evaluates the election in `term`. Waits briefly for late votes.
     pub(super) async fn evaluate_election(&self, term: u64) -> Verdict {
-        let mut election = self.vote_tracker.subscribe();
+        let mut election = self.vote_tracker.election.subscribe();
         let decided = election.wait_for(|it| it.verdict(&self.candidate(term)).is_some());
         let _ = tokio::time::timeout(self.timing.heartbeat, decided).await;
         election
@@ -72,11 +72,25 @@ impl<A: Application> RaftHandle<A> {
     }
 
     fn candidate(&self, term: u64) -> Candidate {
-        Candidate {
-            id: self.store.node_id(),
+        describe_candidate(
+            self.store.node_id(),
+            &self.membership(),
+            &self.application,
             term,
-            is_witness: self.application.is_witness(),
-            voters: self.membership().get_joint_config().clone(),
-        }
+        )
+    }
+}
+
+pub(super) fn describe_candidate(
+    id: NodeId,
+    membership: &StoredMembership,
+    application: &impl Application,
+    term: u64,
+) -> Candidate {
+    Candidate {
+        id,
+        term,
+        is_witness: application.is_witness(),
+        voters: membership.get_joint_config().clone(),
     }
 }

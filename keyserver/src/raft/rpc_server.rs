@@ -215,6 +215,7 @@ impl<A: Application> RaftService<A> {
                 let term = request.from_leader().leader_id.term;
                 self.handle
                     .vote_tracker
+                    .election
                     .send_modify(|it| it.record_transfer(sender, term));
                 let reply = raft.handle_transfer_leader(request).await;
                 PeerResponse::TransferLeader(reply.map_err(build_raft_stopped_error)?)

@@ -212,6 +212,60 @@ async fn a_primary_that_regains_its_quorum_keeps_the_keys_if_its_peers_are_slow(
     }
 }
 
+/// Node 2 has just restarted, and the primary stalls when the other node stands for election.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_election_waits_for_a_slow_witness_but_not_for_a_dead_one() {
+    let timing = RaftTiming {
+        heartbeat: Duration::from_millis(150),
+        election_minimum: Duration::from_millis(1000),
+        election_maximum: Duration::from_millis(1500),
+        ..RELAXED_TIMING
+    };
+    let mut cluster = Cluster::start_with_timing(3, timing).await;
+    let raft = |index| cluster.node(index).consensus.handle.raft.clone();
+    let rafts = [0, 1, 2].map(raft);
+    wait_until("three voters", || {
+        (rafts.iter().all(|raft| raft.voter_ids().count() == 3)).then_some(())
+    })
+    .await;
+    wait_until("node 0 leads", || required_resets(&cluster, 0)).await;
+    cluster
+        .node(2)
+        .journal
+        .is_unconfirmed
+        .store(true, Ordering::Relaxed);
+    *cluster
+        .node(0)
+        .journal
+        .vote_delay
+        .lock()
+        .expect("not poisoned") = Some(timing.election_maximum);
+    for stalled in [&rafts[0], &rafts[2]] {
+        stalled.runtime_config().elect(false);
+    }
+    rafts[0].runtime_config().heartbeat(false);
+    let resets = wait_until("node 1 leads", || required_resets(&cluster, 1)).await;
+    assert_eq!(resets, 0);
+
+    drop(rafts);
+    cluster
+        .node(2)
+        .consensus
+        .handle
+        .raft
+        .runtime_config()
+        .elect(true);
+    cluster.kill(1).await;
+    let is_reset = || {
+        [0, 2]
+            .map(|index| required_resets(&cluster, index))
+            .into_iter()
+            .flatten()
+            .find(|resets| *resets > 0)
+    };
+    wait_until("a primary replaces the keys", is_reset).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_later_confirmation_does_not_hide_a_required_key_reset() {
     let (cluster, primary) = start_with_fixed_primary().await;

@@ -1,6 +1,7 @@
 //! Implements openraft's network traits on top of [`PeerPool`].
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::errors::{
@@ -37,7 +38,7 @@ pub struct Network {
     peers: PeerPool,
     own_id: NodeId,
     pre_vote_log: PreVoteLogger,
-    vote_tracker: VoteTracker,
+    vote_tracker: Arc<VoteTracker>,
 }
 
 impl Network {
@@ -47,7 +48,7 @@ impl Network {
         peers: PeerPool,
         own_id: NodeId,
         leader_contact: watch::Receiver<Option<LeaderContact>>,
-        vote_tracker: VoteTracker,
+        vote_tracker: Arc<VoteTracker>,
     ) -> Self {
         let pre_vote_log = PreVoteLogger::new(leader_contact);
         Self {
@@ -167,6 +168,7 @@ impl RaftNetworkV2<Types> for Client {
             self.network.pre_vote_log.record_election(term);
         }
         let (request, timeout) = (PeerRequest::Vote(rpc), option.soft_ttl());
+        let deadline = runtime::clock::now() + timeout;
         let reply = self.call(RPCTypes::Vote, TrafficClass::Control, request, timeout);
         let response = match reply.await {
             Ok(PeerResponse::Vote(reply)) => Ok(reply),
@@ -175,7 +177,15 @@ impl RaftNetworkV2<Types> for Client {
         };
         let vote_tracker = &self.network.vote_tracker;
         let vote = response.as_ref().map(read_vote).unwrap_or_default();
-        vote_tracker.send_modify(|it| it.record_vote(term, self.target, vote));
+        (vote_tracker.election)
+            .send_modify(|election| election.record_vote(term, self.target, vote));
+        if vote.granted && !vote_tracker.may_count_vote(term, deadline).await {
+            tracing::info!(
+                term,
+                "waiting for more key servers, so that the keys can be kept"
+            );
+            return Err(self.to_rpc_error(RPCTypes::Vote, CallError::TimedOut(timeout)));
+        }
         response
     }
 
