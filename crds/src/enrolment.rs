@@ -31,6 +31,9 @@ pub const NEXT_HOPS: &str = "getvpn-next-hops";
 /// network policies, so the operator must not send them one.
 pub const ENFORCES_NETWORK_POLICIES: &str = "getvpn-enforces-network-policies";
 
+/// The [`GroupReport::reason`] of a sidecar that was released, and so encrypts nothing.
+pub const RELEASED_REASON: &str = "Released";
+
 /// Maximum duration of a watch request, in seconds.
 pub const MAX_WAIT_SECONDS: u32 = 300;
 

@@ -25,6 +25,11 @@ pub const REMOVED_REASON: &str = "HostRemoved";
 /// [`FeedState::hosts`](crate::feed::FeedState::hosts).
 pub const SUPPORTS_HOSTS: &str = "getvpn-supports-hosts";
 
+/// HTTP header with the bearer token that is to replace the request's. The operator accepts only
+/// that token from then on, and repeats the header's name in a successful response to
+/// [`ENROL`](crate::enrolment::ENROL). Older operators ignore it.
+pub const NEXT_TOKEN: &str = "getvpn-next-token";
+
 /// What `kubectl getvpn member add` prints and `gm-sidecar join` reads, as JSON.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

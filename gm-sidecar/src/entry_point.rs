@@ -13,7 +13,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use gm_sidecar_agent::{agent, plugin, readiness, run_in_pod, wait_for_member, worker};
+use gm_sidecar_agent::{
+    agent, confinement, plugin, readiness, run_in_pod, wait_for_member, worker,
+};
 use gm_sidecar_member::config::{Config, FailureMode};
 use gm_sidecar_member::control::{client, status_text};
 use gm_sidecar_member::credential_reload::CredentialWatcher;
@@ -219,6 +221,10 @@ fn run_pod() -> Result<(), ExitError> {
         .thread_set_mask()
         .map_err(ExitError::runtime_error)?;
     let mut pod_env = PodEnvironment::from_environment().map_err(ExitError::usage_error)?;
+    if pod_env.on_node.is_some() {
+        pod_env.state_dir =
+            confinement::apply(&pod_env.state_dir).map_err(ExitError::runtime_error)?;
+    }
     let mut own_data_path = None;
     while !release::is_requested(&pod_env.state_dir) {
         own_data_path = run_pod_member(pod_env.clone(), own_data_path)?;

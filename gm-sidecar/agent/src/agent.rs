@@ -29,7 +29,7 @@ use crate::installer::CniInstaller;
 use crate::members::{self, Members};
 use crate::readiness::{self, Readiness};
 use crate::worker_supervisor::WorkerSupervisor;
-use crate::{ACCEPT_BACKOFF, client_tags, member, state, takeover, uninstall};
+use crate::{ACCEPT_BACKOFF, client_tags, feed_relay, member, state, takeover, uninstall};
 
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// Timeout for reading a request, and for the response to [`Request::HandOver`].
@@ -224,7 +224,7 @@ impl Agent {
             })
         });
 
-        let feed_path = gm_sidecar_member::pod::feed::relay_socket_path();
+        let feed_path = feed_relay::socket_path();
         let feeds = unlink_and_bind(&feed_path)?;
         fs::set_permissions(&feed_path, fs::Permissions::from_mode(0o600))
             .map_err(NodeError::with_path(&feed_path))?;

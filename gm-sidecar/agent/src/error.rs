@@ -49,6 +49,8 @@ pub enum NodeError {
     Panicked(&'static str),
     #[error("invalid request: {0}")]
     InvalidRequest(#[source] io::Error),
+    #[error("the pod's member may not use this {0}")]
+    NotOwn(&'static str),
     #[error("invalid sandbox ID `{0}`")]
     InvalidSandboxId(String),
     /// The member has no keys. `reason` comes from the member's log or readiness probe.

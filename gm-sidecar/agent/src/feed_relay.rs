@@ -6,16 +6,18 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::os::linux::net::SocketAddrExt;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use crds::feed::{
-    FeedState, HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, Response,
-    encode,
+    FeedState, HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, Request,
+    Response, encode,
 };
 use crds::pod::ENROLMENT_DIRECTORY;
 use gm_core::feed::{Relay, RelayOutput, Save};
+use gm_sidecar_member::agent_api::Sandbox;
 use gm_sidecar_member::feed::Journal;
 use gm_sidecar_member::kernel::host_exemption::HostExemption;
 use gm_sidecar_member::messages;
@@ -27,8 +29,9 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::ACCEPT_BACKOFF;
+use crate::error::NodeError;
 use crate::service_watch::{self, Catalogs};
+use crate::{ACCEPT_BACKOFF, state};
 
 /// State for relaying one group's updates from the operator to the members. Includes each
 /// connection's send queue.
@@ -83,6 +86,39 @@ fn update_relay_and_send_outputs(
     }
 }
 
+/// Returns the path of the socket on which a member subscribes, by sending the group's name as the
+/// first line.
+pub(crate) fn socket_path() -> PathBuf {
+    Path::new(gm_sidecar_member::NODE_DIRECTORY).join("feed.sock")
+}
+
+/// Returns an abstract socket address for a subscription of the pod `uid`. The agent binds it, so
+/// the member cannot choose it.
+pub(crate) fn build_member_address(uid: &str) -> Vec<u8> {
+    let unique = u64::from_ne_bytes(runtime::entropy::bytes());
+    format!("{uid}/{unique:x}").into_bytes()
+}
+
+/// Returns the sandboxes for which `stream` may send requests. Returns `None` for the member of an
+/// older release, which connects by itself as root.
+fn find_own_sandboxes(stream: &UnixStream) -> io::Result<Option<Vec<Sandbox>>> {
+    let address = std::os::unix::net::SocketAddr::from(stream.peer_addr()?);
+    Ok(address.as_abstract_name().map(|name| {
+        let uid = name.split(|byte| *byte == b'/').next();
+        let own = state::sandboxes().filter(|sandbox| Some(sandbox.pod.uid.as_bytes()) == uid);
+        own.collect()
+    }))
+}
+
+/// The relay attributes the requests that name no pod to the one that has joined.
+fn is_for_sandbox(request: &Request, sandbox: &Sandbox) -> bool {
+    match request {
+        Request::Join(join) => join.pod == sandbox.pod.uid && join.addresses == sandbox.addresses,
+        Request::Watch(watch) => watch.pod == sandbox.pod && watch.addresses == sandbox.addresses,
+        Request::Ack | Request::Leave(_) | Request::Report(_) | Request::Traffic(_) => true,
+    }
+}
+
 /// Serves the members that connect to `listener`. Never returns.
 pub(crate) async fn serve_members(listener: UnixListener) {
     let groups = Arc::<Mutex<BTreeMap<String, Weak<GroupRelay>>>>::default();
@@ -113,6 +149,7 @@ async fn serve_member(
     groups: &Mutex<BTreeMap<String, Weak<GroupRelay>>>,
     catalogs: Catalogs,
 ) -> io::Result<()> {
+    let sandboxes = find_own_sandboxes(&stream)?;
     let (mut stream, mut name) = (BufReader::new(stream), String::new());
     (&mut stream)
         .take(MAX_REQUEST_BYTES)
@@ -139,6 +176,13 @@ async fn serve_member(
         MAX_REQUEST_BYTES,
         IDLE_TIMEOUT,
         |request| {
+            let is_own = |sandbox| is_for_sandbox(&request, sandbox);
+            if sandboxes
+                .as_ref()
+                .is_some_and(|own| !own.iter().any(is_own))
+            {
+                return Err(io::Error::other(NodeError::NotOwn("pod")));
+            }
             update_relay_and_send_outputs(&group.streams, |streams| {
                 streams.relay.handle_request(id, request)
             });
@@ -266,4 +310,34 @@ async fn relay_subscription(
         },
     )
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use crds::feed::{ConfigurationWatch, JoinRequest};
+    use test_support::sandboxes::RELEASED_SANDBOX;
+
+    use super::*;
+
+    #[test]
+    fn a_member_speaks_only_for_its_own_pod_and_addresses() {
+        let own: Sandbox = serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox");
+        let (mut other_pod, mut other_address) = (own.clone(), own.clone());
+        other_pod.pod.uid.push('1');
+        other_address.addresses.push([10, 9, 9, 9].into());
+        for (claimed, expected) in [(&own, true), (&other_pod, false), (&other_address, false)] {
+            let join = Request::Join(JoinRequest {
+                pod: claimed.pod.uid.clone(),
+                addresses: claimed.addresses.clone(),
+                ..JoinRequest::default()
+            });
+            let watch = Request::Watch(Box::new(ConfigurationWatch {
+                pod: claimed.pod.clone(),
+                addresses: claimed.addresses.clone(),
+                ..ConfigurationWatch::default()
+            }));
+            let allowed = [join, watch].map(|request| is_for_sandbox(&request, &own));
+            assert_eq!(allowed, [expected; 2], "{claimed:?}");
+        }
+    }
 }

@@ -1,10 +1,10 @@
 //! Supervises one member process in its pod's network namespace, as directed by a
 //! [`ProcessLifecycle`].
 
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -15,13 +15,12 @@ use crds::pod;
 use gm_core::node::{NewMember, ProcessLifecycle, StartAction, StopAction};
 use gm_sidecar_member::agent_api::Sandbox;
 use gm_sidecar_member::control::client;
+use gm_sidecar_member::pod::log_file::LogWriter;
 use gm_sidecar_member::pod::probe::{self, Probe};
 use gm_sidecar_member::pod::{
     NODE_LIMITATIONS_ENV_VAR, POD_JOINS_INBOUND_ONLY_ENV_VAR, POD_WAS_RUNNING_ENV_VAR, heartbeat,
-    log_file,
 };
-use gm_sidecar_member::{datapath, messages, privileges};
-use nix::sys::prctl;
+use gm_sidecar_member::{datapath, messages};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use runtime::{lock, log_event};
@@ -29,8 +28,8 @@ use serde::Deserialize;
 
 use crate::cpu_weight::{CpuShare, ok_or_warn};
 use crate::error::NodeError;
-use crate::netns;
-use crate::state::{control_socket, member_directory, save_sandbox};
+use crate::state::{SandboxRecord, control_socket, member_directory, transfer_member_directory};
+use crate::{confinement, member_calls, netns};
 
 /// Interval for polling whether a member has keys or has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -40,6 +39,8 @@ const MAX_MISSED_HEARTBEATS: u32 = 5;
 
 /// Time for which a member must fail to start before the agent reports it.
 const MIN_START_FAILURE_DURATION: Duration = Duration::from_secs(3);
+/// Length at which a line of a member's log is split.
+const MAX_LOG_LINE_BYTES: u64 = 64 << 10;
 /// Prefix of the line with which a member exits.
 const EXIT_MESSAGE_PREFIX: &str = "gm-sidecar: ";
 
@@ -54,6 +55,8 @@ pub(crate) struct Supervisor {
 /// member to get keys.
 pub(crate) struct Member {
     sandbox: Sandbox,
+    pub(crate) record: Arc<SandboxRecord>,
+    log: Mutex<LogWriter>,
     state: Mutex<MemberProcessState>,
     /// Condition variable that is signalled when restarts are disabled. It interrupts the
     /// supervisor's sleep between restarts.
@@ -63,8 +66,7 @@ pub(crate) struct Member {
 #[derive(Default)]
 struct MemberProcessState {
     lifecycle: ProcessLifecycle,
-    /// The error from entering the pod's network namespace or dropping privileges. If set, no
-    /// member process is spawned.
+    /// The error from entering the pod's network namespace. If set, no member process is spawned.
     setup_error: Option<Arc<NodeError>>,
     /// The most recent problem that the member logged ([`LogLine::problem`]).
     last_problem: Option<String>,
@@ -72,6 +74,13 @@ struct MemberProcessState {
     failing_since: Option<Instant>,
     /// Whether a process has exited with an error or by a signal.
     has_crashed: bool,
+}
+
+impl MemberProcessState {
+    fn record_problem(&mut self, problem: String) {
+        self.last_problem = Some(problem);
+        self.failing_since.get_or_insert_with(Instant::now);
+    }
 }
 
 /// A log line in which a member reports why it cannot work.
@@ -87,12 +96,8 @@ impl Supervisor {
         cpu_share: CpuShare,
         limitations: Vec<NodeLimitation>,
     ) -> Result<Self, NodeError> {
-        let member = Arc::new(Member {
-            sandbox,
-            state: Mutex::default(),
-            restarts_disabled: Condvar::new(),
-        });
-        member.save_sandbox()?;
+        let member = Arc::new(Member::new(sandbox));
+        member.record.save()?;
         let shared = Arc::clone(&member);
         let thread = thread::Builder::new()
             .spawn(move || {
@@ -101,7 +106,7 @@ impl Supervisor {
                     ok_or_warn(result.map_err(NodeError::with_operation("set a nice value")));
                 }
                 if shared.enter_sandbox() {
-                    let command = |sandbox: &_| build_member_command(sandbox, &limitations);
+                    let command = || shared.prepare_process(&limitations);
                     shared.supervise(command, heartbeat::INTERVAL);
                 }
             })
@@ -144,8 +149,14 @@ impl Supervisor {
 }
 
 impl Member {
-    pub(crate) fn save_sandbox(&self) -> Result<(), NodeError> {
-        save_sandbox(&member_directory(&self.sandbox.id), &self.sandbox)
+    fn new(sandbox: Sandbox) -> Self {
+        Self {
+            record: Arc::new(SandboxRecord::new(sandbox.clone())),
+            log: Mutex::new(LogWriter::new(member_directory(&sandbox.id))),
+            sandbox,
+            state: Mutex::default(),
+            restarts_disabled: Condvar::new(),
+        }
     }
 
     /// Disables restarts and leaves the current process running.
@@ -224,11 +235,10 @@ impl Member {
         member
     }
 
-    /// Moves this thread into the pod's network namespace, then reduces the thread's privileges to
-    /// those of a sidecar. Child processes inherit the namespace and the privileges. Returns `true`
-    /// if both steps succeed.
+    /// Moves this thread into the pod's network namespace, which its threads and child processes
+    /// inherit. Returns `false` if that fails.
     fn enter_sandbox(&self) -> bool {
-        let Err(error) = netns::enter(&self.sandbox.netns).and_then(|()| drop_privileges()) else {
+        let Err(error) = netns::enter(&self.sandbox.netns) else {
             return true;
         };
         log_event!(&messages::NODE_SANDBOX_FAILED, pod = %self.sandbox.pod, fault = %error);
@@ -236,9 +246,21 @@ impl Member {
         false
     }
 
+    /// Gives the state directory to the member's user, and starts to serve its calls.
+    fn prepare_process(&self, limitations: &[NodeLimitation]) -> io::Result<Command> {
+        transfer_member_directory(&self.sandbox.id, confinement::user_id()?)
+            .map_err(io::Error::other)?;
+        let (ours, theirs) = UnixStream::pair()?;
+        let record = Arc::clone(&self.record);
+        thread::Builder::new().spawn(move || member_calls::serve(ours, &record))?;
+        let mut command = build_member_command(&self.sandbox, limitations);
+        command.stdin(OwnedFd::from(theirs));
+        Ok(command)
+    }
+
     /// Runs the member process and restarts it whenever it exits. Returns once restarts are
     /// disabled and the process has exited.
-    fn supervise(&self, command: impl Fn(&Sandbox) -> Command, heartbeat_interval: Duration) {
+    fn supervise(&self, command: impl Fn() -> io::Result<Command>, heartbeat_interval: Duration) {
         loop {
             // Hold the lock while spawning, so that `Supervisor::stop` always sees the new process.
             let mut state = lock(&self.state);
@@ -248,7 +270,8 @@ impl Member {
                     drop(self.restarts_disabled.wait_timeout(state, delay))
                 }
                 StartAction::Spawn => {
-                    match spawn_with_log(command(&self.sandbox), heartbeat_interval) {
+                    match command().and_then(|command| spawn_with_log(command, heartbeat_interval))
+                    {
                         Ok((mut child, log)) => {
                             state.lifecycle.handle_spawn(child.id().cast_signed());
                             drop(state);
@@ -257,6 +280,8 @@ impl Member {
                         }
                         Err(error) => {
                             state.lifecycle.handle_exit(Instant::now());
+                            state.has_crashed = true;
+                            state.record_problem(error.to_string());
                             log_event!(&messages::NODE_MEMBER_START_FAILED, pod = %self.sandbox.pod, fault = %error);
                         }
                     }
@@ -283,7 +308,10 @@ impl Member {
         let pod = &self.sandbox.pod;
         let (mut log, mut line, mut missed) = (BufReader::new(log), Vec::new(), 0);
         loop {
-            match log.read_until(b'\n', &mut line) {
+            match (&mut log)
+                .take(MAX_LOG_LINE_BYTES)
+                .read_until(b'\n', &mut line)
+            {
                 Ok(0) => return,
                 Ok(_) => {
                     // A member whose event loop hangs may still log from other tasks.
@@ -311,11 +339,9 @@ impl Member {
         let logged = serde_json::from_str(line).map(|LogLine { problem }| problem);
         let exit_message = || line.strip_prefix(EXIT_MESSAGE_PREFIX).map(str::to_owned);
         if let Some(problem) = logged.ok().or_else(exit_message) {
-            let mut state = lock(&self.state);
-            state.last_problem = Some(problem);
-            state.failing_since.get_or_insert_with(Instant::now);
+            lock(&self.state).record_problem(problem);
         }
-        if let Err(error) = log_file::append(&member_directory(&self.sandbox.id), line) {
+        if let Err(error) = lock(&self.log).append(line) {
             tracing::debug!(%pod, %error, "cannot save a member's log");
         }
         let line = match line.strip_prefix('{') {
@@ -329,12 +355,6 @@ impl Member {
 /// Checks that the member of sandbox `id` has keys.
 pub(crate) fn check_has_keys(id: &str) -> Result<(), NodeError> {
     probe::run(Probe::Ready, &control_socket(id)).map_err(|reason| NodeError::NoKeys { reason })
-}
-
-fn drop_privileges() -> Result<(), NodeError> {
-    privileges::drop_unneeded_capabilities()?;
-    // Set `no_new_privs`, so that `execve` does not restore the dropped capabilities.
-    prctl::set_no_new_privs().map_err(NodeError::with_operation("set no_new_privs"))
 }
 
 fn build_member_command(sandbox: &Sandbox, limitations: &[NodeLimitation]) -> Command {
@@ -372,10 +392,7 @@ fn spawn_with_log(mut command: Command, read_timeout: Duration) -> io::Result<(C
     let (reader, writer) = UnixStream::pair()?;
     reader.set_read_timeout(Some(read_timeout))?;
     let writer = OwnedFd::from(writer);
-    command
-        .stdin(Stdio::null())
-        .stdout(writer.try_clone()?)
-        .stderr(writer);
+    command.stdout(writer.try_clone()?).stderr(writer);
     Ok((command.spawn()?, reader))
 }
 
@@ -390,18 +407,15 @@ mod tests {
         // problem.
         const SCRIPT: &str = r#"test -e ran || exec touch ran; test -e hung || { touch hung; kill -STOP $$; }; printf '\377\n{"problem":"restarted"}\n'; exec sleep 600"#;
         let directory = tempfile::tempdir().expect("a directory");
-        let member = Arc::new(Member {
-            sandbox: serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox"),
-            state: Mutex::default(),
-            restarts_disabled: Condvar::new(),
-        });
+        let sandbox = serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox");
+        let member = Arc::new(Member::new(sandbox));
         let shared = Arc::clone(&member);
         let thread = thread::spawn(move || {
             shared.supervise(
-                |_| {
+                || {
                     let mut command = Command::new("sh");
                     command.args(["-c", SCRIPT]).current_dir(&directory);
-                    command
+                    Ok(command)
                 },
                 Duration::from_millis(100),
             );

@@ -130,7 +130,7 @@ impl Members {
     pub(crate) fn remove_orphaned_members(&self) {
         // During a takeover, the previous agent may have deleted the record of one of our members.
         for supervisor in lock(&self.0).supervisors.values() {
-            if let Err(error) = supervisor.member.save_sandbox() {
+            if let Err(error) = supervisor.member.record.save() {
                 tracing::debug!(%error, "cannot restore a member's record");
             }
         }
@@ -194,8 +194,7 @@ impl Members {
     }
 }
 
-/// Calls `take_over` in a pod's network namespace, with the node's conntrack table and the pod's
-/// addresses. The member cannot read that table itself.
+/// Calls [`netns::run_with_node_table`] for the member of an older release.
 pub(crate) fn move_nat_entries<T: Send>(
     uid: &str,
     open_table: fn() -> io::Result<ConntrackTable>,
@@ -206,27 +205,13 @@ pub(crate) fn move_nat_entries<T: Send>(
         .ok_or_else(|| NodeError::MemberNotFound {
             uid: uid.to_owned(),
         })?;
-    run_with_node_table(&sandbox, open_table, take_over)
-}
-
-fn run_with_node_table<T: Send>(
-    sandbox: &Sandbox,
-    open_table: fn() -> io::Result<ConntrackTable>,
-    take_over: impl FnOnce(&ConntrackTable, &[IpAddr]) -> io::Result<T> + Send,
-) -> Result<T, NodeError> {
-    let node =
-        open_table().map_err(NodeError::with_operation("open the node's conntrack table"))?;
-    netns::run_in_namespace(&sandbox.netns, || {
-        take_over(&node, &sandbox.addresses).map_err(NodeError::with_operation(
-            "preserve the pod's open Service connections (conntrack)",
-        ))
-    })
+    netns::run_with_node_table(&sandbox, open_table, take_over)
 }
 
 pub(crate) fn remove_stale_nat_entries() {
     for sandbox in state::sandboxes().filter(|it| it.netns.exists()) {
         let remove = udp_flows::remove_stale_node_entries;
-        if let Err(error) = run_with_node_table(&sandbox, ConntrackTable::udp, remove) {
+        if let Err(error) = netns::run_with_node_table(&sandbox, ConntrackTable::udp, remove) {
             tracing::debug!(%error, pod = sandbox.pod.name, "cannot remove stale conntrack entries");
         }
     }

@@ -1,9 +1,12 @@
 //! Finds and enters the network namespaces of the node's pods.
 
 use std::fs::File;
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use gm_sidecar_member::agent_api::Sandbox;
+use gm_sidecar_member::kernel::netfilter::conntrack_table::ConntrackTable;
 use nix::sched::{CloneFlags, setns};
 
 use crate::error::NodeError;
@@ -33,6 +36,27 @@ pub(crate) fn sandbox_id(path: &Path) -> Option<String> {
 pub(crate) fn enter(path: &Path) -> Result<(), NodeError> {
     let file = File::open(path).map_err(NodeError::with_path(path))?;
     setns(file, CloneFlags::CLONE_NEWNET).map_err(NodeError::with_path(path))
+}
+
+/// Moves this thread back into the agent's network namespace, which is the node's.
+pub(crate) fn leave() -> Result<(), NodeError> {
+    enter(Path::new("/proc/self/ns/net"))
+}
+
+/// Calls `take_over` in a pod's network namespace, with the node's conntrack table and the pod's
+/// addresses. The member cannot read that table itself.
+pub(crate) fn run_with_node_table<T: Send>(
+    sandbox: &Sandbox,
+    open_table: fn() -> io::Result<ConntrackTable>,
+    take_over: impl FnOnce(&ConntrackTable, &[IpAddr]) -> io::Result<T> + Send,
+) -> Result<T, NodeError> {
+    let node =
+        open_table().map_err(NodeError::with_operation("open the node's conntrack table"))?;
+    run_in_namespace(&sandbox.netns, || {
+        take_over(&node, &sandbox.addresses).map_err(NodeError::with_operation(
+            "preserve the pod's open Service connections (conntrack)",
+        ))
+    })
 }
 
 /// Runs `task` on a temporary thread in a network namespace.

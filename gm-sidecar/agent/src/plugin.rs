@@ -194,6 +194,7 @@ fn build_sandbox(
         addresses: result.addresses(),
         was_running: false,
         joins_inbound_only: false,
+        groups: None,
     })
 }
 

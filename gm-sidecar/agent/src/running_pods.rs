@@ -122,5 +122,6 @@ fn build_sandbox(joining: JoiningPod, namespaces: &[Netns]) -> Result<Sandbox, N
         member: joining.member,
         was_running: true,
         joins_inbound_only: joining.is_inbound_only,
+        groups: None,
     })
 }

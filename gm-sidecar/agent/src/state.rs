@@ -3,18 +3,23 @@
 //!
 //! | path | content |
 //! |---|---|
-//! | `members/ID/` | the state directory of a member, including its control socket |
-//! | `members/ID/sandbox.json` | the member's [`Sandbox`] |
+//! | `members/ID/` | the state directory of a member, which belongs to its user |
+//! | `members/ID/sandbox.json` | the member's [`Sandbox`], which counts only if it belongs to root |
 //! | `networks/ID` | the UID of the pod that owns a network namespace |
 
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::sync::Mutex;
 
 use gm_sidecar_member::agent_api::Sandbox;
 use gm_sidecar_member::{NODE_DIRECTORY, messages};
-use runtime::log_event;
+use nix::unistd::geteuid;
+use runtime::{lock, log_event};
 
 use crate::error::NodeError;
+use crate::ownership;
 
 const SANDBOX_FILE: &str = "sandbox.json";
 
@@ -54,22 +59,68 @@ pub(crate) fn has_sandbox(id: &str) -> bool {
 
 fn load_sandbox(directory: &Path) -> Option<Sandbox> {
     let path = directory.join(SANDBOX_FILE);
-    // Ignore an empty file, which is still being written.
-    let json = ok_or_log(&path, fs::read(&path)).filter(|json| !json.is_empty())?;
-    ok_or_log(
-        &path,
-        serde_json::from_slice(&json).map_err(io::Error::from),
-    )
+    // Ignore an empty file, which an older release is still writing.
+    let json = ok_or_log(&path, read_own_file(&path)).filter(|json| !json.is_empty())?;
+    ok_or_log(&path, serde_json::from_str(&json).map_err(io::Error::from))
+}
+
+/// Reads a file in a member's directory, unless the member has replaced it.
+fn read_own_file(path: &Path) -> io::Result<String> {
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let file = File::options().read(true).custom_flags(flags).open(path)?;
+    if file.metadata()?.uid() != geteuid().as_raw() {
+        return Err(io::Error::other("the file does not belong to the agent"));
+    }
+    io::read_to_string(file)
 }
 
 /// Saves `sandbox` as JSON in the member's state directory. Skips the write if nothing changed.
-pub(crate) fn save_sandbox(directory: &Path, sandbox: &Sandbox) -> Result<(), NodeError> {
+fn save_sandbox(directory: &Path, sandbox: &Sandbox) -> Result<(), NodeError> {
     if load_sandbox(directory).as_ref() == Some(sandbox) {
         return Ok(());
     }
+    let path = directory.join(SANDBOX_FILE);
     gm_sidecar_member::create_private_dir(directory)
-        .and_then(|()| fs::write(directory.join(SANDBOX_FILE), serde_json::to_vec(sandbox)?))
+        .and_then(|()| gm_sidecar_member::replace_file(&path, &serde_json::to_vec(sandbox)?))
+        .map(drop)
         .map_err(NodeError::with_path(directory))
+}
+
+/// The [`Sandbox`] of a member that this agent runs.
+pub(crate) struct SandboxRecord(Mutex<Sandbox>);
+
+impl SandboxRecord {
+    pub(crate) fn new(sandbox: Sandbox) -> Self {
+        Self(Mutex::new(sandbox))
+    }
+
+    pub(crate) fn get(&self) -> Sandbox {
+        lock(&self.0).clone()
+    }
+
+    pub(crate) fn save(&self) -> Result<(), NodeError> {
+        let sandbox = lock(&self.0);
+        save_sandbox(&member_directory(&sandbox.id), &sandbox)
+    }
+
+    /// Adds to [`Sandbox::groups`]. It does not restore a record that another agent has removed.
+    pub(crate) fn allow_groups(
+        &self,
+        groups: impl Iterator<Item = String>,
+    ) -> Result<(), NodeError> {
+        let mut sandbox = lock(&self.0);
+        sandbox.groups.get_or_insert_default().extend(groups);
+        match has_sandbox(&sandbox.id) {
+            true => save_sandbox(&member_directory(&sandbox.id), &sandbox),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Gives `user` everything in the state directory of a member, except its record.
+pub(crate) fn transfer_member_directory(id: &str, user: u32) -> Result<(), NodeError> {
+    let directory = member_directory(id);
+    ownership::transfer(&directory, user, SANDBOX_FILE).map_err(NodeError::with_path(&directory))
 }
 
 fn netns_owners_directory() -> PathBuf {
@@ -148,6 +199,24 @@ mod tests {
         for id in ["", ".", "..", "a/b", "/etc", "a b"] {
             assert!(!is_valid_sandbox_id(id), "{id}");
         }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_record_that_the_member_has_replaced_is_ignored() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (file, log) = (
+            directory.path().join(SANDBOX_FILE),
+            directory.path().join("log"),
+        );
+        fs::write(&file, RELEASED_SANDBOX).expect("written");
+        assert!(load_sandbox(directory.path()).is_some());
+        std::os::unix::fs::chown(&file, Some(7), None).expect("the member's file");
+        assert_eq!(load_sandbox(directory.path()), None);
+        fs::remove_file(&file).expect("removed");
+        fs::write(&log, RELEASED_SANDBOX).expect("written");
+        std::os::unix::fs::symlink(log, file).expect("a link");
+        assert_eq!(load_sandbox(directory.path()), None);
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The node agent's Unix socket protocol. The clients are the CNI plugin, the member processes and,
-//! during an upgrade, the new agent.
+//! The node agent's Unix socket protocol. The clients are the CNI plugin and, during an upgrade,
+//! the new agent and the members of older releases.
 //!
 //! A connection carries one request and one response, each a line of JSON.
 //!
@@ -19,9 +19,6 @@ use crds::node_member::{NodeMember, PodName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Timeout of the requests that move connections or flows into a pod.
-pub(crate) const ADOPTION_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// A pod's network namespace, with the configuration for the pod's member process. The node agent
 /// saves this record to disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +37,10 @@ pub struct Sandbox {
     /// See [`crds::node_member::JoiningPod::is_inbound_only`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub joins_inbound_only: bool,
+    /// The groups whose feed the member may read: all that the operator has ever named for the pod.
+    /// `None`, which allows any, lasts until this release has enrolled the pod.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups: Option<BTreeSet<String>>,
 }
 
 /// A request to the agent.

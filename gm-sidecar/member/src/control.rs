@@ -55,7 +55,7 @@ struct ReregisterRequest {
     fresh: bool,
 }
 
-/// Binds the control socket with mode 0600, replacing a stale socket file. Errors: Returns the OS
+/// Binds a private control socket, replacing a stale socket file. Errors: Returns the OS
 /// error with the path added. Also fails if another process is listening on the socket.
 pub fn bind(path: &Path) -> io::Result<UnixListener> {
     let with_path = |error: io::Error| {
@@ -81,7 +81,8 @@ pub fn bind(path: &Path) -> io::Result<UnixListener> {
         std::fs::remove_file(path).map_err(with_path)?;
     }
     let listener = UnixListener::bind(path).map_err(with_path)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(with_path)?;
+    let permissions = std::fs::Permissions::from_mode(crate::private_mode(0o600));
+    std::fs::set_permissions(path, permissions).map_err(with_path)?;
     Ok(listener)
 }
 

@@ -10,12 +10,14 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 pub mod agent_api;
+pub mod agent_channel;
 pub mod clone_detection;
 pub mod config;
 pub mod control;
 pub mod credential_reload;
 pub mod credentials;
 pub mod datapath;
+pub mod descriptors;
 pub mod feed;
 pub mod host;
 pub mod host_warnings;
@@ -70,13 +72,23 @@ async fn await_or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
     }
 }
 
-/// Creates a directory and its missing parents with mode 0700.
-pub fn create_private_dir(path: &Path) -> std::io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
+/// Returns the mode for a private file, given the owner's permissions. A member on a node shares
+/// its files with the group root, as which an older release reads them after a rollback.
+fn private_mode(owner: u32) -> u32 {
+    match agent_channel::is_attached() {
+        true => owner | owner >> 3,
+        false => owner,
+    }
 }
 
-/// Replaces a file atomically by one with mode 0600, and returns it open for further writes.
-fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<File> {
+/// Creates a private directory and its missing parents.
+pub fn create_private_dir(path: &Path) -> std::io::Result<()> {
+    let mode = private_mode(0o700);
+    DirBuilder::new().recursive(true).mode(mode).create(path)
+}
+
+/// Replaces a file atomically by a private one, and returns it open for further writes.
+pub fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<File> {
     // During a handover, two processes may write the same file.
     let mut random = [0; 4];
     runtime::entropy::fill(&mut random);
@@ -85,7 +97,7 @@ fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<File> {
     let mut file = options
         .write(true)
         .create_new(true)
-        .mode(0o600)
+        .mode(private_mode(0o600))
         .open(&new)?;
     let result = file
         .write_all(content)

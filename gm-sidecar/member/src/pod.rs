@@ -6,6 +6,7 @@
 //! configuration changes and renews its certificates before they expire. While the operator is
 //! unavailable, the member keeps its current configuration, and can restart from it.
 
+pub(crate) mod bearer_token;
 mod diagnostics;
 mod enrolment;
 pub mod feed;
@@ -91,16 +92,8 @@ pub struct PodEnvironment {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeModePod {
     pub pod: PodName,
-    /// The pod's IP addresses, separated by commas.
-    pub addresses: String,
+    pub addresses: Vec<IpAddr>,
     pub limitations: Vec<NodeLimitation>,
-}
-
-impl NodeModePod {
-    fn ip_addresses(&self) -> Vec<IpAddr> {
-        let listed = self.addresses.split(',');
-        listed.filter_map(|it| it.parse().ok()).collect()
-    }
 }
 
 /// Error running a member for a pod.
@@ -115,8 +108,6 @@ pub enum PodError {
     Firewall(#[from] FirewallError),
     #[error(transparent)]
     Run(#[from] RunError),
-    #[error("cannot create a certificate signing request: {0}")]
-    CertificateRequest(String),
     #[error("the sidecar has not confirmed the release; see its log, or recreate the pod")]
     ReleaseTimeout,
 }
@@ -171,7 +162,11 @@ impl PodEnvironment {
                 name: name.clone(),
                 uid,
             },
-            addresses: optional(pod_layout::POD_ADDRESSES).unwrap_or_default(),
+            addresses: (optional(pod_layout::POD_ADDRESSES)
+                .unwrap_or_default()
+                .split(','))
+            .filter_map(|address| address.parse().ok())
+            .collect(),
             limitations: optional(NODE_LIMITATIONS_ENV_VAR)
                 .and_then(|json| serde_json::from_str(&json).ok())
                 .unwrap_or_default(),
@@ -201,6 +196,12 @@ impl PodEnvironment {
         self.state_dir.join(pod_layout::CONTROL_SOCKET_FILE)
     }
 
+    fn build_operator_client(&self, mark: u32) -> OperatorClient {
+        let mut trust = self.operator_trust.clone();
+        trust.update_pins(&trust::load_saved_pins(&self.state_dir));
+        OperatorClient::new(&self.enrolment_dir, mark, trust)
+    }
+
     /// Returns whether this pod still has a member process that the previous node agent started.
     fn has_predecessor(&self) -> bool {
         let has_listener = || client::describe_listener(&self.control_socket_path()).is_some();
@@ -215,9 +216,12 @@ impl PodEnvironment {
 ///
 /// Returns a [`PodError`]. Even then, a fail-close pod's traffic stays blocked.
 pub async fn install_initial_firewall(pod_env: &PodEnvironment) -> Result<Rules, PodError> {
-    let endpoint = read_endpoint(&pod_env.enrolment_dir);
+    // A member on a node reaches the operator through its agent.
+    let endpoint = (pod_env.on_node.is_none())
+        .then(|| read_endpoint(&pod_env.enrolment_dir))
+        .transpose();
     let firewall = Firewall {
-        operator: endpoint.as_ref().ok().copied(),
+        operator: endpoint.as_ref().ok().copied().flatten(),
         is_pod: true,
         restrict_mark_to_ports: pod_env.on_node.as_ref().map(|_| BTreeSet::new()),
         ..Firewall::new(
@@ -280,11 +284,7 @@ pub async fn run(
     trigger: ShutdownTrigger,
     mut shutdown: Shutdown,
 ) -> Result<Option<Handover>, PodError> {
-    let mut trust = pod_env.operator_trust.clone();
-    trust.update_pins(&trust::load_saved_pins(&pod_env.state_dir));
-    let on_node = pod_env.on_node.clone();
-    let operator = OperatorClient::new(&pod_env.enrolment_dir, rules.firewall.mark.value, trust)
-        .on_behalf_of_pod(on_node);
+    let operator = pod_env.build_operator_client(rules.firewall.mark.value);
     let mut operator_address = operator.watch_operator_address();
     let latest = LatestReport::default();
     let is_inbound_only = rules.encrypts_nothing();

@@ -1,6 +1,5 @@
 //! Tries the kernel features and the rules that a member needs, without changing anything.
 
-use std::fs::OpenOptions;
 use std::io;
 
 use crds::enrolment::NodeLimitation;
@@ -13,13 +12,12 @@ use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 use nix::sched::{CloneFlags, unshare};
 
+use crate::descriptors::{TUN_DEVICE_PATH, open_tun_device};
 use crate::kernel::netfilter::layout::{Mark, TableFamily, TableId};
 use crate::kernel::netfilter::nft::{FirewallError, check_nft_script, read_nft_version};
 use crate::kernel::netfilter::{self, conntrack};
 use crate::kernel::nftables::{Firewall, Rules};
 use crate::kernel::open_connections::TcpSockets;
-
-const TUN_DEVICE_PATH: &str = "/dev/net/tun";
 
 /// Kernel options, each with a rule that needs it.
 const EXPRESSIONS: [(&str, &str); 6] = [
@@ -60,11 +58,7 @@ pub enum Missing {
 
 /// Returns an error if a member cannot run here, and otherwise what it must do without.
 pub fn try_features(role: Role) -> Result<Vec<NodeLimitation>, Missing> {
-    let device = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .open(TUN_DEVICE_PATH);
-    device.map_err(Missing::TunDevice)?;
+    open_tun_device().map_err(Missing::TunDevice)?;
     std::thread::scope(|scope| {
         let trial = scope.spawn(|| {
             // Even a check enables conntrack for a moment, so prefer an empty network namespace.

@@ -112,12 +112,16 @@ spec:
             capabilities:
               drop:
                 - ALL
-              # The agent needs SYS_ADMIN to enter pod network namespaces, SYS_NICE for the members' CPU weights, and
-              # DAC_OVERRIDE if another user owns the CNI directories. Members run without all three.
+              # The agent needs SYS_ADMIN to enter pod network namespaces, and SYS_NICE for the members' CPU weights. The
+              # others let it give each member its own user. Members keep only NET_ADMIN and NET_RAW.
               add:
+                - CHOWN
                 - DAC_OVERRIDE
+                - KILL
                 - NET_ADMIN
                 - NET_RAW
+                - SETGID
+                - SETUID
                 - SYS_ADMIN
                 {{- if not .Values.nodeAgent.fixedCpuWeight }}
                 - SYS_NICE

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::sockets::{SocketKind, Sockets};
 use super::{Config, StartError, sys};
+use crate::descriptors::{receive_fd, send_fd};
 
 const FD_TAG_END_OF_LIST: u8 = 0;
 /// Type byte that is sent with a TUN file descriptor. For a socket, the type byte is its
@@ -40,10 +41,10 @@ impl DatapathFds {
     /// Sends the descriptors to the peer process with `SCM_RIGHTS`.
     pub fn send(&self, mut to: &UnixStream) -> io::Result<()> {
         for (device, sockets) in self.devices.iter().zip(&self.sockets) {
-            sys::send_fd(to, FD_TAG_TUN_QUEUE, device.as_fd())?;
+            send_fd(to, FD_TAG_TUN_QUEUE, device.as_fd())?;
             for kind in SocketKind::ALL {
                 for socket in sockets.sockets_of_kind(kind) {
-                    sys::send_fd(to, kind as u8, socket.as_fd())?;
+                    send_fd(to, kind as u8, socket.as_fd())?;
                 }
             }
         }
@@ -54,7 +55,7 @@ impl DatapathFds {
     /// `SO_MARK` value that the sockets already have.
     pub fn receive(from: &UnixStream, mark: u32) -> io::Result<Self> {
         let (mut devices, mut sockets) = (Vec::new(), Vec::new());
-        while let (tag, Some(fd)) = sys::receive_fd(from)? {
+        while let (tag, Some(fd)) = receive_fd(from)? {
             let kind = SocketKind::ALL.into_iter().find(|it| *it as u8 == tag);
             match (kind, sockets.last_mut()) {
                 (Some(kind), Some(queue)) => Sockets::add_inherited_socket(queue, kind, fd.into()),

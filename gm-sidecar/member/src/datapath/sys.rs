@@ -1,10 +1,9 @@
 //! System calls that have no safe wrapper: TUN offloads, scheduling, and socket I/O with fixed-size
 //! control message buffers that avoid per-packet allocation.
 //!
-//! This is the only module of the crate with unsafe code.
+//! All unsafe code of the data path is in this module.
 #![allow(unsafe_code)]
 
-mod descriptors;
 mod receive;
 mod send;
 mod source_specific_multicast;
@@ -14,7 +13,6 @@ use std::io;
 use std::mem::size_of;
 use std::os::fd::RawFd;
 
-pub(super) use descriptors::{receive_fd, send_fd};
 pub(super) use receive::{
     MAX_RECV_BATCH, RecvMeta, bind_ipv4_packet_socket, receive, receive_batch,
 };

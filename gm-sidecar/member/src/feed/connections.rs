@@ -9,7 +9,7 @@ use gm_core::feed::OpenConnection;
 use gm_core::ip::flow::SocketPair;
 
 use super::Feed;
-use crate::agent_api::{self, ADOPTION_TIMEOUT, Request};
+use crate::agent_channel::{self, Call};
 use crate::kernel::netfilter::layout::{ENCRYPTED_FLOW, NEW_OWNER_FLOW};
 use crate::kernel::open_connections::{self, TcpSockets};
 
@@ -55,24 +55,20 @@ impl Feed {
             open_connections::select_tracked(adoption.to_services.into_iter(), |flow| {
                 !flow.has_nat()
             })?;
-        let uid = self.lock_state().rules.uid_on_node.clone();
-        let Some(pod) = uid.filter(|_| adoption.is_needed) else {
+        if !adoption.is_needed || self.lock_state().rules.uid_on_node.is_none() {
             return Ok(untranslated);
-        };
-        let request = Request::AdoptConnections {
-            pod,
+        }
+        let call = Call::AdoptConnections {
             services: untranslated
                 .iter()
                 .map(|connection| connection.destination)
                 .collect(),
             hosts: adoption.hosts,
         };
-        Ok(
-            agent_api::call_node_agent(&request, ADOPTION_TIMEOUT).unwrap_or_else(|error| {
-                tracing::warn!(%error, "cannot take over the pod's open connections from the node");
-                untranslated
-            }),
-        )
+        Ok(agent_channel::call(&call).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot take over the pod's open connections from the node");
+            untranslated
+        }))
     }
 
     pub(super) fn send_keepalives(&self) {

@@ -9,7 +9,6 @@ use clap::Args;
 use crds::host::{JOIN, JoinRequest, JoinResponse, JoinToken};
 use crds::member_config::{IkeConfig, check_interface};
 use crds::pod::{ENDPOINT_FILE, SERVER_NAME_FILE, TOKEN_FILE, TRUST_FILE};
-use zeroize::Zeroizing;
 
 use super::{
     DIRECTORY, FORMAT, HostError, RECORD_FILE, Record, describe_running_member, remove_directory,
@@ -18,9 +17,9 @@ use super::{
 use crate::control::client;
 use crate::kernel::netfilter::layout::Mark;
 use crate::kernel::network::check_interfaces;
-use crate::pod::OperatorTrust;
 use crate::pod::host_mode::{JOINING_FILE, resolve_interfaces};
 use crate::pod::operator::{OperatorClient, OperatorError};
+use crate::pod::{OperatorTrust, bearer_token};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of attempts for each of the operator's addresses. A rejection is repeated too, because a
@@ -166,16 +165,7 @@ fn stage(
     if Record::load(directory)?.is_none_or(|it| it.host != token.host) {
         remove_directory(directory)?;
         crate::create_private_dir(directory).map_err(HostError::with_path(directory))?;
-        let mut secret = Zeroizing::new([0; 32]);
-        runtime::entropy::fill(&mut *secret);
-        write(
-            TOKEN_FILE,
-            &Zeroizing::new(
-                token
-                    .host
-                    .to_bearer_token(&Zeroizing::new(hex::encode(&secret[..]))),
-            ),
-        )?;
+        write(TOKEN_FILE, &bearer_token::generate(&token.host))?;
     }
     if is_first {
         write(JOINING_FILE, "")?;

@@ -11,7 +11,7 @@ use gm_core::feed::{Peer, ServiceFrontend};
 use gm_core::ip::Family;
 use netlink_packet_netfilter::conntrack::Protocol;
 
-use crate::agent_api::{self, ADOPTION_TIMEOUT, Request};
+use crate::agent_channel::{self, Call};
 use crate::kernel::netfilter::conntrack::{self, ConntrackEntry, ConntrackTuple};
 use crate::kernel::netfilter::layout::{CHAINED_FLOW, ENCRYPTED_FLOW, NEW_OWNER_FLOW, TableId};
 use crate::kernel::nftables::Ruleset;
@@ -100,13 +100,10 @@ fn release_flows(old: Option<&Ruleset>, new: &Ruleset) -> io::Result<usize> {
 fn take_over_udp_flows(new: &Ruleset, services: BTreeSet<SocketAddr>) {
     let rules = &new.rules.pod;
     // The agent reads the node's whole table. A pod that joins has not tracked its flows yet.
-    if let Some(pod) = rules.uid_on_node.clone()
+    if rules.uid_on_node.is_some()
         && !services.is_empty()
         && (rules.step == InboundOnly || udp_flows::has_untranslated(&services).unwrap_or(true))
-        && let Err(error) = agent_api::call_node_agent::<()>(
-            &Request::AdoptUdpFlows { pod, services },
-            ADOPTION_TIMEOUT,
-        )
+        && let Err(error) = agent_channel::call::<()>(&Call::AdoptUdpFlows { services })
     {
         tracing::warn!(%error, "cannot take over the pod's UDP flows from the node");
     }

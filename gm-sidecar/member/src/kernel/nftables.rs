@@ -226,7 +226,7 @@ impl Rules {
             .protected_interfaces()
             .chain(["lo", &firewall.device]);
         let outside = match_expressions::format_interface_set(outside);
-        (self.is_forwarding && firewall.operator.is_some())
+        (self.is_forwarding && (firewall.is_pod || firewall.operator.is_some()))
             .then(|| format!("iifname {outside} accept"))
     }
 }

@@ -10,7 +10,7 @@ use crds::feed::IDLE_TIMEOUT;
 use crds::pod as pod_layout;
 use gm_core::feed::MemberFeed;
 use gm_core::member::FailureKind;
-use rcgen::{CertificateParams, DistinguishedName};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::sync::mpsc;
 
 use super::feed::Subscriptions;
@@ -64,8 +64,7 @@ pub(super) struct Enrolment {
     subscriptions: Subscriptions,
     latest: LatestReport,
     feed: Feed,
-    public_key: String,
-    csr_pem: String,
+    key: KeyPair,
     revision: String,
     /// The groups of the current configuration.
     group_ids: Vec<u32>,
@@ -81,30 +80,20 @@ pub(super) struct Enrolment {
 }
 
 impl Enrolment {
-    /// Creates the pod's certificate request without contacting the operator.
+    /// Loads or generates the pod's key without contacting the operator.
     pub(super) fn new(
         pod_env: PodEnvironment,
         operator: OperatorClient,
         feed: Feed,
         latest: LatestReport,
     ) -> Result<Self, PodError> {
-        let failed = |error: rcgen::Error| PodError::CertificateRequest(error.to_string());
-        let key = state::load_or_generate_key(&pod_env.state_dir)?;
-        let identity = pod_layout::identity(&pod_env.name, &pod_env.namespace);
-        let mut parameters = CertificateParams::new(vec![identity]).map_err(failed)?;
-        parameters.distinguished_name = DistinguishedName::new();
-        let request = parameters
-            .serialize_request(&key)
-            .and_then(|request| request.pem())
-            .map_err(failed)?;
         Ok(Self {
             subscriptions: Subscriptions::new(feed.clone(), &pod_env),
+            key: state::load_or_generate_key(&pod_env.state_dir)?,
             pod_env,
             operator,
             latest,
             feed,
-            public_key: key.public_key_pem(),
-            csr_pem: request,
             revision: String::new(),
             group_ids: Vec::new(),
             origins: Vec::new(),
@@ -182,16 +171,36 @@ impl Enrolment {
         tokio::time::timeout(timeout, current).await.is_ok()
     }
 
+    fn build_certificate_request(&self, key: &KeyPair) -> Result<String, rcgen::Error> {
+        let identity = pod_layout::identity(&self.pod_env.name, &self.pod_env.namespace);
+        let mut parameters = CertificateParams::new(vec![identity])?;
+        parameters.distinguished_name = DistinguishedName::new();
+        parameters.serialize_request(key)?.pem()
+    }
+
     async fn enrol(&mut self) -> Result<ConfigUpdate, EnrolmentAttemptError> {
+        // A host replaces its secrets at each renewal, so that an old copy of its disk is useless.
+        let mut new_key = None;
+        if self.pod_env.is_host && self.renew_at.is_some() {
+            self.operator.renew_token()?;
+            new_key = Some(KeyPair::generate()?);
+        }
         let request = EnrolRequest {
             version: runtime::version::number().to_owned(),
-            certificate_request: self.csr_pem.clone(),
+            certificate_request: self
+                .build_certificate_request(new_key.as_ref().unwrap_or(&self.key))?,
             group_ids: self.group_ids.clone(),
         };
         let response = self.operator.post(ENROL, &request, Duration::ZERO).await?;
         let response: EnrolResponse =
             response.ok_or("the operator returned an empty enrolment response")?;
         state::write_certificates(&self.pod_env.state_dir, &response.certificates)?;
+        if let Some(key) = new_key {
+            state::replace_key(&self.pod_env.state_dir, &key)?;
+            self.key = key;
+            // The operator closes the streams of the old token.
+            self.subscriptions.restart(&self.operator);
+        }
         if self.operator.update_ca_pins(&response.authorities) {
             state::write_ca_pins(&self.pod_env.state_dir, &response.authorities)?;
         }
@@ -263,7 +272,7 @@ impl Enrolment {
         let until_renewal = self.renew_at.unwrap_or(now).saturating_duration_since(now);
         let saved = SavedEnrolment {
             configured: response.clone(),
-            public_key: self.public_key.clone(),
+            public_key: self.key.public_key_pem(),
             renew_at: (runtime::clock::since_epoch() + until_renewal).as_secs(),
         };
         if let Err(error) = saved.save(&self.pod_env.state_dir) {

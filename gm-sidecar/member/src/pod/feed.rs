@@ -17,13 +17,14 @@ use crds::feed::{
 };
 use gm_core::feed::MemberFeed;
 use runtime::{json_lines, lock};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::operator::{OperatorClient, OperatorError, read_next_hops};
 use super::{NodeModePod, PodEnvironment};
+use crate::agent_channel::{self, Call};
 use crate::feed::{Feed, Journal};
 use crate::run_blocking;
 
@@ -35,12 +36,6 @@ const MAX_QUEUED_RESPONSES: usize = 2048;
 /// Delay before the first reconnection attempt.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-
-/// Returns the path of the Unix socket on which the node agent relays the operator's updates. A
-/// member subscribes by sending the group name as the first line.
-pub fn relay_socket_path() -> PathBuf {
-    PathBuf::from(crate::NODE_DIRECTORY).join("feed.sock")
-}
 
 /// Calls `connect` in a loop with exponential backoff. Logs an error only if it differs from the
 /// previous error.
@@ -145,6 +140,15 @@ impl Subscriptions {
         while self.tasks.try_join_next().is_some() {}
     }
 
+    /// Replaces all streams. The feed stays current meanwhile.
+    pub(super) fn restart(&mut self, operator: &OperatorClient) {
+        std::mem::take(&mut self.running)
+            .values()
+            .for_each(AbortHandle::abort);
+        let settings = self.feed.read(|feed| feed.settings().cloned());
+        self.apply_settings(settings.as_ref(), operator);
+    }
+
     /// Sends `request` on the feed of the pod's first group. Returns `None` if no new configuration
     /// arrives within `wait`.
     pub(super) async fn watch(
@@ -155,7 +159,7 @@ impl Subscriptions {
         let on_node = self.on_node.as_ref();
         let line = encode(&Request::Watch(Box::new(ConfigurationWatch {
             pod: on_node.map(|it| it.pod.clone()).unwrap_or_default(),
-            addresses: on_node.map(NodeModePod::ip_addresses).unwrap_or_default(),
+            addresses: on_node.map(|pod| pod.addresses.clone()).unwrap_or_default(),
             next_hops: read_next_hops().await,
             revision: request.revision.clone(),
             report: request.report.clone().within_limits(),
@@ -232,13 +236,14 @@ impl Subscription {
                 .process_updates(stream.map_err(io::Error::other)?, JoinRequest::default())
                 .await;
         };
-        let mut stream = UnixStream::connect(relay_socket_path()).await?;
-        stream
-            .write_all(format!("{}\n", self.group.name).as_bytes())
-            .await?;
+        let group = self.group.name.clone();
+        let socket = run_blocking(|| agent_channel::open(&Call::Subscribe { group })).await?;
+        let stream = std::os::unix::net::UnixStream::from(socket);
+        stream.set_nonblocking(true)?;
+        let stream = UnixStream::from_std(stream)?;
         let join = JoinRequest {
             pod: on_node.pod.uid.clone(),
-            addresses: on_node.ip_addresses(),
+            addresses: on_node.addresses.clone(),
             ..JoinRequest::default()
         };
         self.process_updates(stream, join).await

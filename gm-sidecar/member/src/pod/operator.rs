@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use crds::enrolment::{ENFORCES_NETWORK_POLICIES, NEXT_HOPS, RejectionBody};
 use crds::feed;
-use crds::node_member::{FOR_POD, POD_ADDRESSES};
+use crds::node_member::{FOR_POD, POD_ADDRESSES, PodName};
 use crds::pod as pod_layout;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
@@ -21,16 +21,17 @@ use hyper_util::rt::TokioIo;
 use runtime::{lock, pem};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
-use zeroize::Zeroizing;
 
-use super::NodeModePod;
+use super::bearer_token::BearerToken;
 use super::trust::OperatorTrust;
+use crate::agent_channel::{self, Call, OperatorRequest};
 use crate::kernel::network;
 use crate::kernel::nftables::firewall::OPERATOR_SOURCE_PORTS;
 
@@ -51,11 +52,9 @@ const MAX_LEADER_CONNECT_ATTEMPTS: usize = 12;
 #[derive(Clone)]
 pub struct OperatorClient {
     directory: PathBuf,
+    token: Arc<BearerToken>,
     mark: u32,
     trust: Arc<Mutex<OperatorTrust>>,
-    /// The pod on whose behalf requests are sent. Set only in node mode, where the client uses the
-    /// node agent's token.
-    on_node: Option<NodeModePod>,
     /// Endpoint address of the last connection attempt.
     address: watch::Sender<Option<SocketAddr>>,
     /// Selects one of a host's several addresses of the operator.
@@ -63,7 +62,7 @@ pub struct OperatorClient {
 }
 
 /// Error from a request to the operator.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum OperatorError {
     /// The request failed without a valid response. A retry may succeed.
     #[error("request to the operator failed: {0}")]
@@ -83,9 +82,9 @@ impl OperatorClient {
     pub(crate) fn new(directory: &Path, mark: u32, trust: OperatorTrust) -> Self {
         Self {
             directory: directory.to_owned(),
+            token: Arc::new(BearerToken::new(directory)),
             mark,
             trust: Arc::new(Mutex::new(trust)),
-            on_node: None,
             address: watch::Sender::default(),
             failovers: Arc::default(),
         }
@@ -97,10 +96,9 @@ impl OperatorClient {
         Self::new(directory, 0, OperatorTrust::default())
     }
 
-    /// Makes the client send requests on behalf of a pod. Used in node mode, where the client
-    /// authenticates with the node agent's token.
-    pub fn on_behalf_of_pod(self, on_node: Option<NodeModePod>) -> Self {
-        Self { on_node, ..self }
+    /// Makes the next requests replace a host's bearer token.
+    pub(super) fn renew_token(&self) -> io::Result<()> {
+        self.token.prepare_successor()
     }
 
     /// Updates the pinned CA fingerprints to those that the operator reported. Returns whether they
@@ -125,28 +123,54 @@ impl OperatorClient {
         body: &impl Serialize,
         wait: Duration,
     ) -> Result<Option<A>, OperatorError> {
+        let request = OperatorRequest {
+            path: path.to_owned(),
+            body: serde_json::to_value(body).map_err(to_request_error)?,
+            wait,
+            next_hops: read_next_hops().await,
+        };
+        let response = match agent_channel::is_attached() {
+            true => {
+                (agent_channel::call_async(Call::Post(request)).await).map_err(to_request_error)?
+            }
+            false => self.post_with_headers(&request, Request::builder()).await,
+        };
+        let parsed = response?.map(serde_json::from_value).transpose();
+        parsed.map_err(|error| to_request_error(format!("cannot parse the response: {error}")))
+    }
+
+    /// Posts a member's request with the node agent's token.
+    pub async fn post_for_pod(
+        &self,
+        request: &OperatorRequest,
+        pod: &PodName,
+        addresses: &[IpAddr],
+    ) -> Result<Option<Value>, OperatorError> {
+        let headers = Request::builder()
+            .header(FOR_POD, pod.to_string())
+            .header(POD_ADDRESSES, join_addresses(addresses));
+        self.post_with_headers(request, headers).await
+    }
+
+    async fn post_with_headers(
+        &self,
+        request: &OperatorRequest,
+        headers: http::request::Builder,
+    ) -> Result<Option<Value>, OperatorError> {
         let exchange = async {
-            let body = serde_json::to_vec(body).map_err(to_request_error)?;
-            let next_hops = read_next_hops().await;
-            let next_hops: Vec<String> = next_hops.iter().map(ToString::to_string).collect();
-            let mut request = Request::builder()
-                .uri(path)
+            let headers = headers
+                .uri(&request.path)
                 .header(header::CONTENT_TYPE, "application/json")
                 .header(header::CONNECTION, "close")
-                .header(NEXT_HOPS, next_hops.join(","))
+                .header(NEXT_HOPS, join_addresses(&request.next_hops))
                 .header(ENFORCES_NETWORK_POLICIES, "true")
                 .header(crds::pair_keys::SUPPORTS_PAIR_KEYS, "true")
                 .header(crds::host::SUPPORTS_HOSTS, "true")
                 .header(feed::UPGRADE_PROTOCOL, "true");
-            if let Some(on_node) = &self.on_node {
-                request = request
-                    .header(FOR_POD, on_node.pod.to_string())
-                    .header(POD_ADDRESSES, &on_node.addresses);
-            }
-            let response = self.send(request, body).await?;
+            let response = self.send(headers, request.body.to_string().into()).await?;
             parse_response(response.status(), &read_body(response).await?)
         };
-        with_timeout(wait.saturating_add(RESPONSE_TIMEOUT), exchange).await
+        with_timeout(request.wait.saturating_add(RESPONSE_TIMEOUT), exchange).await
     }
 
     /// Subscribes to the operator's stream of member address and Service updates for a group.
@@ -192,7 +216,6 @@ impl OperatorClient {
         request: http::request::Builder,
         body: Vec<u8>,
     ) -> Result<Response<Incoming>, OperatorError> {
-        let token = Zeroizing::new(self.read_file(pod_layout::TOKEN_FILE)?);
         let index = self.failovers.load(Ordering::Relaxed);
         let stream = self.connect(index).await.inspect_err(|_| {
             self.failovers.fetch_max(index + 1, Ordering::Relaxed);
@@ -200,20 +223,22 @@ impl OperatorClient {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(to_request_error)?;
-        let authorization = Zeroizing::new(format!("Bearer {}", token.trim()));
-        let mut authorization = header::HeaderValue::from_str(&authorization)
-            .map_err(|_| to_request_error("the token is not a valid HTTP header value"))?;
-        authorization.set_sensitive(true);
-        let request = request
+        let (credentials, successor) = self.token.build_headers().map_err(to_request_error)?;
+        let mut request = request
             .method(Method::POST)
             .header(header::HOST, "enrolment")
-            .header(header::AUTHORIZATION, authorization)
             .body(Full::new(Bytes::from(body)))
             .map_err(to_request_error)?;
+        request.headers_mut().extend(credentials);
         // Drive the connection in a background task, which exits after the response. Ignore its
         // result, because `send_request` reports connection errors.
         tokio::spawn(connection.with_upgrades());
-        sender.send_request(request).await.map_err(to_request_error)
+        let response = sender
+            .send_request(request)
+            .await
+            .map_err(to_request_error)?;
+        (self.token.handle_response(successor, &response)).map_err(to_request_error)?;
+        Ok(response)
     }
 
     async fn connect(
@@ -258,6 +283,10 @@ impl OperatorClient {
         std::fs::read_to_string(&path)
             .map_err(|error| to_request_error(format!("{}: {error}", path.display())))
     }
+}
+
+fn join_addresses(addresses: &[IpAddr]) -> String {
+    Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(",")
 }
 
 pub(super) async fn read_next_hops() -> Vec<IpAddr> {

@@ -10,13 +10,16 @@ use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::routing::get;
+use crds::enrolment::{GroupReport, MemberReport, RELEASED_REASON, WATCH, WatchRequest};
 use crds::node_member::STATUS_PATH;
 use crds::pod::{CONTROL_SOCKET_FILE, MEMBER_NAME, METRICS_PORT, TUN_NAME};
 use runtime::health::Health;
 use runtime::shutdown::{Shutdown, ShutdownTrigger};
 use runtime::{log_event, observability};
+use serde_json::Value;
 use tokio::net::TcpListener;
 
+use super::state::SavedEnrolment;
 use super::{PodEnvironment, PodError};
 use crate::config::NetworkConfig;
 use crate::control::{self, client, report::Report};
@@ -28,6 +31,7 @@ const REQUEST_FILE: &str = "released";
 const REQUEST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Requests the release, and waits until the sidecar has removed its rules.
 pub fn request(state_dir: &Path) -> Result<(), PodError> {
@@ -58,11 +62,49 @@ pub(super) async fn stop_when_requested(state_dir: PathBuf, trigger: ShutdownTri
     trigger.request_shutdown();
 }
 
-/// Removes the member's rules and routes, and then only responds to the kubelet's probes.
+/// Keeps reporting the release, because `kubectl exec` can request one without any other trace.
+/// The first reports are frequent, as only the operator's leader uses them.
+async fn report_to_operator(pod_env: PodEnvironment) {
+    let Some(saved) = SavedEnrolment::load(&pod_env.state_dir) else {
+        return;
+    };
+    let groups = saved.configured.configuration["groups"].as_array();
+    let groups = groups.into_iter().flatten().filter_map(|group| {
+        Some(GroupReport {
+            group_id: group["groupID"].as_u64()?.try_into().ok()?,
+            registered: false,
+            reason: RELEASED_REASON.to_owned(),
+            exposed: true,
+        })
+    });
+    let request = WatchRequest {
+        report: MemberReport {
+            version: runtime::version::number().to_owned(),
+            groups: groups.collect(),
+            ..MemberReport::default()
+        },
+        revision: saved.configured.revision,
+        wait_seconds: 1,
+    };
+    let operator = pod_env.build_operator_client(0);
+    let mut interval = Duration::from_secs(1);
+    loop {
+        let posted = operator.post::<Value>(WATCH, &request, Duration::ZERO);
+        if let Err(error) = posted.await {
+            tracing::debug!(%error, "cannot report the release to the operator");
+        }
+        tokio::time::sleep(interval).await;
+        interval = (interval + Duration::from_secs(1)).min(MAX_REPORT_INTERVAL);
+    }
+}
+
+/// Removes the member's rules and routes, and then only reports that and responds to the kubelet's
+/// probes.
 pub async fn run(pod_env: &PodEnvironment, mut shutdown: Shutdown) -> Result<(), PodError> {
     let removed = remove_kernel_state(MEMBER_NAME, &NetworkConfig::default(), TUN_NAME).await;
     removed.map_err(RunError::from)?;
     log_event!(&messages::POD_RELEASED);
+    tokio::spawn(report_to_operator(pod_env.clone()));
     let report = Report {
         name: MEMBER_NAME.to_owned(),
         version: runtime::version::number().to_owned(),

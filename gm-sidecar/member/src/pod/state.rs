@@ -33,8 +33,27 @@ pub(super) fn load_or_generate_key(directory: &Path) -> Result<KeyPair, PodError
         return Ok(key);
     }
     let key = KeyPair::generate().map_err(|error| PodError::with_path(&path, error))?;
-    write_atomically(&path, &Zeroizing::new(key.serialize_pem()))?;
+    write_key(directory, &key)?;
     Ok(key)
+}
+
+/// Replaces the key without making the saved enrolment look out of date.
+pub(super) fn replace_key(directory: &Path, key: &KeyPair) -> Result<(), PodError> {
+    let saved = SavedEnrolment::load(directory);
+    write_key(directory, key)?;
+    let public_key = key.public_key_pem();
+    saved.map_or(Ok(()), |saved| {
+        SavedEnrolment {
+            public_key,
+            ..saved
+        }
+        .save(directory)
+    })
+}
+
+fn write_key(directory: &Path, key: &KeyPair) -> Result<(), PodError> {
+    let pem = Zeroizing::new(key.serialize_pem());
+    write_atomically(&directory.join(pod_layout::KEY_FILE), &pem)
 }
 
 /// Returns the key from which pair keys are derived. It lasts as long as the pod or host, so that
@@ -151,6 +170,8 @@ mod tests {
         saved.save(home).expect("saved");
         assert!(SavedEnrolment::load(home).is_none());
         mark_started(home).expect("marked");
+        assert!(SavedEnrolment::load(home).is_some());
+        replace_key(home, &KeyPair::generate().expect("a key")).expect("replaced");
         assert!(SavedEnrolment::load(home).is_some());
         let other = KeyPair::generate().expect("a key").serialize_pem();
         fs::write(home.join(pod_layout::KEY_FILE), other).expect("written");

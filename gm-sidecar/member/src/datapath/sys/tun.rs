@@ -1,16 +1,16 @@
 //! Creates and configures the TUN device.
 
-use std::fs::File;
 use std::io;
 use std::mem::zeroed;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
-use std::os::unix::fs::OpenOptionsExt;
 
 use gm_core::ip::coalesce::GsoSupport;
 use gm_core::ip::virtio;
 use gm_core::sad::QueueCount;
 
 use super::check_syscall;
+use crate::agent_channel::{self, Call};
+use crate::descriptors::open_tun_device;
 
 /// Creates a TUN device that prefixes each packet with a virtio-net header.
 ///
@@ -30,11 +30,10 @@ pub(in crate::datapath) fn open_tun(name: &str, queues: QueueCount) -> io::Resul
 
 fn open_queue(name: &str, flags: libc::c_int) -> io::Result<OwnedFd> {
     let mut request = build_ifreq(name)?;
-    let fd = File::options()
-        .read(true)
-        .write(true)
-        .custom_flags(libc::O_NONBLOCK)
-        .open("/dev/net/tun")?;
+    let fd = match agent_channel::is_attached() {
+        true => agent_channel::open(&Call::OpenTun)?,
+        false => open_tun_device()?,
+    };
     request.ifr_ifru.ifru_flags =
         (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | flags) as i16;
     let header_length = virtio::HEADER_LEN as libc::c_int;
@@ -48,7 +47,7 @@ fn open_queue(name: &str, flags: libc::c_int) -> io::Result<OwnedFd> {
             &header_length,
         ))?;
     }
-    Ok(fd.into())
+    Ok(fd)
 }
 
 /// Enables all offloads that the kernel supports and returns them. The setting applies to all

@@ -1,13 +1,29 @@
-//! Sends and receives file descriptors on Unix sockets (`SCM_RIGHTS`).
+//! File descriptors that processes pass to each other on Unix sockets (`SCM_RIGHTS`).
 
+#![allow(unsafe_code)]
+
+use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 
+pub const TUN_DEVICE_PATH: &str = "/dev/net/tun";
+
+/// Opens a descriptor for one queue of a TUN device in this thread's network namespace.
+pub fn open_tun_device() -> io::Result<OwnedFd> {
+    let mut options = File::options();
+    options
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK);
+    Ok(options.open(TUN_DEVICE_PATH)?.into())
+}
+
 /// Sends a one-byte tag with a file descriptor attached.
-pub(in crate::datapath) fn send_fd(to: &UnixStream, tag: u8, fd: BorrowedFd<'_>) -> io::Result<()> {
+pub fn send_fd(to: &UnixStream, tag: u8, fd: BorrowedFd<'_>) -> io::Result<()> {
     let fds = [fd.as_raw_fd()];
     sendmsg::<()>(
         to.as_raw_fd(),
@@ -20,7 +36,7 @@ pub(in crate::datapath) fn send_fd(to: &UnixStream, tag: u8, fd: BorrowedFd<'_>)
 }
 
 /// Receives a one-byte tag and the attached file descriptor, if any.
-pub(in crate::datapath) fn receive_fd(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
+pub fn receive_fd(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
     let (mut tag, mut cmsg_buffer) = ([0], nix::cmsg_space!(RawFd));
     let mut parts = [IoSliceMut::new(&mut tag)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
