@@ -29,6 +29,15 @@ crds:
 # it gets a Role in each listed namespace and can read only GetVpnGroups elsewhere.
 watchNamespaces: []
 
+# Namespaces that may hold GetVpnGroups. The operator can use Secrets and StatefulSets only there, and Secrets in its
+# own namespace, which `protect` needs in this list. Pods in any namespace can still be members. If empty, all watched
+# namespaces may hold groups. `kubectl getvpn install` sets the operator's namespace.
+groupNamespaces: []
+
+# Keying of the groups that `kubectl getvpn protect` or the namespace label creates from now on: `Group` or `Pairs`.
+# `kubectl getvpn install` sets `Pairs`.
+defaultKeying: Group
+
 # RBAC settings.
 rbac:
   # Create roles and bindings for the operator.

@@ -1,13 +1,15 @@
 //! Manages the two CAs of each group and issues certificates.
 //!
 //! The TLS CA certifies key servers and their administrators. The IKE CA certifies members and key
-//! servers.
+//! servers, unless the group brings its own CA for that.
 //!
 //! Both CA keys are stored in one Secret in the operator's namespace. Permission to read Secrets in
 //! the group's namespace is therefore not enough to obtain the keys and issue certificates.
 
 mod inspect;
 mod issue;
+mod issuers;
+mod user_ca;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use std::time::Duration;
 use crds::v1alpha1::{AuthenticationMode, CertificateIssuer, GetVpnGroup};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::{DeleteParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, PostParams};
 use kube::{Api, Client, ResourceExt};
 use operator_core::key_server::build::secrets::TLS_CA_BUNDLE_FILE;
 use operator_core::objects::{labels, names};
@@ -24,6 +26,7 @@ use runtime::{pem, text};
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
+use crate::k8s::kube_requests;
 pub use inspect::inspect_certificate;
 pub use issue::{
     Ca, CertificateUsage, IssuanceError, IssuedCertificate, Subject, parse_csr_dns_name,
@@ -31,6 +34,8 @@ pub use issue::{
 
 /// Maximum lifetime of a member certificate, in seconds.
 const MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS: u64 = 7 * 24 * 3600;
+/// Limits the rate of renewals just before a CA expires.
+const MIN_RENEWAL_SECONDS: u64 = 10;
 
 /// An error from loading a group's CAs or issuing a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -51,6 +56,10 @@ pub enum CaError {
         "Secret `{0}` is missing or has no valid `ca.crt`; store the PEM CA bundle for the key server certificate in that entry"
     )]
     InvalidUserSecret(String),
+    #[error("Secret `{secret}` of `caSecretRef` {problem}")]
+    InvalidUserCa { secret: String, problem: String },
+    #[error("the CA of group `{0}` has expired; renew it")]
+    Expired(String),
     /// The CA Secret exists, but its content is invalid.
     #[error(
         "Secret `{secret}` in the operator's namespace cannot be used: {cause}; restore the Secret, or delete it to generate new CAs"
@@ -67,8 +76,8 @@ pub enum CaError {
 pub struct GroupCas {
     /// CA for TLS between key servers, the operator and administrators.
     pub tls: Ca,
-    /// CA for IKE authentication of key servers and members.
-    pub ike: Ca,
+    /// The operator's own CA for IKE. [`CaStore::ike_issuers`] has the ones in use.
+    ike: Arc<Ca>,
 }
 
 /// A certificate issued to a member, with its trust anchors and renewal time.
@@ -104,6 +113,8 @@ pub struct CaStore {
     client: Client,
     secrets: Api<Secret>,
     cache: Arc<Mutex<CaCache>>,
+    /// Zero, except in tests.
+    clock_offset: Duration,
 }
 
 impl CaStore {
@@ -113,7 +124,12 @@ impl CaStore {
             secrets: Api::namespaced(client.clone(), namespace),
             client,
             cache: Arc::default(),
+            clock_offset: Duration::ZERO,
         }
+    }
+
+    fn now(&self) -> Duration {
+        runtime::clock::since_epoch() + self.clock_offset
     }
 
     /// Returns the CAs of a group. Fails with [`CaError::NotCreated`] if they do not exist yet.
@@ -162,33 +178,32 @@ impl CaStore {
         self.get(namespace, group).await
     }
 
-    /// Deletes the CA Secret of a group, if it exists. An unrelated Secret with the same name is
-    /// left untouched.
+    /// Deletes the Secrets with a group's CAs. An unrelated Secret with the same name is left
+    /// untouched.
     pub async fn delete(&self, namespace: &str, group: &str) -> Result<(), CaError> {
-        let name = names::ca_secret_name(namespace, group);
-        let Some(secret) = self.secrets.get_opt(&name).await? else {
-            return Ok(());
-        };
-        // Recognize a CA Secret by its `type` field or by its content. A manually restored Secret
-        // may have lost its `type`.
-        if secret.type_.as_deref() != Some(CA_SECRET_TYPE)
-            && parse_ca_secret(&name, &secret).is_err()
-        {
-            tracing::warn!(
-                secret = name,
-                "not deleting Secret: it has the name of a group's CA Secret but contains no CAs"
-            );
-            return Ok(());
+        for name in [
+            names::issuers_secret_name(namespace, group),
+            names::ca_secret_name(namespace, group),
+        ] {
+            let Some(secret) = self.secrets.get_opt(&name).await? else {
+                continue;
+            };
+            // A manually restored Secret may have lost its `type`.
+            if matches!(
+                secret.type_.as_deref(),
+                Some(CA_SECRET_TYPE | issuers::SECRET_TYPE)
+            ) || parse_ca_secret(&name, &secret).is_ok()
+            {
+                kube_requests::delete(&self.secrets, &name, secret.uid(), DeleteParams::default())
+                    .await?;
+            } else {
+                tracing::warn!(
+                    secret = name,
+                    "not deleting Secret: it has the name of a group's CA Secret but contains no CAs"
+                );
+            }
         }
-        let parameters = DeleteParams::default().preconditions(Preconditions {
-            uid: secret.uid(),
-            resource_version: secret.resource_version(),
-        });
-        match self.secrets.delete(&name, &parameters).await {
-            Ok(_) => Ok(()),
-            Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        Ok(())
     }
 
     /// Reads `ca.crt` from the user-provided Secret that holds the key server certificate. Returns
@@ -237,32 +252,39 @@ impl CaStore {
             _ => return Err(CaError::IssuanceDisabled(name)),
         };
         let namespace = group.namespace().unwrap_or_default();
-        let cas = self.get(&namespace, &name).await?;
+        let issuers = self.ike_issuers(&namespace, &name).await?;
+        let (ca, now) = (issuers.for_members(), self.now());
         let seconds = u64::try_from(source.duration_seconds)
             .unwrap_or(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS)
             .min(MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS);
-        let chain = cas.ike.sign_csr(
+        let seconds = ca
+            .limit_lifetime(Duration::from_secs(seconds), now)
+            .as_secs();
+        if seconds == 0 {
+            return Err(CaError::Expired(name));
+        }
+        let chain = ca.sign_csr(
             request,
             identity,
             &names::organizational_unit(&namespace, &name),
             Duration::from_secs(seconds),
-            runtime::clock::since_epoch(),
+            now,
         )?;
         let ca_bundle = match (user_secret, &group.spec.key_servers_from) {
             (Some(secret), _) => self.read_user_ca_bundle(&namespace, secret).await?,
             // This group uses the key servers of another group (`keyServersFrom`). Members need
             // that group's CA to verify the key servers.
             (None, Some(from)) => {
-                let host = self.get(&namespace, &from.group_ref.name).await?;
-                host.ike.certificate().to_owned()
+                let host = self.ike_issuers(&namespace, &from.group_ref.name).await?;
+                host.trust_bundle()
             }
-            (None, None) => cas.ike.certificate().to_owned(),
+            (None, None) => issuers.trust_bundle(),
         };
         Ok(MemberCertificate {
             chain,
             ca_bundle,
             valid_seconds: seconds,
-            renew_after_seconds: seconds / 3,
+            renew_after_seconds: (seconds / 3).max(MIN_RENEWAL_SECONDS),
         })
     }
 }
@@ -318,14 +340,12 @@ fn parse_ca_secret(name: &str, secret: &Secret) -> Result<GroupCas, CaError> {
     };
     Ok(GroupCas {
         tls: load(TLS_CA_CERTIFICATE_ENTRY, TLS_CA_KEY_ENTRY)?,
-        ike: load(IKE_CA_CERTIFICATE_ENTRY, IKE_CA_KEY_ENTRY)?,
+        ike: Arc::new(load(IKE_CA_CERTIFICATE_ENTRY, IKE_CA_KEY_ENTRY)?),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use axum::{Json, Router};
-    use http::Uri;
     use rcgen::{CertificateParams, KeyPair};
     use rustls_pki_types::CertificateDer;
     use rustls_pki_types::pem::PemObject;
@@ -357,18 +377,9 @@ mod tests {
 
     #[tokio::test]
     async fn member_is_certified_by_own_group_and_trusts_host_group() {
-        let secrets =
-            ["host", "guest"].map(|group| generate_ca_secret("wan", group).expect("CA Secret"));
-        let handler = move |uri: Uri| {
-            let name = uri.path().rsplit('/').next();
-            let mut secrets = secrets.iter();
-            let found = secrets.find(|secret| secret.metadata.name.as_deref() == name);
-            let found = found.expect("CA Secret exists").clone();
-            async move { Json(found) }
-        };
-        let router: Router = Router::new().fallback(handler);
-        let cas = CaStore::new(Client::new(router, "default"), "getvpn-system");
-        let host = cas.get("wan", "host").await.expect("host CAs");
+        let cas = CaStore::new(FakeApiServer::default().client(), "getvpn-system");
+        let host = cas.get_or_create("wan", "host").await.expect("host CAs");
+        cas.get_or_create("wan", "guest").await.expect("guest CAs");
 
         let identity = "web-0.wan.member.getvpn";
         let key = KeyPair::generate().expect("key");

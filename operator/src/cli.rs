@@ -24,6 +24,18 @@ pub struct Arguments {
         value_name = "NAMESPACE"
     )]
     pub watch_namespaces: Vec<String>,
+    /// Namespace in which groups may run key servers, and the operator may use Secrets and
+    /// StatefulSets; repeat for several namespaces, omit to allow all
+    #[arg(
+        long = "group-namespace",
+        env = "GETVPN_GROUP_NAMESPACES",
+        value_delimiter = ',',
+        value_name = "NAMESPACE"
+    )]
+    pub group_namespaces: Vec<String>,
+    /// Whether the groups that `kubectl getvpn protect` or the namespace label creates get pair keys
+    #[arg(long, env = "GETVPN_PAIR_KEYS", value_enum, default_value_t = FeatureToggle::Disabled)]
+    pub pair_keys: FeatureToggle,
     /// Name of the operator's pod; identifies this replica in the Lease and in Events
     #[arg(
         long,
@@ -180,6 +192,7 @@ impl Arguments {
     pub fn key_server_restrictions(&self, is_new_installation: bool) -> KeyServerRestrictions {
         KeyServerRestrictions {
             images: self.admitted_images.clone(),
+            namespaces: self.group_namespaces.clone(),
             is_restricted: match self.restrict_groups {
                 RestrictGroupsMode::Auto => is_new_installation,
                 RestrictGroupsMode::Enabled => true,

@@ -110,9 +110,11 @@ impl From<CaError> for EnrolmentError {
         match error {
             CaError::Issue(_) => Self::forbidden("CertificateRequest", message),
             CaError::IssuanceDisabled(_) => Self::forbidden("NotInternal", message),
-            CaError::NotCreated(_) | CaError::InvalidUserSecret(_) | CaError::Kubernetes(_) => {
-                Self::service_unavailable(message)
-            }
+            CaError::NotCreated(_)
+            | CaError::InvalidUserSecret(_)
+            | CaError::InvalidUserCa { .. }
+            | CaError::Expired(_)
+            | CaError::Kubernetes(_) => Self::service_unavailable(message),
             CaError::InvalidCaSecret { .. } => Self::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "AuthorityDamaged",

@@ -148,7 +148,9 @@ impl Error {
                 422 => Some("InvalidValue"),
                 _ => None,
             },
-            Self::UserSecret(_) => Some("InvalidReference"),
+            Self::UserSecret(_) | Self::Ca(CaError::InvalidUserCa { .. }) => {
+                Some("InvalidReference")
+            }
             Self::NameConflict(_) => Some("NameTaken"),
             Self::Irreplaceable(_) => Some("StorageRejected"),
             Self::Ca(CaError::InvalidCaSecret { .. } | CaError::InvalidUserSecret(_)) => {

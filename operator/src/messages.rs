@@ -283,6 +283,14 @@ runtime::messages! {
         cisco: "`cgmGdoiGmIncompleteCfg`, `GM_INCOMPLETE_CFG`",
         kubernetes: "condition `Registered` of the GroupMember",
     }
+    SIDECAR_RELEASED {
+        code: "SidecarReleased",
+        severity: Warning,
+        text: "the sidecar of a pod was released, and encrypts nothing",
+        advice: "Unless you ran `kubectl getvpn unprotect --now`, look for `pods/exec` in the API server's audit log. Recreate the pod to encrypt its traffic again.",
+        cisco: "",
+        kubernetes: "condition `Registered` of the GroupMember",
+    }
     NOT_REGISTERED {
         code: "NotRegistered",
         severity: Warning,

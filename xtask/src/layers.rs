@@ -54,7 +54,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "keyserver",
         &["crds", "gdoi", "gikev2", "keyserver-core", "runtime"],
     ),
-    ("operator", &["crds", "operator-core", "runtime"]),
+    ("operator", &["crds", "gikev2", "operator-core", "runtime"]),
     (
         "testbed",
         &["crds", "operator-core", "processes", "runtime", "sites"],

@@ -283,17 +283,6 @@ rules:
       - getvpngroups/finalizers
     verbs:
       - update
-  # Runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes.
-  - apiGroups:
-      - apps
-    resources:
-      - statefulsets
-    verbs:
-      - list
-      - watch
-      - create
-      - patch
-      - delete
   # Manages the key servers' Services, configuration and tokenless ServiceAccount; publishes the enrolment endpoint to pods with a sidecar.
   - apiGroups:
       - ""
@@ -327,23 +316,6 @@ rules:
       - create
       - patch
       - delete
-  # Writes the certificates of a group and reads the pre-shared keys that a group references; never lists or watches.
-  - apiGroups:
-      - ""
-    resources:
-      - secrets
-    verbs:
-      - get
-      - create
-      - patch
-  # Expands volumes; checks for existing volumes before it generates a sealing key.
-  - apiGroups:
-      - ""
-    resources:
-      - persistentvolumeclaims
-    verbs:
-      - get
-      - patch
   # Watches key servers, members, pods selected by `bypassPods` and the addresses of other pods; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
   - apiGroups:
       - ""
@@ -379,6 +351,34 @@ rules:
     verbs:
       - list
       - watch
+  # Runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes.
+  - apiGroups:
+      - apps
+    resources:
+      - statefulsets
+    verbs:
+      - list
+      - watch
+      - create
+      - patch
+      - delete
+  # Writes the certificates of a group and reads the pre-shared keys and CA that a group references; never lists or watches.
+  - apiGroups:
+      - ""
+    resources:
+      - secrets
+    verbs:
+      - get
+      - create
+      - patch
+  # Expands volumes; checks for existing volumes before it generates a sealing key.
+  - apiGroups:
+      - ""
+    resources:
+      - persistentvolumeclaims
+    verbs:
+      - get
+      - patch
 ---
 # User-facing roles for getvpn resources. With `rbac.aggregate`, they are aggregated into `view`, `edit` and `admin`.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -532,6 +532,7 @@ rules:
     verbs:
       - get
       - create
+      - patch
       - delete
 ---
 apiVersion: rbac.authorization.k8s.io/v1

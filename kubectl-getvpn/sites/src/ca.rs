@@ -6,8 +6,9 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use gikev2::crypto::TrustAnchors;
+pub use operator_core::der::encode_pem;
+use operator_core::der::{IssuerField, sign_with_exact_issuer};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
@@ -22,8 +23,6 @@ const DAY: Duration = Duration::from_secs(86_400);
 const CA_VALIDITY_DAYS: u32 = 3_650;
 const LEAF_CERT_VALIDITY_DAYS: u32 = 365;
 // The position of `issuer` in TBSCertificate and TBSCertList (RFC 5280 §4.1, §5.1).
-const ISSUER_IN_CERTIFICATE: usize = 3;
-const ISSUER_IN_CRL: usize = 2;
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -89,13 +88,6 @@ impl Certificate {
     pub fn to_pem(&self) -> String {
         encode_pem("CERTIFICATE", &self.der)
     }
-}
-
-pub fn encode_pem(label: &str, der: &[u8]) -> String {
-    let encoded = BASE64_STANDARD.encode(der);
-    let lines =
-        Vec::from_iter(encoded.as_bytes().chunks(64).map(String::from_utf8_lossy)).join("\n");
-    format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n")
 }
 
 pub struct Ca {
@@ -201,7 +193,7 @@ impl Ca {
                 .extend(subject.hosts.first().map(|_| ServerAuth));
             let der = self.sign_with_exact_name(
                 params.signed_by(key, &self.issuer)?.der(),
-                ISSUER_IN_CERTIFICATE,
+                IssuerField::Certificate,
             )?;
             TrustAnchors::new([self.certificate.der.clone()])?
                 .verify_chain(&[&der], clock::since_epoch().as_secs())?;
@@ -240,39 +232,23 @@ impl Ca {
                     .clone()
                     .map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified),
             };
-            self.sign_with_exact_name(params.signed_by(&self.issuer)?.der(), ISSUER_IN_CRL)
+            self.sign_with_exact_name(
+                params.signed_by(&self.issuer)?.der(),
+                IssuerField::RevocationList,
+            )
         };
         sign().map_err(|error| {
             error_with_path(&self.path)(format!("this CA cannot sign a revocation list: {error}"))
         })
     }
 
-    /// Puts the bytes of the CA's name into a certificate or revocation list, and signs it again.
-    /// rcgen keeps one value of each attribute type, but Active Directory's names have several `DC`.
-    fn sign_with_exact_name(&self, der: &[u8], position: usize) -> Result<Vec<u8>, Box<dyn Error>> {
-        let split = |der: &[u8]| {
-            yasna::parse_der(der, |it| it.collect_sequence_of(|it| it.read_der()))
-                .map_err(|it| it.to_string())
-        };
-        let join = |fields: &[Vec<u8>]| {
-            yasna::construct_der(|it| {
-                it.write_sequence(|writer| fields.iter().for_each(|it| writer.next().write_der(it)))
-            })
-        };
-        let [signed, algorithm, _]: [Vec<u8>; 3] =
-            split(der)?.try_into().map_err(|_| "no signature")?;
-        let mut fields = split(&signed)?;
-        fields
-            .get_mut(position)
-            .ok_or("no issuer")?
-            .clone_from(&self.certificate.subject);
-        let signed = join(&fields);
-        let signature = self.issuer.key().sign(&signed)?;
-        Ok(join(&[
-            signed,
-            algorithm,
-            yasna::construct_der(|it| it.write_bitvec_bytes(&signature, 8 * signature.len())),
-        ]))
+    fn sign_with_exact_name(
+        &self,
+        der: &[u8],
+        field: IssuerField,
+    ) -> Result<Vec<u8>, Box<dyn Error>> {
+        let sign = |signed: &[u8]| self.issuer.key().sign(signed);
+        sign_with_exact_issuer(der, field, &self.certificate.subject, sign)
     }
 }
 

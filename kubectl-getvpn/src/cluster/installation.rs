@@ -107,6 +107,18 @@ impl OperatorFlags {
         self.get("--node-agents") == Some("enabled")
     }
 
+    pub fn has_pair_keys(&self) -> bool {
+        self.get("--pair-keys") == Some("enabled")
+    }
+
+    pub fn group_namespaces(&self) -> Vec<String> {
+        let listed = self.get("--group-namespace").into_iter();
+        listed
+            .flat_map(|names| names.split(','))
+            .map(str::to_owned)
+            .collect()
+    }
+
     pub fn image_pull_secret(&self) -> Option<&str> {
         self.get("--image-pull-secret")
     }

@@ -93,8 +93,11 @@ pub async fn resolve_protect_settings(
         .namespaced_api()
         .get_opt(&group.name)
         .await;
+    let existing = existing.map_err(ClusterError::wrap_api_error("read the group"))?;
     let mut plan = NamespaceProtection {
-        existing: existing.map_err(ClusterError::wrap_api_error("read the group"))?,
+        has_pair_keys: existing.is_none() && flags.has_pair_keys(),
+        group_namespaces: flags.group_namespaces(),
+        existing,
         placement: match placement {
             Some(Placement::Node) => MemberPlacement::Node,
             Some(Placement::Sidecar) => MemberPlacement::Sidecar,

@@ -15,7 +15,7 @@ const NODE_AGENT_SECTION: &str = "
 |---|---|---|---|
 | `apps` | `daemonsets` named `getvpn-node-agent`, in the operator's namespace | `get` | Removes the CNI plugin when getvpn is uninstalled |
 | core | `namespaces` | `list`, `watch` | Releases the pods of namespaces with the label `getvpn.dev/released` |
-| `discovery.k8s.io` | `endpointslices` | `list`, `watch` | Keeps Service endpoints current while no operator runs |
+| core, `discovery.k8s.io` | `services`, `endpointslices` | `list`, `watch` | Keeps Services and their endpoints current while no operator runs |
 | core | `events` | `create` | Confirms that a pod was released |
 ";
 
@@ -40,10 +40,12 @@ struct Role<'a> {
 
 fn render_template() -> String {
     let cluster_rules = format!(
-        "{}  {{{{- if not .Values.watchNamespaces }}}}\n{}{}  {{{{- end }}}}\n",
+        "{}  {{{{- if not .Values.watchNamespaces }}}}\n{}{}  {{{{- end }}}}\n  \
+         {{{{- if not (or .Values.watchNamespaces .Values.groupNamespaces) }}}}\n{}  {{{{- end }}}}\n",
         render_rules(Scope::Cluster),
         render_rules(Scope::AllNamespaces),
-        render_rules(Scope::Watched)
+        render_rules(Scope::Watched),
+        render_rules(Scope::Groups)
     );
     let mut text = format!(
         "{{{{- /* Generated from {GENERATED_FROM} */}}}}\n{{{{- if .Values.rbac.create }}}}\n"
@@ -70,6 +72,15 @@ fn render_template() -> String {
         namespace: ".",
         root: "$",
         rules: render_rules(Scope::Watched),
+    }));
+    text.push_str("{{- end }}\n");
+    text.push_str("{{- range .Values.groupNamespaces | default .Values.watchNamespaces | default list | uniq }}\n---\n");
+    text.push_str(&render_role(&Role {
+        is_cluster_role: false,
+        name: "getvpn-operator-key-servers",
+        namespace: ".",
+        root: "$",
+        rules: render_rules(Scope::Groups),
     }));
     text.push_str("{{- end }}\n{{- end }}\n");
     text
@@ -161,6 +172,10 @@ fn render_reference_page() -> String {
         (
             Scope::AllNamespaces,
             "For the whole cluster, when all namespaces are watched",
+        ),
+        (
+            Scope::Groups,
+            "In the namespaces of `groupNamespaces`, or else in every watched one",
         ),
         (Scope::Cluster, "For the whole cluster"),
         (Scope::Own, "In the operator's own namespace"),

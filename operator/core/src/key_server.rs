@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod build;
+pub mod ca_rotation;
 pub mod certificates;
 pub mod warnings;
 

@@ -16,6 +16,7 @@
 )]
 
 pub mod cluster;
+pub mod der;
 pub mod feed;
 pub mod key_server;
 pub mod migration;

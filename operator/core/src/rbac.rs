@@ -11,6 +11,9 @@ pub enum Scope {
     /// The namespaces that the operator watches. Each gets a Role. An operator that watches all
     /// namespaces gets a ClusterRole instead.
     Watched,
+    /// The namespaces that may hold groups. These are the watched ones, unless the chart lists
+    /// others.
+    Groups,
     /// The operator's own namespace. The rule is always in a Role.
     Own,
     /// The whole cluster. The rule is always in a ClusterRole.
@@ -177,7 +180,7 @@ pub const RULES: &[Rule] = &[
     list_plugin_policies(PLUGIN_POLICY_RESOURCES[4]),
     // Permissions for running key servers.
     Rule {
-        scope: Scope::Watched,
+        scope: Scope::Groups,
         group: "apps",
         resources: &["statefulsets"],
         names: &[],
@@ -209,15 +212,15 @@ pub const RULES: &[Rule] = &[
         reason: "restricts ingress to key servers; lets encrypted packets pass in protected namespaces; reads the policies that members enforce",
     },
     Rule {
-        scope: Scope::Watched,
+        scope: Scope::Groups,
         group: "",
         resources: &["secrets"],
         names: &[],
         verbs: &["get", "create", "patch"],
-        reason: "writes the certificates of a group and reads the pre-shared keys that a group references; never lists or watches",
+        reason: "writes the certificates of a group and reads the pre-shared keys and CA that a group references; never lists or watches",
     },
     Rule {
-        scope: Scope::Watched,
+        scope: Scope::Groups,
         group: "",
         resources: &["persistentvolumeclaims"],
         names: &[],
@@ -396,7 +399,7 @@ pub const RULES: &[Rule] = &[
         group: "",
         resources: &["secrets"],
         names: &[],
-        verbs: &["get", "create", "delete"],
+        verbs: &["get", "create", "patch", "delete"],
         reason: "stores the private keys of the groups' CAs and of its own endpoints, and the hashes of hosts' credentials",
     },
 ];
@@ -453,6 +456,7 @@ mod tests {
     fn roles_contain_every_rule_once() {
         let scopes = [
             Scope::Watched,
+            Scope::Groups,
             Scope::Own,
             Scope::Cluster,
             Scope::AllNamespaces,

@@ -24,7 +24,22 @@ pub fn inspect_certificate(pem: &str, ca: &str) -> Option<ExistingCertificate> {
         not_before: certificate.validity().not_before.timestamp(),
         not_after: certificate.validity().not_after.timestamp(),
         issued_by_current_ca: authority_key_id_matches(&certificate, ca),
+        ends_with_ca: read_not_after(ca).is_some_and(|end| Some(end) <= read_not_after(pem)),
     })
+}
+
+/// Returns the subject of the first certificate in `pem`, in DER.
+pub(super) fn read_subject(pem: &str) -> Option<Vec<u8>> {
+    let found = pem::parse_certificates(pem.as_bytes(), "tls.crt").ok()?;
+    let (_, certificate) = X509Certificate::from_der(found.first()?).ok()?;
+    Some(certificate.subject().as_raw().to_vec())
+}
+
+/// Returns when the first certificate in `pem` expires, in Unix seconds.
+pub(super) fn read_not_after(pem: &str) -> Option<u64> {
+    let found = pem::parse_certificates(pem.as_bytes(), "tls.crt").ok()?;
+    let (_, certificate) = X509Certificate::from_der(found.first()?).ok()?;
+    certificate.validity().not_after.timestamp().try_into().ok()
 }
 
 /// Returns whether the Authority Key Identifier of `certificate` matches the key of `ca`

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use operator_core::der::{IssuerField, encode_pem, sign_with_exact_issuer};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
-    date_time_ymd,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
+    SanType, SigningKey, date_time_ymd,
 };
 use runtime::pem;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
+
+use super::inspect::{read_not_after, read_subject};
 
 /// Lifetime of a CA certificate: ten years.
 const CA_LIFETIME_SECONDS: u64 = 10 * 365 * 24 * 3600;
@@ -67,6 +70,8 @@ pub struct IssuedCertificate {
 /// A CA certificate with its signing key.
 pub struct Ca {
     certificate: String,
+    subject: Vec<u8>,
+    not_after: u64,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -87,8 +92,11 @@ impl Ca {
     /// Loads a CA from a PEM certificate and key. Fails with [`IssuanceError::Rcgen`] if either
     /// cannot be parsed.
     pub fn load(certificate: &str, key: &str) -> Result<Self, IssuanceError> {
-        let key = KeyPair::from_pem(key)?;
+        let key = pem::parse_private_key(key.as_bytes(), "tls.key");
+        let key = KeyPair::try_from(&key.map_err(|_| rcgen::Error::CouldNotParseKeyPair)?)?;
         Ok(Self {
+            subject: read_subject(certificate).ok_or(rcgen::Error::CouldNotParseCertificate)?,
+            not_after: read_not_after(certificate).ok_or(rcgen::Error::CouldNotParseCertificate)?,
             certificate: certificate.to_owned(),
             issuer: Issuer::from_ca_cert_pem(certificate, key)?,
         })
@@ -97,6 +105,18 @@ impl Ca {
     /// Returns the CA certificate in PEM.
     pub fn certificate(&self) -> &str {
         &self.certificate
+    }
+
+    /// Returns when the CA expires, in Unix seconds.
+    pub fn not_after(&self) -> u64 {
+        self.not_after
+    }
+
+    /// Shortens `lifetime`, so that a certificate expires no later than the CA.
+    pub fn limit_lifetime(&self, lifetime: Duration, now: Duration) -> Duration {
+        lifetime.min(Duration::from_secs(
+            self.not_after.saturating_sub(now.as_secs()),
+        ))
     }
 
     /// Issues a certificate for a newly generated key. Fails with [`IssuanceError::Rcgen`] if a DNS
@@ -108,11 +128,11 @@ impl Ca {
         lifetime: Duration,
         now: Duration,
     ) -> Result<IssuedCertificate, IssuanceError> {
+        let lifetime = self.limit_lifetime(lifetime, now);
         let parameters = build_end_entity_params(subject, usage, lifetime, now)?;
         let key = KeyPair::generate()?;
-        let certificate = parameters.signed_by(&key, &self.issuer)?;
         Ok(IssuedCertificate {
-            certificate: certificate.pem(),
+            certificate: self.sign(&parameters, &key)?,
             key: Zeroizing::new(key.serialize_pem()),
         })
     }
@@ -166,8 +186,24 @@ impl Ca {
             dns_names: vec![identity.to_owned()],
         };
         let parameters = build_end_entity_params(&subject, CertificateUsage::Peer, lifetime, now)?;
-        let certificate = parameters.signed_by(&request.public_key, &self.issuer)?;
-        Ok(certificate.pem())
+        self.sign(&parameters, &request.public_key)
+    }
+
+    fn sign(
+        &self,
+        parameters: &CertificateParams,
+        key: &impl PublicKeyData,
+    ) -> Result<String, IssuanceError> {
+        let certificate = parameters.signed_by(key, &self.issuer)?;
+        let sign = |signed: &[u8]| self.issuer.key().sign(signed);
+        let der = sign_with_exact_issuer(
+            certificate.der(),
+            IssuerField::Certificate,
+            &self.subject,
+            sign,
+        );
+        let der = der.map_err(|error| rcgen::Error::X509(error.to_string()))?;
+        Ok(encode_pem("CERTIFICATE", &der))
     }
 }
 

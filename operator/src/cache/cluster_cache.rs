@@ -160,7 +160,11 @@ impl ClusterCache {
         });
         let mut required = watches.required;
 
-        let stateful_sets = watch_store::watch(client, &scopes, &managed, tasks);
+        let group_scopes = match &arguments.group_namespaces[..] {
+            [] => scopes.clone(),
+            listed => sorted_unique(listed.iter().cloned().map(Some)),
+        };
+        let stateful_sets = watch_store::watch(client, &group_scopes, &managed, tasks);
         let owned = OwnedObjectWatches {
             config_maps: watch_store::watch(client, &scopes, &managed, tasks),
             services: watch_store::watch(client, &scopes, &managed, tasks),
@@ -169,7 +173,6 @@ impl ClusterCache {
             network_policies: watch_store::watch(client, &scopes, &managed, tasks),
         };
         required.extend([
-            stateful_sets.sync_state.clone(),
             owned.config_maps.sync_state.clone(),
             owned.services.sync_state.clone(),
             owned.service_accounts.sync_state.clone(),
@@ -199,6 +202,8 @@ impl ClusterCache {
         self.required
             .iter()
             .all(|watch| watch.is_namespace_synced(namespace))
+            && (self.stateful_sets.sync_state.is_namespace_synced(namespace)
+                || !self.stateful_sets.covers(namespace))
     }
 
     /// Returns `None` if the operator cannot read Namespaces.
@@ -235,7 +240,7 @@ impl ClusterCache {
     /// Waits until all watch caches have synced. Skips namespaces in which the operator lacks the
     /// RBAC `list` permission.
     pub async fn wait_until_synced(&self) {
-        for watch in self.required.iter() {
+        for watch in self.required.iter().chain([&self.stateful_sets.sync_state]) {
             watch.wait_until_synced().await;
         }
     }

@@ -115,6 +115,8 @@ async fn protect_namespace(
             context.arguments.node_agents == FeatureToggle::Enabled,
         ),
         operator_namespace: operator_namespace.clone(),
+        has_pair_keys: context.arguments.pair_keys == FeatureToggle::Enabled,
+        group_namespaces: context.arguments.group_namespaces.clone(),
     };
     let members = context.cache.members.in_namespace(&name);
     let mut problems =

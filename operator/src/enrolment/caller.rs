@@ -173,6 +173,14 @@ impl StreamOwner {
         }
     }
 
+    /// Never returns unless this is a host.
+    pub(super) async fn wait_until_token_is_replaced(&self, context: &Context) {
+        match self {
+            Self::Host(host) => host.wait_until_token_is_replaced(context).await,
+            Self::Agent { .. } | Self::Sidecar(_) => std::future::pending().await,
+        }
+    }
+
     /// Returns whether this is a host whose GroupMember is deleted or has another token.
     pub(super) fn is_retired(&self, context: &Context) -> bool {
         matches!(self, Self::Host(host) if host.member(context).is_err())

@@ -1,9 +1,10 @@
 //! Authenticates gateways and VMs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::HeaderMap;
-use crds::host::{HostName, REMOVED_REASON};
+use crds::host::{HostName, NEXT_TOKEN, REMOVED_REASON};
 use crds::node_member::PodName;
 use crds::v1alpha1::GroupMember;
 use kube::ResourceExt;
@@ -21,7 +22,12 @@ pub(super) struct AuthenticatedHost {
     pub(super) name: HostName,
     /// The GroupMember, under which the host's reports are stored.
     pub(super) key: PodName,
+    /// The hash of the host's bearer token.
+    hash: String,
 }
+
+/// Interval at which an open stream's token is checked again.
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 fn to_unavailable(error: kube::Error) -> EnrolmentError {
     tracing::warn!(%error, "cannot read or write the records of a host");
@@ -30,7 +36,7 @@ fn to_unavailable(error: kube::Error) -> EnrolmentError {
 
 impl AuthenticatedHost {
     /// Authenticates the request's bearer token. With the `secret` of a valid join token, it first
-    /// binds the bearer token unless another one is bound.
+    /// binds the bearer token unless another one is bound. A [`NEXT_TOKEN`] replaces the token.
     ///
     /// Only hashes of random secrets are compared, so the comparisons need not take constant time.
     pub(super) async fn authenticate(
@@ -41,18 +47,30 @@ impl AuthenticatedHost {
         let (context, token) = (&enrolment.context, bearer_token(headers)?);
         let name = HostName::from_bearer_token(token)
             .ok_or_else(|| invalid_token_error("this port serves only hosts"))?;
-        let (member, hash) = (find_member(context, &name)?, fingerprint(token.as_bytes()));
+        let member = find_member(context, &name)?;
+        let mut hash = fingerprint(token.as_bytes());
         let read = enrolment
             .review_limiter
             .run_with_permit(host_records::read_binding(context, &name));
         let mut bound = read.await?.map_err(to_unavailable)?;
+        if let Some(next) = hash_next_token(headers, &name)?
+            && bound
+                .as_ref()
+                .is_some_and(|bound| *bound == hash || *bound == next)
+        {
+            if next != hash {
+                let rebound = host_records::rebind(context, &name, &hash, &next).await;
+                bound = rebound.map_err(to_unavailable)?;
+            }
+            hash = next;
+        }
         if bound.as_ref() != Some(&hash) {
             let join_token = (member.spec.host.as_ref().map(|it| &it.token))
                 .filter(|it| {
                     secret.is_some_and(|secret| fingerprint(secret.as_bytes()) == it.sha256)
                 })
                 .ok_or_else(|| {
-                    invalid_token_error("the host has not joined with these credentials")
+                    invalid_token_error("the host has not joined with these credentials, or has replaced them since; if it was restored from a backup, run `kubectl getvpn member add --replace`")
                 })?;
             if bound.is_none() && status::now() <= join_token.expiry_time {
                 // The finalizer comes first, so that the Secret is deleted in the end.
@@ -86,7 +104,18 @@ impl AuthenticatedHost {
             name: name.name.clone(),
             uid: member.uid().unwrap_or_default(),
         };
-        Ok(Self { name, key })
+        Ok(Self { name, key, hash })
+    }
+
+    /// Returns when another bearer token is bound.
+    pub(super) async fn wait_until_token_is_replaced(&self, context: &Context) {
+        loop {
+            tokio::time::sleep(TOKEN_CHECK_INTERVAL).await;
+            let bound = host_records::read_binding(context, &self.name).await;
+            if matches!(bound, Ok(Some(bound)) if bound != self.hash) {
+                return;
+            }
+        }
     }
 
     /// Returns the host's GroupMember. Fails once that is deleted or has another token.
@@ -100,6 +129,16 @@ impl AuthenticatedHost {
         host_records::add_finalizer(context, &member, &self.name)
             .await
             .map_err(to_unavailable)
+    }
+}
+
+fn hash_next_token(headers: &HeaderMap, name: &HostName) -> Result<Option<String>, EnrolmentError> {
+    let Some(token) = headers.get(NEXT_TOKEN) else {
+        return Ok(None);
+    };
+    match token.to_str().ok().and_then(HostName::from_bearer_token) {
+        Some(claimed) if claimed == *name => Ok(Some(fingerprint(token.as_bytes()))),
+        _ => Err(invalid_token_error("the next token is not for this host")),
     }
 }
 

@@ -5,8 +5,8 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Json, Router};
-use crds::enrolment::{ENROL, EnrolRequest, EnrolResponse, WATCH, WatchRequest};
-use crds::host::{JOIN, JoinRequest, JoinResponse};
+use crds::enrolment::{ENROL, EnrolRequest, WATCH, WatchRequest};
+use crds::host::{JOIN, JoinRequest, JoinResponse, NEXT_TOKEN};
 use operator_core::feed::Subscriber;
 use operator_core::objects::conditions::{CONDITION_READY, find_condition};
 use operator_core::resources::group_sharing::GroupKey;
@@ -62,7 +62,7 @@ async fn enrol(
     State(enrolment): State<EnrolmentState>,
     headers: HeaderMap,
     Json(request): Json<EnrolRequest>,
-) -> Result<Json<EnrolResponse>, EnrolmentError> {
+) -> Result<Response, EnrolmentError> {
     let host = authenticate(&enrolment, "enrol", &headers, None).await?;
     let issue = async {
         host.ensure_finalizer(&enrolment.context).await?;
@@ -85,7 +85,10 @@ async fn enrol(
         Some(&host.key),
         response.as_ref().err(),
     );
-    response.map(Json)
+    let accepted = headers
+        .contains_key(NEXT_TOKEN)
+        .then_some([(NEXT_TOKEN, "true")]);
+    Ok((accepted, Json(response?)).into_response())
 }
 
 async fn watch_config(

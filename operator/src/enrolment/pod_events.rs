@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crds::enrolment::{GroupReport, MemberReport};
+use crds::enrolment::{GroupReport, MemberReport, RELEASED_REASON};
 use crds::node_member::{PodName, StartFailure};
 use operator_core::workload::Workload;
 use runtime::lock;
@@ -13,7 +13,7 @@ use runtime::message::Message;
 use super::EnrolmentError;
 use super::caller::AuthenticatedPod;
 use crate::k8s::events::EventPublisher;
-use crate::messages::{BUDGET_EXCEEDED, NOT_ENROLLED, NOT_REGISTERED};
+use crate::messages::{BUDGET_EXCEEDED, NOT_ENROLLED, NOT_REGISTERED, SIDECAR_RELEASED};
 
 /// Time for which a problem must persist before it is reported. Brief failures at pod startup are
 /// normal.
@@ -93,12 +93,15 @@ impl PodEventPublisher {
         let Some(group) = report.groups.iter().find(waiting) else {
             return;
         };
-        self.publish_rate_limited_event(
-            events,
-            caller,
-            &NOT_REGISTERED,
-            format_missing_keys_message(group),
-        );
+        let (message, note) = match group.reason.as_str() {
+            RELEASED_REASON => (
+                &SIDECAR_RELEASED,
+                "`gm-sidecar release` has turned encryption off; recreate the pod to turn it on"
+                    .to_owned(),
+            ),
+            _ => (&NOT_REGISTERED, format_missing_keys_message(group)),
+        };
+        self.publish_rate_limited_event(events, caller, message, note);
     }
 
     fn publish_rate_limited_event(

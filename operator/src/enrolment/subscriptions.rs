@@ -72,14 +72,16 @@ pub(super) async fn serve_stream<
         // Ignore a send error, which occurs after this replica loses leadership. Dropping the
         // unsent event closes the subscriber's stream.
         let _ = events.send((id, subscribe)).await;
-        let result = json_lines::run_stream(
+        let exchange = json_lines::run_stream(
             TokioIo::new(stream),
             outgoing,
             MAX_REQUEST_BYTES,
             IDLE_TIMEOUT,
             |request| {
                 match request {
-                    _ if owner.is_retired(&context) => return Err(std::io::ErrorKind::PermissionDenied.into()),
+                    _ if owner.is_retired(&context) => {
+                        return Err(std::io::ErrorKind::PermissionDenied.into());
+                    }
                     Request::Watch(watch) => {
                         watches.start(watch);
                         return Ok(());
@@ -90,8 +92,11 @@ pub(super) async fn serve_stream<
                 let queued = events.try_send((id, StreamEvent::Request(request)));
                 queued.map_err(|_| std::io::Error::other("cannot queue a subscriber's request: the operator's leader replica is overloaded or has stopped"))
             },
-        )
-        .await;
+        );
+        let result = tokio::select! {
+            result = exchange => result,
+            () = owner.wait_until_token_is_replaced(&context) => Ok(()),
+        };
         tracing::debug!(id, ?result, "feed stream closed");
         let _ = events.send((id, StreamEvent::Closed)).await;
     });

@@ -166,6 +166,12 @@ impl Relists {
 }
 
 impl<K: StaticResource> WatchStore<K> {
+    /// Returns whether one of the watches is for `namespace`.
+    pub(crate) fn covers(&self, namespace: &str) -> bool {
+        let mut scopes = self.scopes.keys();
+        scopes.any(|scope| scope.as_ref().is_none_or(|scope| scope == namespace))
+    }
+
     /// Returns the object with the given namespace and name.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
         let key = ObjectRef::new(name).within(namespace);

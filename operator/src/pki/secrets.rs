@@ -65,7 +65,11 @@ impl SecretReconciler {
         supports_readers: bool,
     ) -> Result<Vec<ConflictingObject>, Error> {
         let (namespace, group) = (&inputs.namespace, &inputs.group);
-        let cas = self.ca_store.get_or_create(namespace, group).await?;
+        let updated = self.update_ike_issuers(inputs).await;
+        let cas = match self.ca_store.get(namespace, group).await {
+            Ok(cas) => cas,
+            Err(error) => return Err(updated.err().unwrap_or(error).into()),
+        };
         let mut conflicts = Vec::new();
         collect_name_conflicts(
             &mut conflicts,
@@ -95,11 +99,24 @@ impl SecretReconciler {
             let ensured = self.ensure_tls_secret(inputs, &cas.tls, &desired, &name, usage);
             collect_name_conflicts(&mut conflicts, ensured.await)?;
         }
-        collect_name_conflicts(
-            &mut conflicts,
-            self.ensure_ike_secret(inputs, &cas.ike).await,
-        )?;
+        collect_name_conflicts(&mut conflicts, self.ensure_ike_secret(inputs).await)?;
+        // Until an invalid `caSecretRef` is mended, the previous CA stays in use.
+        updated?;
         Ok(conflicts)
+    }
+
+    /// Updates the CAs of all groups on these key servers, and returns the first error.
+    async fn update_ike_issuers(&self, inputs: &KeyServerInputs) -> Result<(), CaError> {
+        let guests = (inputs.trusted_groups.iter()).filter(|group| **group != inputs.group);
+        let mut result = Ok(());
+        for group in [&inputs.group].into_iter().chain(guests) {
+            let secret = inputs.ca_secrets.get(group).map(String::as_str);
+            let updated = self
+                .ca_store
+                .update_ike_issuers(&inputs.namespace, group, secret);
+            result = result.and(updated.await);
+        }
+        result
     }
 
     /// Reconciles one TLS certificate Secret, for Raft peers or for an admin API client.
@@ -143,7 +160,7 @@ impl SecretReconciler {
     }
 
     /// Reconciles the Secret that holds the key servers' IKE credentials.
-    async fn ensure_ike_secret(&self, inputs: &KeyServerInputs, ca: &Ca) -> Result<(), Error> {
+    async fn ensure_ike_secret(&self, inputs: &KeyServerInputs) -> Result<(), Error> {
         let namespace = &inputs.namespace;
         let pre_shared_keys = match &inputs.pre_shared_keys {
             Some(name) => Some(self.build_psk_file(namespace, name).await?),
@@ -168,10 +185,11 @@ impl SecretReconciler {
                 }
             };
             for group in &inputs.trusted_groups {
-                // Create the group's CAs if they are missing. A new group may not have been
-                // reconciled yet.
-                let group_cas = self.ca_store.get_or_create(namespace, group).await?;
-                trust.push_str(group_cas.ike.certificate());
+                match self.ca_store.ike_issuers(namespace, group).await {
+                    // A new group whose `caSecretRef` is invalid has no CA yet.
+                    Err(CaError::NotCreated(_)) => {}
+                    issuers => trust.push_str(&issuers?.trust_bundle()),
+                }
             }
             let entries = secret.as_ref().and_then(|secret| {
                 Some((
@@ -182,8 +200,9 @@ impl SecretReconciler {
             // Issue a key server certificate even if the user provides one. Running key servers
             // may still use the operator-issued certificate.
             let desired = certificates::desired_ike_certificate(inputs);
+            let issuers = self.ca_store.ike_issuers(namespace, &inputs.group).await?;
             let issued = self.reuse_or_issue_certificate(
-                ca,
+                issuers.for_key_servers(),
                 &desired,
                 entries,
                 CertificateUsage::Peer,

@@ -33,7 +33,10 @@ pub(super) fn install(paths: &ClusterPaths) -> Result<()> {
     install_chart(
         paths,
         &root().join("charts/getvpn"),
-        Some(e2e_cluster::CHART_VALUES),
+        Some(&format!(
+            "{},defaultKeying=Pairs",
+            e2e_cluster::CHART_VALUES
+        )),
     )?;
     if installed {
         // Locally built images keep the same tag, so restart the workloads to pick up the new

@@ -216,6 +216,20 @@ spec:
                       Issuer and lifetime of certificates. May be set only when `mode` is
                       'Certificate'.
                     properties:
+                      caSecretRef:
+                        description: |-
+                          Secret with the CA that issues the certificates of members and key servers, instead of the
+                          operator's own. It needs `tls.crt` and `tls.key`, as cert-manager writes them, and the
+                          annotation `getvpn.dev/ca-for` with the name of this group.
+                        properties:
+                          name:
+                            description: Name of the Secret, in the same namespace.
+                            maxLength: 253
+                            minLength: 1
+                            type: string
+                        required:
+                        - name
+                        type: object
                       durationSeconds:
                         default: 7776000
                         description: Validity period of a certificate, in seconds.
@@ -235,9 +249,9 @@ spec:
                       issuer:
                         default: Internal
                         description: |-
-                          Certificate issuer. `Internal`: the operator's own CA. `Secret`: you provide the key
-                          servers' certificate, and the operator issues certificates to members in pods. `CertManager`
-                          is not supported and is rejected.
+                          Certificate issuer. `Internal`: the operator. `Secret`: you provide the key servers'
+                          certificate, and the operator issues certificates to members in pods. `CertManager` is
+                          rejected; use `caSecretRef` instead.
                         enum:
                         - Internal
                         - CertManager

@@ -81,6 +81,12 @@ spec:
             {{- with .Values.watchNamespaces }}
             - --watch-namespace={{ join "," . }}
             {{- end }}
+            {{- with .Values.groupNamespaces }}
+            - --group-namespace={{ join "," . }}
+            {{- end }}
+            {{- if eq (.Values.defaultKeying | default "") "Pairs" }}
+            - --pair-keys=enabled
+            {{- end }}
             - --webhook={{ eq .Values.injection.mode "Webhook" | ternary "enabled" "disabled" }}
             - --webhook-listen=[::]:{{ .Values.ports.webhook }}
             {{- if .Values.injection.clientAuthorityConfigMap }}

@@ -223,17 +223,6 @@ rules:
       - getvpngroups/finalizers
     verbs:
       - update
-  # Runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes.
-  - apiGroups:
-      - apps
-    resources:
-      - statefulsets
-    verbs:
-      - list
-      - watch
-      - create
-      - patch
-      - delete
   # Manages the key servers' Services, configuration and tokenless ServiceAccount; publishes the enrolment endpoint to pods with a sidecar.
   - apiGroups:
       - ""
@@ -267,23 +256,6 @@ rules:
       - create
       - patch
       - delete
-  # Writes the certificates of a group and reads the pre-shared keys that a group references; never lists or watches.
-  - apiGroups:
-      - ""
-    resources:
-      - secrets
-    verbs:
-      - get
-      - create
-      - patch
-  # Expands volumes; checks for existing volumes before it generates a sealing key.
-  - apiGroups:
-      - ""
-    resources:
-      - persistentvolumeclaims
-    verbs:
-      - get
-      - patch
   # Watches key servers, members, pods selected by `bypassPods` and the addresses of other pods; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
   - apiGroups:
       - ""
@@ -319,6 +291,36 @@ rules:
     verbs:
       - list
       - watch
+  {{- end }}
+  {{- if not (or .Values.watchNamespaces .Values.groupNamespaces) }}
+  # Runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes.
+  - apiGroups:
+      - apps
+    resources:
+      - statefulsets
+    verbs:
+      - list
+      - watch
+      - create
+      - patch
+      - delete
+  # Writes the certificates of a group and reads the pre-shared keys and CA that a group references; never lists or watches.
+  - apiGroups:
+      - ""
+    resources:
+      - secrets
+    verbs:
+      - get
+      - create
+      - patch
+  # Expands volumes; checks for existing volumes before it generates a sealing key.
+  - apiGroups:
+      - ""
+    resources:
+      - persistentvolumeclaims
+    verbs:
+      - get
+      - patch
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -386,6 +388,7 @@ rules:
     verbs:
       - get
       - create
+      - patch
       - delete
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -443,17 +446,6 @@ rules:
       - getvpngroups/finalizers
     verbs:
       - update
-  # Runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes.
-  - apiGroups:
-      - apps
-    resources:
-      - statefulsets
-    verbs:
-      - list
-      - watch
-      - create
-      - patch
-      - delete
   # Manages the key servers' Services, configuration and tokenless ServiceAccount; publishes the enrolment endpoint to pods with a sidecar.
   - apiGroups:
       - ""
@@ -487,23 +479,6 @@ rules:
       - create
       - patch
       - delete
-  # Writes the certificates of a group and reads the pre-shared keys that a group references; never lists or watches.
-  - apiGroups:
-      - ""
-    resources:
-      - secrets
-    verbs:
-      - get
-      - create
-      - patch
-  # Expands volumes; checks for existing volumes before it generates a sealing key.
-  - apiGroups:
-      - ""
-    resources:
-      - persistentvolumeclaims
-    verbs:
-      - get
-      - patch
   # Watches key servers, members, pods selected by `bypassPods` and the addresses of other pods; finds pods that should have a sidecar; checks the pod behind a token; replaces key servers one by one.
   - apiGroups:
       - ""
@@ -550,6 +525,59 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: getvpn-operator-groups
+subjects:
+  - kind: ServiceAccount
+    name: {{ include "getvpn.serviceAccountName" $ }}
+    namespace: {{ $.Release.Namespace }}
+{{- end }}
+{{- range .Values.groupNamespaces | default .Values.watchNamespaces | default list | uniq }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: getvpn-operator-key-servers
+  namespace: {{ . }}
+  {{- include "getvpn.metadata" $ | nindent 2 }}
+rules:
+  # Runs key servers; deletes a StatefulSet, never its pods, only to recreate it with larger volumes.
+  - apiGroups:
+      - apps
+    resources:
+      - statefulsets
+    verbs:
+      - list
+      - watch
+      - create
+      - patch
+      - delete
+  # Writes the certificates of a group and reads the pre-shared keys and CA that a group references; never lists or watches.
+  - apiGroups:
+      - ""
+    resources:
+      - secrets
+    verbs:
+      - get
+      - create
+      - patch
+  # Expands volumes; checks for existing volumes before it generates a sealing key.
+  - apiGroups:
+      - ""
+    resources:
+      - persistentvolumeclaims
+    verbs:
+      - get
+      - patch
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: getvpn-operator-key-servers
+  namespace: {{ . }}
+  {{- include "getvpn.metadata" $ | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: getvpn-operator-key-servers
 subjects:
   - kind: ServiceAccount
     name: {{ include "getvpn.serviceAccountName" $ }}

@@ -53,9 +53,9 @@ pub enum AuthenticationMode {
     validation = require_field_iff("issuerRef", "issuer", "CertManager"),
 )]
 pub struct CertificateSource {
-    /// Certificate issuer. `Internal`: the operator's own CA. `Secret`: you provide the key
-    /// servers' certificate, and the operator issues certificates to members in pods. `CertManager`
-    /// is not supported and is rejected.
+    /// Certificate issuer. `Internal`: the operator. `Secret`: you provide the key servers'
+    /// certificate, and the operator issues certificates to members in pods. `CertManager` is
+    /// rejected; use `caSecretRef` instead.
     #[serde(default)]
     pub issuer: CertificateIssuer,
     /// The cert-manager issuer. Must be set if and only if `issuer` is 'CertManager'.
@@ -65,6 +65,11 @@ pub struct CertificateSource {
     /// include `ca.crt`. Must be set if and only if `issuer` is 'Secret'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret_ref: Option<SecretRef>,
+    /// Secret with the CA that issues the certificates of members and key servers, instead of the
+    /// operator's own. It needs `tls.crt` and `tls.key`, as cert-manager writes them, and the
+    /// annotation `getvpn.dev/ca-for` with the name of this group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret_ref: Option<SecretRef>,
     /// Validity period of a certificate, in seconds.
     #[serde(default = "default_i32::<7776000>")]
     #[schemars(range(min = 3600, max = 31536000))]

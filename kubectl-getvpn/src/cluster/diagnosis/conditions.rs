@@ -1,5 +1,6 @@
 //! Checks the status conditions of custom resources.
 
+use crds::enrolment::RELEASED_REASON;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
 use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
@@ -66,6 +67,7 @@ const ERROR_CONDITION_REASONS: &[&str] = &[
     REASON_NODE_AGENT_UNAVAILABLE,
     REASON_NODE_NOT_READY,
     REASON_POD_CUT_OFF,
+    RELEASED_REASON,
 ];
 
 /// Pairs of condition reason and runbook name. These reasons always produce a warning, whether the
@@ -108,6 +110,7 @@ const REMEDIES_BY_CONDITION_REASON: &[(&str, &str)] = &[
         "on the host, see `gm-sidecar status` and `journalctl -u gm-host`; if it is gone, run `kubectl getvpn member remove NAME --now`",
     ),
     (REASON_POD_CUT_OFF, CUT_OFF_REMEDY),
+    (RELEASED_REASON, "recreate these pods"),
     (
         REASON_VOLATILE_CNI_DIRECTORY,
         "repeat `kubectl getvpn protect` with --restart, or run `kubectl rollout restart`",

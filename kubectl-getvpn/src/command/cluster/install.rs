@@ -3,11 +3,13 @@
 use std::process::ExitCode;
 
 use crds::node_member::ROLE;
+use crds::v1alpha1::{GetVpnGroup, Keying};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
-use kube::api::{Patch, PatchParams};
+use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::objects::labels::{POD_SECURITY_ENFORCE_LABEL, ROLE_LABEL};
+use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_member::pods::is_ready;
 use serde_json::{Value, json};
 
@@ -52,7 +54,12 @@ impl ClusterSession {
         let existing = helm.read_values(&release)?;
 
         let mut report = preflight::check(&self.read_cluster_state(&[]).await?);
-        let values = choose_values(&mut report, existing, arguments.placement)?;
+        let is_new = existing.is_none();
+        let mut values = choose_values(&mut report, existing, arguments.placement)?;
+        if is_new {
+            values["defaultKeying"] = json!(Keying::Pairs);
+            values["groupNamespaces"] = json!(list_group_namespaces(&system).await?);
+        }
         runtime::print_error!("{report}");
         if !report.passed {
             return Ok(exit_code_for_checks(false));
@@ -101,6 +108,21 @@ async fn find_release(system: &Connection) -> Result<String, CommandError> {
             system.namespace
         ))),
     }
+}
+
+/// Returns the operator's namespace, and those of the groups that an earlier installation has left.
+async fn list_group_namespaces(system: &Connection) -> Result<Vec<String>, ClusterError> {
+    let groups = Api::<GetVpnGroup>::all(system.client.clone());
+    let groups = match groups.list_metadata(&ListParams::default()).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
+        listed => {
+            listed
+                .map_err(ClusterError::wrap_api_error("list GetVpnGroups"))?
+                .items
+        }
+    };
+    let namespaces = groups.iter().filter_map(ResourceExt::namespace);
+    Ok(sorted_unique(namespaces.chain([system.namespace.clone()])))
 }
 
 /// Returns the values for Helm, and makes `report` describe them.

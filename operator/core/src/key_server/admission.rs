@@ -22,6 +22,27 @@ pub struct KeyServerRestrictions {
     /// Whether to reject a group that violates the restrictions. If false, a violation only causes
     /// a warning.
     pub is_restricted: bool,
+    /// The namespaces in which the operator may run key servers. Empty means all.
+    pub namespaces: Vec<String>,
+}
+
+impl KeyServerRestrictions {
+    pub fn check_namespace(&self, group: &GetVpnGroup) -> Result<(), Rejection> {
+        let namespace = group.metadata.namespace.as_deref().unwrap_or_default();
+        describe_unlisted_namespace(&self.namespaces, namespace).map_or(Ok(()), |message| {
+            Err(group.reject("metadata.namespace", RejectionReason::InvalidValue, message))
+        })
+    }
+}
+
+/// Returns an error message unless `listed` is empty or has `namespace`.
+pub fn describe_unlisted_namespace(listed: &[String], namespace: &str) -> Option<String> {
+    (!listed.is_empty() && !listed.iter().any(|name| name == namespace)).then(|| {
+        format!(
+            "the operator may run key servers only in {}; create the group there, or add `{namespace}` to the chart value `groupNamespaces`",
+            listed.join(", ")
+        )
+    })
 }
 
 /// Checks a group's key server settings against `restrictions` and returns the violations.

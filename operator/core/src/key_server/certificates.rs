@@ -32,6 +32,8 @@ pub struct ExistingCertificate {
     pub not_after: i64,
     /// Whether one of the operator's current CAs issued the certificate.
     pub issued_by_current_ca: bool,
+    /// Whether that CA expires no later, so that a new certificate would gain nothing.
+    pub ends_with_ca: bool,
 }
 
 /// The reason for issuing a new certificate.
@@ -100,7 +102,8 @@ pub fn find_issuance_reason(
         return Some(IssuanceReason::DnsNamesChanged);
     }
     let end = u64::try_from(existing.not_after).unwrap_or(0);
-    (now >= end.saturating_sub(desired.renew_before)).then_some(IssuanceReason::Expiring)
+    (now >= end.saturating_sub(desired.renew_before) && !existing.ends_with_ca)
+        .then_some(IssuanceReason::Expiring)
 }
 
 /// Returns how long before expiry to renew a certificate, in seconds. The value is capped at half
@@ -150,6 +153,7 @@ mod tests {
             not_before: 0,
             not_after: i64::try_from(90 * DAY).expect("90 days fit in an i64"),
             issued_by_current_ca: true,
+            ends_with_ca: false,
         };
         (desired, existing)
     }
@@ -168,6 +172,14 @@ mod tests {
         assert_eq!(
             find_issuance_reason(&desired, Some(&existing), 100 * DAY),
             Some(IssuanceReason::Expiring)
+        );
+        let capped = ExistingCertificate {
+            ends_with_ca: true,
+            ..existing
+        };
+        assert_eq!(
+            find_issuance_reason(&desired, Some(&capped), 60 * DAY),
+            None
         );
     }
 

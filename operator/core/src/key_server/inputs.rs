@@ -2,6 +2,7 @@
 //! with defaults applied.
 
 use std::borrow::Borrow;
+use std::collections::BTreeMap;
 
 use crds::v1alpha1::{
     AuthenticationMode, CertificateIssuer, CertificateSource, ExpiredMembers, GetVpnGroup,
@@ -73,6 +74,8 @@ pub struct KeyServerInputs {
     /// Names of the groups whose CAs the key servers trust. Includes every served group that uses
     /// certificate authentication.
     pub trusted_groups: Vec<String>,
+    /// The `caSecretRef` of each of those groups that has one.
+    pub ca_secrets: BTreeMap<String, String>,
     /// Lifetime of operator-issued certificates in seconds.
     pub certificate_lifetime_seconds: u64,
     /// Number of seconds before expiry at which a certificate is renewed.
@@ -168,6 +171,12 @@ impl KeyServerInputs {
             expired_members: source.expired_members,
             pre_shared_keys: all.iter().find_map(|group| pre_shared_key_secret(group)),
             trusted_groups,
+            ca_secrets: (all.iter())
+                .filter_map(|group| {
+                    let secret = certificate_settings(group).ca_secret_ref?;
+                    Some((name_or_empty(&group.metadata), secret.name))
+                })
+                .collect(),
             certificate_lifetime_seconds: seconds(source.duration_seconds),
             renew_before_seconds: seconds(source.renew_before_seconds),
             priority_class: key_servers.priority_class_name.clone().or(default_class),
@@ -272,7 +281,7 @@ fn ike_certificate_source(groups: &[&GetVpnGroup]) -> Result<Option<IkeCertifica
                 .to_owned(),
         ),
         (CertificateIssuer::CertManager, _) => Err(
-            "'CertManager' is not supported by this version; use issuer 'Internal', or use issuer 'Secret' and point `secretRef` at a cert-manager Secret"
+            "'CertManager' is not supported by this version; use issuer 'Internal', and point `caSecretRef` at the Secret of an intermediate CA that cert-manager issues"
                 .to_owned(),
         ),
     }

@@ -44,6 +44,12 @@ pub fn ca_secret_name(namespace: &str, group: &str) -> String {
     format!("authority.{namespace}.{group}")
 }
 
+/// Returns the name of the Secret with copies of the CAs that a group's `caSecretRef` has held. The
+/// Secret is in the operator's namespace.
+pub fn issuers_secret_name(namespace: &str, group: &str) -> String {
+    format!("issuers.{namespace}.{group}")
+}
+
 /// Returns the name of a key server's pod, which is also the key server's name.
 pub fn key_server_pod_name(group: &str, ordinal: usize) -> String {
     format!("{group}-ks-{ordinal}")

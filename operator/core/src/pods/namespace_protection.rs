@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use crds::policy::Action;
 use crds::v1alpha1::{
-    AllowedNamespaces, Between, GetVpnGroup, GroupMember, MemberPlacement, NamespacesFrom,
+    AllowedNamespaces, Between, GetVpnGroup, GroupMember, Keying, MemberPlacement, NamespacesFrom,
     StorageType, TrafficRule,
 };
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -20,6 +20,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
 
+use crate::key_server::admission::describe_unlisted_namespace;
 use crate::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use crate::pods::network_policies::{VpnTrafficPolicyOptions, build_vpn_traffic_policy};
 use crate::resources::group_sharing::{self, GroupKey};
@@ -86,6 +87,10 @@ pub struct NamespaceProtection {
     pub existing: Option<GetVpnGroup>,
     pub placement: MemberPlacement,
     pub operator_namespace: String,
+    /// Whether a new group gets pair keys.
+    pub has_pair_keys: bool,
+    /// The namespaces in which a new group can run key servers. Empty means all.
+    pub group_namespaces: Vec<String>,
 }
 
 impl NamespaceProtection {
@@ -109,6 +114,12 @@ impl NamespaceProtection {
         {
             problems.push(format!(
                 "namespace `{name}` enforces Pod Security `{level}`, which refuses the sidecar; use node agents, or label it `{POD_SECURITY_ENFORCE_LABEL}=privileged`"
+            ));
+        }
+        if self.existing.is_none() {
+            problems.extend(describe_unlisted_namespace(
+                &self.group_namespaces,
+                &group.namespace,
             ));
         }
         if let Some(existing) = &self.existing {
@@ -214,7 +225,7 @@ impl NamespaceProtection {
             "migration": {},
             "allowedNamespaces": self.allowed_namespaces(namespaces),
         });
-        let association = json!({
+        let mut association = json!({
             "groupRef": { "name": name },
             "order": 100,
             // Set the SA's traffic volume limit to the maximum. The default limit would rekey the
@@ -223,6 +234,9 @@ impl NamespaceProtection {
             // A rule has all its defaults, because Argo CD compares an atomic list as a whole.
             "rules": [TrafficRule { between: Some(Between::Members), ..TrafficRule::new("members", Action::Permit) }],
         });
+        if self.has_pair_keys {
+            association["transform"] = json!({ "keying": Keying::Pairs });
+        }
         [
             build_manifest("GetVpnGroup", namespace, name, &group),
             build_manifest("SecurityAssociation", namespace, name, &association),

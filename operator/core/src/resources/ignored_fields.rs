@@ -17,8 +17,9 @@ const FOR_PODS: [&str; 6] = [
 /// The fields of a GroupMember that need a connection to the operator.
 const FOR_FEED: [&str; 3] = ["host", "outsiders", "rehearsal"];
 /// The fields of a GetVpnGroup that the operator carries out.
-const FOR_OPERATOR: [&str; 19] = [
+const FOR_OPERATOR: [&str; 20] = [
     "allowedNamespaces",
+    "authentication.certificate.caSecretRef",
     "authentication.certificate.durationSeconds",
     "authentication.certificate.expiredMembers",
     "authentication.certificate.issuer",

@@ -372,6 +372,7 @@ fn restricts_images_secrets_and_external_ca_members() {
             let restrictions = KeyServerRestrictions {
                 images: images.iter().map(|image| (*image).to_owned()).collect(),
                 is_restricted: true,
+                namespaces: Vec::new(),
             };
             let names = certificate_name.map(|name| vec![name.to_owned()]);
             let (host, inputs) = (&objects.groups[0], inputs(extra_spec, None, &[]));
@@ -415,6 +416,7 @@ fn restricts_images_secrets_and_external_ca_members() {
         let restrictions = KeyServerRestrictions {
             images: allowed.iter().map(|image| (*image).to_owned()).collect(),
             is_restricted: true,
+            namespaces: Vec::new(),
         };
         find_violations(host, &inputs, &restrictions, "keyserver:1", None).len()
     };

@@ -20,6 +20,8 @@ fn plan(edit: impl FnOnce(&mut Value)) -> NamespaceProtection {
         existing: None,
         placement: MemberPlacement::Sidecar,
         operator_namespace: "vpn".to_owned(),
+        has_pair_keys: false,
+        group_namespaces: Vec::new(),
     };
     let [mut group, _] = plan.build_group_manifests(&names(&["shop"]), true, [255; 4]);
     edit(&mut group);
@@ -58,6 +60,23 @@ fn each_missing_prerequisite_is_named() {
     };
     assert!(has_default_storage_class(&class("true")));
     assert!(!has_default_storage_class(&class("false")));
+}
+
+#[test]
+fn the_installations_settings_apply_only_to_a_new_group() {
+    let mut plan = plan(|_| ());
+    let keying = |plan: &NamespaceProtection| {
+        let [_, association] = plan.build_group_manifests(&names(&["shop"]), true, [0; 4]);
+        association["spec"]["transform"]["keying"].clone()
+    };
+    assert_eq!(keying(&plan), Value::Null);
+    (plan.has_pair_keys, plan.group_namespaces) = (true, vec!["platform".to_owned()]);
+    assert_eq!(problems(&plan, "data", "privileged", &[]), "");
+    plan.existing = None;
+    assert_eq!(keying(&plan), "Pairs");
+    assert!(problems(&plan, "data", "privileged", &[]).contains("add `vpn` to the chart value"));
+    plan.group_namespaces.push("vpn".to_owned());
+    assert_eq!(problems(&plan, "data", "privileged", &[]), "");
 }
 
 #[test]

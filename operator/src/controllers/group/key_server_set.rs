@@ -37,6 +37,8 @@ use crate::metrics::RolloutStepLabel;
 /// Interval between periodic checks of the key servers' Secrets. A settings change triggers an
 /// immediate check.
 const SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(300);
+/// Interval for a group with its own CA, whose renewal takes several timed steps.
+const CA_SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Shorter interval for checking Secrets while a key server is not ready. The pod may be stuck
 /// because a Secret was deleted.
 const FAST_SECRET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -87,6 +89,7 @@ pub(super) async fn reconcile(
     group_state: &mut CachedGroupState,
 ) -> Result<(), KeyServerSetError> {
     let (namespace, group) = (owner.namespace().unwrap_or_default(), owner.name_any());
+    (state.admission.check_namespace(owner)).map_err(KeyServerSetError::Rejected)?;
     // Fetch the key servers' state first, so that a later failure does not block the status update
     // or the policy push.
     let observe_result = fetch_key_server_state(state, &namespace, &group, set_state).await;
@@ -102,10 +105,10 @@ pub(super) async fn reconcile(
     set_state.admission_warnings =
         admission::check_key_server_restrictions(state, owner, &inputs).await?;
     let all_ready = set_state.observed.ready_count() >= inputs.replicas;
-    let check_interval = if all_ready {
-        SECRET_CHECK_INTERVAL
-    } else {
-        FAST_SECRET_CHECK_INTERVAL
+    let check_interval = match (all_ready, inputs.ca_secrets.is_empty()) {
+        (false, _) => FAST_SECRET_CHECK_INTERVAL,
+        (true, false) => CA_SECRET_CHECK_INTERVAL,
+        (true, true) => SECRET_CHECK_INTERVAL,
     };
     let mut conflicts = reconcile_secrets(
         state,

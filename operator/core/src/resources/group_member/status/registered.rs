@@ -128,6 +128,10 @@ fn build_unreachable_pods_condition(pods: &[&PodHealth<'_>]) -> Option<Condition
             REASON_POD_CUT_OFF,
             "their own routes or firewall cut these pods off from other members",
         ),
+        (
+            crds::enrolment::RELEASED_REASON,
+            "the sidecars of these pods were released, and encrypt nothing until the pods are recreated",
+        ),
     ];
     let found = causes.into_iter().filter_map(|(reason, text)| {
         let affected = pods
