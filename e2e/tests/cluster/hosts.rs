@@ -171,6 +171,8 @@ impl Scenario<'_> {
             size: 200,
         })
         .expect("traffic");
+        self.db
+            .sh("cd /var/lib; mkdir backup; cp getvpn-host/{token,member.key,pair.key} backup");
         for _ in 0..3 {
             self.db.sh(&format!("cp {CERTIFICATE} /var/lib/old"));
             self.db
@@ -178,6 +180,18 @@ impl Scenario<'_> {
         }
         traffic.wait_for_packets(100).expect("packets");
         assert_eq!(traffic.stop().expect("a report").lost(), 0);
+
+        let unchanged = "cd /var/lib/backup; for file in *; do if cmp -s $file ../getvpn-host/$file; then echo $file; fi; done";
+        assert_eq!(self.db.sh(unchanged).trim(), "pair.key");
+        let wait_for_status = |directory: &str, status: u16| {
+            self.outsider.wait_until(&format!(
+                r#"cd {}; sed 's/^/Authorization: Bearer /' {directory}/token | curl -sk -o /dev/null -w '%{{http_code}}' -H @- \
+                --json '{{"revision":"","waitSeconds":1,"report":{{}}}}' https://$(head -1 getvpn-host/endpoint)/v1/watch | grep {status}"#,
+                self.db.disk.path().display()
+            ));
+        };
+        wait_for_status("getvpn-host", 200);
+        wait_for_status("backup", 401);
     }
 
     fn boot_after_expiry(&self) {

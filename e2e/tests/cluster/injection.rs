@@ -134,7 +134,7 @@ fn injection_is_deterministic_and_skips_unselected_pods() {
 /// Sends an enrolment request with `token`, and returns the HTTP status and body.
 ///
 /// Like a member, retries on 503, which the endpoint returns while the API server is slow.
-fn enrol(cluster: &Cluster, token: &str, body: &str) -> (u16, String) {
+pub(crate) fn enrol(cluster: &Cluster, token: &str, headers: &[&str], body: &str) -> (u16, String) {
     let service = cluster
         .json(&["-n", OPERATOR_NAMESPACE, "service", "getvpn-enrolment"])
         .expect("the Service");
@@ -156,6 +156,7 @@ fn enrol(cluster: &Cluster, token: &str, body: &str) -> (u16, String) {
             .command_on_machine(NODES[0], "curl")
             .args(["-sk", "-m", "60", "-w", "\n%{http_code}", "--config"])
             .arg(&config)
+            .args(headers.iter().flat_map(|header| ["--header", header]))
             .arg("--data-binary")
             .arg(format!("@{}", data.display()))
             .output()?;
@@ -268,6 +269,7 @@ fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
     let (code, response) = enrol(
         &cluster,
         &token("chosen", enrolment_audience),
+        &[],
         &request("chosen"),
     );
     assert_eq!(code, 200, "{response}");
@@ -313,7 +315,7 @@ fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
             "TokenRejected",
         ),
     ] {
-        let (code, response) = enrol(&cluster, &token, &body);
+        let (code, response) = enrol(&cluster, &token, &[], &body);
         assert_eq!(code, expected, "{reason}: {response}");
         assert!(response.contains(reason), "{response}");
     }
@@ -334,7 +336,12 @@ fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
         .wait_for_pod_ready("on-node", TIMEOUT)
         .expect("ready");
     for (pod, reason) in [("on-node", "NotItsNode"), ("other", "NotSelected")] {
-        let (code, response) = enrol(&cluster, &token(pod, enrolment_audience), &request(pod));
+        let (code, response) = enrol(
+            &cluster,
+            &token(pod, enrolment_audience),
+            &[],
+            &request(pod),
+        );
         assert!(
             code == 403 && response.contains(reason),
             "{pod}: {code}: {response}"
@@ -346,7 +353,7 @@ fn only_selected_pod_gets_certificate_and_only_for_its_own_name() {
         .expect("deleted");
     // The API server's pod cache lags behind the deletion, so poll.
     Cluster::wait_for("the deleted pod's token to be rejected", TIMEOUT, || {
-        let (code, response) = enrol(&cluster, &stale_token, &request("chosen"));
+        let (code, response) = enrol(&cluster, &stale_token, &[], &request("chosen"));
         anyhow::ensure!(code == 401, "{code}: {response}");
         Ok(Some(()))
     })

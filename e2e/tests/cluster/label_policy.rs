@@ -65,6 +65,48 @@ fn set(cluster: &Cluster, object: &str, path: &str, value: &str) -> Result<Strin
 mod alone {
     use super::*;
 
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn the_operators_own_policy_can_refuse_only_new_pods_outside_system_namespaces() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = create_encrypting_namespace(&cluster, "e2e-strict-policy");
+        let everything = r#"{"matchConstraints": {"resourceRules": [{"apiGroups": [""], "apiVersions": ["*"], "operations": ["*"], "resources": ["*"]}]},
+            "validations": [{"expression": "!request.dryRun", "message": "refuses everything"}]}"#;
+        let patch = format!(r#"[{{"op": "replace", "path": "/spec", "value": {everything}}}]"#);
+        let operator = "--as=system:serviceaccount:getvpn-system:getvpn-operator";
+        let policy = format!("validatingadmissionpolicy/{STRICT_LABEL_POLICY}");
+        let image = format!("--image={TOOLS_IMAGE}");
+        // The operator repairs the policy, so it is written for each attempt.
+        Cluster::wait_for("the policy to take effect", TIMEOUT, || {
+            cluster.kubectl(&["patch", &policy, operator, "--type=json", "-p", &patch])?;
+            let is_refusing =
+                || format!("{:?}", create_pod(&namespace)).contains("refuses everything");
+            ensure!(is_refusing());
+            let others = [
+                namespace.kubectl(&["create", "configmap", "settings", "--dry-run=server"]),
+                namespace.kubectl(&["label", "pod", "first", "a=b", "--dry-run=server"]),
+                cluster.kubectl(&[
+                    "-n",
+                    "kube-system",
+                    "run",
+                    "dns",
+                    &image,
+                    "--dry-run=server",
+                ]),
+            ];
+            assert!(others.iter().all(Result::is_ok), "{others:?}");
+            Ok(is_refusing().then_some(()))
+        })
+        .expect("pods are refused");
+        cluster
+            .kubectl(&["delete", &policy])
+            .expect("the operator creates it again");
+        drop(create_encrypting_namespace(
+            &cluster,
+            "e2e-strict-policy-repaired",
+        ));
+    }
+
     /// A label that returns in the middle of a request has the same effect, but cannot be timed.
     #[test]
     #[ignore = "needs a cluster"]

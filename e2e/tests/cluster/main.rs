@@ -5,6 +5,7 @@
 
 mod applications;
 mod command_line;
+mod company_ca;
 mod compatibility;
 mod departures;
 mod diagnosis;
@@ -14,6 +15,7 @@ mod gateway;
 mod gitops;
 mod hosts;
 mod injection;
+mod isolation;
 mod key_servers;
 mod label_policy;
 mod load;

@@ -72,8 +72,9 @@ pub(crate) fn follow_pages_from_installation_to_node_mode(cluster: &Cluster) {
         for command in status members sa keyservers migration logs 'rsa show' 'rekey --dry-run' 'reregister --dry-run --group'; do
           kubectl getvpn $command cluster -n shop
         done
-        kubectl getvpn protect namespace front shop data --keying pairs --timeout 2m
         kubectl getvpn status -n shop | grep 'Keying *Pairs$'
+        kubectl getvpn protect namespace front shop data --keying group --timeout 2m
+        kubectl getvpn status -n shop | grep 'Keying *Group$'
         "#,
         // These options must produce the same output as kubectl's.
         r#"kubectl -n getvpn-system label getvpngroup cluster team=a

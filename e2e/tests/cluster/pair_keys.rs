@@ -46,7 +46,7 @@ impl Fixture<'_> {
     }
 
     /// Sends 500 packets a second each way between a sidecar and a member of an agent.
-    fn under_traffic(&self, work: impl FnOnce()) {
+    pub(crate) fn under_traffic(&self, work: impl FnOnce()) {
         let ends = [&self.copies()[1].client, &self.on_node.servers[0]]
             .map(|it| (it.network.name.clone(), it.address.ip()));
         let streams = [0, 1].map(|it| {

@@ -7,6 +7,9 @@ use e2e::cluster::{Cluster, Namespace, OPERATOR_NAMESPACE, group_manifest};
 use operator_core::rbac::{RULES, Scope};
 use serde_json::{Value, json};
 
+use crate::shared_group::wait_for_condition;
+use crate::uninstallation::{chart_path, helm};
+
 const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Returns whether RBAC allows `user` to perform `verb` on `resource`. `resource` uses kubectl
@@ -89,25 +92,76 @@ fn dry_run_as_operator(
     result.map_err(|error| format!("{error:#}"))
 }
 
+/// Creates key servers in `default` as the operator, after setting one `field` of their pod.
+fn create_key_servers(
+    cluster: &Cluster,
+    name: &str,
+    (pointer, field): (&str, &str),
+    value: &Value,
+) -> Result<String, String> {
+    let labels = json!({ "getvpn.dev/group": "wan" });
+    let mut pod = json!({
+        "serviceAccountName": name, "automountServiceAccountToken": false,
+        "securityContext": { "runAsNonRoot": true, "seccompProfile": { "type": "RuntimeDefault" } },
+        "containers": [{ "name": "key-server", "image": "getvpn/keyserver", "securityContext": {
+            "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": { "drop": ["ALL"] },
+        } }],
+    });
+    pod.pointer_mut(pointer).expect(pointer)[field] = value.clone();
+    let set = json!({
+        "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": name, "labels": labels },
+        "spec": { "serviceName": name, "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": pod } },
+    });
+    dry_run_as_operator(cluster, &["create", "-f", "-"], &set)
+}
+
+/// Checks an installation with `groupNamespaces`, and then adds the namespace of the group `late`.
+pub(crate) fn check_group_namespaces(namespace: &Namespace<'_>) {
+    let cluster = namespace.cluster;
+    let operator = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
+    for (verb, resource) in [
+        ("get", "secrets"),
+        ("create", "secrets"),
+        ("list", "statefulsets.apps"),
+        ("create", "statefulsets.apps"),
+        ("patch", "persistentvolumeclaims"),
+    ] {
+        let allowed = [OPERATOR_NAMESPACE, &namespace.name, "kube-system"]
+            .map(|namespace| is_allowed(cluster, &operator, namespace, verb, resource));
+        assert_eq!(allowed, [true, false, false], "{verb} {resource}");
+    }
+    wait_for_condition(namespace, "getvpngroup/late", "Ready", "`groupNamespaces`");
+
+    let values = format!(
+        "groupNamespaces={{{OPERATOR_NAMESPACE},default,{}}},operator.restrictGroups=enabled,keyServer.admittedImages={{example/keyserver}}",
+        namespace.name
+    );
+    let chart = chart_path("getvpn");
+    let upgrade = [
+        "upgrade",
+        "getvpn",
+        &chart,
+        "--reuse-values",
+        "--wait",
+        "--set",
+        &values,
+    ];
+    helm(cluster, &upgrade).expect("upgraded");
+    let run = |image: &str| {
+        create_key_servers(cluster, "wan-ks", ("/containers/0", "image"), &json!(image))
+    };
+    run("getvpn/keyserver:1").expect("the default image");
+    run("example/keyserver:1").expect("an admitted image");
+    let rejection = run("example/shell").expect_err("another image");
+    assert!(rejection.contains("must use an image"), "{rejection}");
+}
+
 #[test]
 #[ignore = "needs a cluster"]
 fn operator_account_can_run_only_unprivileged_key_servers() {
     let cluster = Cluster::connect().expect("a cluster");
     let create = |name: &str, pointer: &str, field: &str, value: &Value| {
-        let labels = json!({ "getvpn.dev/group": "wan" });
-        let mut pod = json!({
-            "serviceAccountName": name, "automountServiceAccountToken": false,
-            "securityContext": { "runAsNonRoot": true, "seccompProfile": { "type": "RuntimeDefault" } },
-            "containers": [{ "name": "key-server", "image": "getvpn/keyserver", "securityContext": {
-                "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": { "drop": ["ALL"] },
-            } }],
-        });
-        pod.pointer_mut(pointer).expect(pointer)[field] = value.clone();
-        let set = json!({
-            "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": name, "labels": labels },
-            "spec": { "serviceName": name, "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": pod } },
-        });
-        dry_run_as_operator(&cluster, &["create", "-f", "-"], &set)
+        create_key_servers(&cluster, name, (pointer, field), value)
     };
     let secret =
         json!([{ "name": "ike", "projected": { "sources": [{ "secret": { "name": "wan" } }] } }]);

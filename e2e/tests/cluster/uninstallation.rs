@@ -135,6 +135,7 @@ fn assert_preexisting_pods_join(cluster: &Cluster, namespace: &Namespace<'_>) {
     crate::manual::follow_pages_from_installation_to_node_mode(cluster);
     let objects = group_manifest("late", 1) + "  placement: Node\n";
     namespace.apply(&objects).expect("applied");
+    crate::roles::check_group_namespaces(namespace);
     namespace
         .wait_for_group_ready("late", TIMEOUT)
         .expect("served");

@@ -328,21 +328,55 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
         assert_no_old_rule(&namespace);
     }
 
+    // The pod `new` has never had a released member.
+    let names = ["left", if has_agents { "new" } else { "right" }];
+    let second = MemberPair {
+        namespace: &namespace,
+        names,
+        port: 7002,
+    };
+    let read_keys =
+        || has_agents.then(|| ["right", "new"].map(|pod| read_member_key(&namespace, pod)));
+    let keys = read_keys();
     let rolled_back = pair.measure_during(|| {
-        shell.run_guide_block(rollback);
-        assert_eq!(installed_tag(&cluster), old);
-        wait_for_key_server_image(&namespace, &format!("keyserver:{old}"));
+        let rolled_back = second.measure_during(|| {
+            shell.run_guide_block(rollback);
+            assert_eq!(installed_tag(&cluster), old);
+            wait_for_key_server_image(&namespace, &format!("keyserver:{old}"));
+        });
+        assert_no_loss("rollback of a new pod", rolled_back);
     });
     assert_no_loss("rollback", rolled_back);
+    // Earlier releases replace a member's key at each start.
+    assert!(
+        read_keys() == keys || old.as_str() < "0.3",
+        "a member has lost its key"
+    );
 
-    shell.run_guide_block(chart);
-    assert_eq!(&installed_tag(&cluster), new);
+    let upgraded = second.measure_during(|| {
+        shell.run_guide_block(chart);
+        assert_eq!(&installed_tag(&cluster), new);
+    });
+    assert_no_loss("second upgrade", upgraded);
     if !has_roster {
         rule_between_members_waits_for_old_sidecars(&namespace);
     } else if old.starts_with("0.2.") {
         wait_for_key_server_image(&namespace, &format!("keyserver:{new}"));
         pair_keys_wait_for_old_sidecars(&namespace, &pair);
     }
+}
+
+/// Returns the hashes of the private keys of a pod on the second node.
+fn read_member_key(namespace: &Namespace<'_>, pod: &str) -> [String; 2] {
+    let pod = namespace.json(&["pod", pod]).expect("a pod");
+    let script = |file| {
+        let uid = &pod["metadata"]["uid"];
+        format!(
+            "cd $(dirname $(grep -l {uid} /run/getvpn/node/members/*/sandbox.json)); sha256sum {file}"
+        )
+    };
+    ["member.key", "pair.key"]
+        .map(|file| crate::hosts::run_on(namespace.cluster, NODES[1], &script(file)).expect(file))
 }
 
 fn pair_keys_wait_for_old_sidecars(namespace: &Namespace<'_>, pair: &MemberPair<'_>) {

@@ -17,7 +17,7 @@ pub(super) struct Machine<'a> {
     name: &'static str,
     pub(super) address: SocketAddr,
     pub(super) network: PodNetns,
-    disk: TempDir,
+    pub(super) disk: TempDir,
 }
 
 pub(crate) fn run_on(cluster: &Cluster, machine: &str, script: &str) -> Result<String> {

@@ -155,8 +155,12 @@ impl Pod {
     }
 
     pub(crate) fn member_metrics(&self) -> Result<String> {
+        self.get_from_member("/metrics")
+    }
+
+    pub(crate) fn get_from_member(&self, path: &str) -> Result<String> {
         let to = ([127, 0, 0, 1], crds::pod::METRICS_PORT).into();
-        http_get(&self.network.name, to, "/metrics")
+        http_get(&self.network.name, to, path)
     }
 
     pub(crate) fn ip(&self, arguments: &str) -> String {
@@ -216,10 +220,21 @@ impl Application {
 
 impl<'a> Fixture<'a> {
     pub(crate) fn new(cluster: &'a Cluster, name: &str) -> Self {
+        Self::with_group(cluster, name, |namespace, group| {
+            namespace.apply(group).expect("applied");
+        })
+    }
+
+    /// `create` receives the manifest of the group `wan`.
+    pub(crate) fn with_group(
+        cluster: &'a Cluster,
+        name: &str,
+        create: impl FnOnce(&Namespace<'_>, &str),
+    ) -> Self {
         let namespace = Namespace::new(cluster, name).expect("a namespace");
         let by_address = format!("source: {0}, destination: {0}", pod_network());
         let group = group_manifest("wan", 1).replace(&by_address, "between: Members");
-        namespace.apply(&group).expect("applied");
+        create(&namespace, &group);
         add_node_group_member(&namespace, "");
         namespace
             .wait_for_group_ready("wan", TIMEOUT)
