@@ -16,6 +16,8 @@ spec:
         global:
           # The registry that you pushed the images to.
           imageRegistry: registry.example.com
+        defaultKeying: Pairs
+        groupNamespaces: [getvpn-system]
         operator:
           replicas: 2
         nodeAgent:

@@ -44,6 +44,8 @@ spec:
   groupRef:
     name: apps
   order: 100
+  transform:
+    keying: Pairs
   lifetimeKilobytes: 4294967295
   rules:
     - name: members

@@ -1,4 +1,5 @@
 # A group with three key servers. Members authenticate with certificates signed by the operator.
+# If the chart value `groupNamespaces` is set, it must list this namespace.
 apiVersion: getvpn.dev/v1alpha1
 kind: GetVpnGroup
 metadata:
@@ -21,6 +22,9 @@ spec:
   groupRef:
     name: quickstart
   order: 100
+  # Each pair of pods has its own keys.
+  transform:
+    keying: Pairs
   # The default would replace the keys of the whole group whenever one pod has sent 4.7 GB.
   lifetimeKilobytes: 4294967295
   rules:
