@@ -18,7 +18,7 @@ use std::time::Duration;
 use crds::v1alpha1::{AuthenticationMode, CertificateIssuer, GetVpnGroup};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::{DeleteParams, PostParams};
+use kube::api::{DeleteParams, PostParams, Preconditions};
 use kube::{Api, Client, ResourceExt};
 use operator_core::key_server::build::secrets::TLS_CA_BUNDLE_FILE;
 use operator_core::objects::{labels, names};
@@ -26,7 +26,6 @@ use runtime::{pem, text};
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
-use crate::k8s::kube_requests;
 pub use inspect::inspect_certificate;
 pub use issue::{
     Ca, CertificateUsage, IssuanceError, IssuedCertificate, Subject, parse_csr_dns_name,
@@ -194,8 +193,14 @@ impl CaStore {
                 Some(CA_SECRET_TYPE | issuers::SECRET_TYPE)
             ) || parse_ca_secret(&name, &secret).is_ok()
             {
-                kube_requests::delete(&self.secrets, &name, secret.uid(), DeleteParams::default())
-                    .await?;
+                let parameters = DeleteParams::default().preconditions(Preconditions {
+                    uid: secret.uid(),
+                    resource_version: secret.resource_version(),
+                });
+                match self.secrets.delete(&name, &parameters).await {
+                    Err(kube::Error::Api(status)) if status.code == 404 => {}
+                    result => _ = result?,
+                }
             } else {
                 tracing::warn!(
                     secret = name,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::PostParams;
+use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::key_server::ca_rotation::{CaPeriod, CaRoles, assign_roles};
 use operator_core::objects::{labels, names};
@@ -19,7 +19,6 @@ use super::issue::Ca;
 use super::{
     CaError, CaStore, MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS, read_secret_entry, user_ca,
 };
-use crate::k8s::kube_requests;
 
 pub(super) const SECRET_TYPE: &str = "getvpn.dev/issuers";
 /// A list of [`Record`]s, oldest first. The name has the version of the format.
@@ -126,10 +125,9 @@ impl CaStore {
         let data = [(ENTRY.to_owned(), ByteString(json))].into();
         if let Some(stored) = stored {
             let metadata = json!({ "resourceVersion": stored.resource_version() });
-            let patch = json!({ "metadata": metadata, "data": data });
-            return kube_requests::merge_patch(&self.secrets, &name, patch)
-                .await
-                .map(drop);
+            let patch = Patch::Merge(json!({ "metadata": metadata, "data": data }));
+            let parameters = PatchParams::default();
+            return (self.secrets.patch(&name, &parameters, &patch).await).map(drop);
         }
         let mut secret = Secret {
             type_: Some(SECRET_TYPE.to_owned()),

@@ -8,6 +8,7 @@ use crds::v1alpha1::{AuthenticationMode, AuthorizationMode, CertificateIssuer, G
 use super::inputs::{IkeCertificateSource, KeyServerInputs};
 use crate::objects::names;
 use crate::resources::group::{Rejection, RejectionReason};
+use crate::resources::group_sharing::describe_unlisted_namespace;
 use crate::resources::rejection::Rejectable as _;
 
 /// Wildcard that allows every image.
@@ -33,16 +34,6 @@ impl KeyServerRestrictions {
             Err(group.reject("metadata.namespace", RejectionReason::InvalidValue, message))
         })
     }
-}
-
-/// Returns an error message unless `listed` is empty or has `namespace`.
-pub fn describe_unlisted_namespace(listed: &[String], namespace: &str) -> Option<String> {
-    (!listed.is_empty() && !listed.iter().any(|name| name == namespace)).then(|| {
-        format!(
-            "the operator may run key servers only in {}; create the group there, or add `{namespace}` to the chart value `groupNamespaces`",
-            listed.join(", ")
-        )
-    })
 }
 
 /// Checks a group's key server settings against `restrictions` and returns the violations.

@@ -20,10 +20,9 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
 
-use crate::key_server::admission::describe_unlisted_namespace;
 use crate::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use crate::pods::network_policies::{VpnTrafficPolicyOptions, build_vpn_traffic_policy};
-use crate::resources::group_sharing::{self, GroupKey};
+use crate::resources::group_sharing::{self, GroupKey, describe_unlisted_namespace};
 use crate::resources::pod_selection;
 pub use gitops::{build_namespace_manifest, export_for_git};
 

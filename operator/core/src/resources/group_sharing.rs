@@ -204,3 +204,13 @@ pub fn namespace_of_member(name: &str) -> Option<&str> {
     let (_, namespace) = name.strip_suffix(".member.getvpn")?.rsplit_once('.')?;
     Some(namespace)
 }
+
+/// Returns an error message unless `listed` is empty or has `namespace`.
+pub fn describe_unlisted_namespace(listed: &[String], namespace: &str) -> Option<String> {
+    (!listed.is_empty() && !listed.iter().any(|name| name == namespace)).then(|| {
+        format!(
+            "the operator may run key servers only in {}; create the group there, or add `{namespace}` to the chart value `groupNamespaces`",
+            listed.join(", ")
+        )
+    })
+}
