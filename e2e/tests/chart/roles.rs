@@ -31,7 +31,12 @@ fn cluster_wide_operator_has_one_cluster_role_and_one_role() {
     let cluster_role = find_object(&objects, "ClusterRole", "getvpn-operator");
     assert_eq!(
         rules(cluster_role),
-        expected_rules(&[Scope::Cluster, Scope::AllNamespaces, Scope::Watched])
+        expected_rules(&[
+            Scope::Cluster,
+            Scope::AllNamespaces,
+            Scope::Watched,
+            Scope::Groups
+        ])
     );
     let roles = filter_by_kind(&objects, "Role");
     assert_eq!(roles.len(), 1);
@@ -68,12 +73,16 @@ fn namespaced_operator_reads_only_groups_in_other_namespaces() {
         namespaces.push(namespace.to_owned());
         let scope = match namespace {
             "getvpn-system" => Scope::Own,
-            _ => Scope::Watched,
+            _ if role["metadata"]["name"] == "getvpn-operator" => Scope::Watched,
+            _ => Scope::Groups,
         };
         assert_eq!(rules(role), expected_rules(&[scope]), "{namespace}");
     }
     namespaces.sort();
-    assert_eq!(namespaces, ["blue", "getvpn-system", "green"]);
+    assert_eq!(
+        namespaces,
+        ["blue", "blue", "getvpn-system", "green", "green"]
+    );
 }
 
 #[test]
@@ -90,7 +99,7 @@ fn operator_roles_are_bound_only_to_its_service_account() {
         .iter()
         .flat_map(|kind| filter_by_kind(&objects, kind))
         .collect();
-    assert_eq!(bindings.len(), 3);
+    assert_eq!(bindings.len(), 4);
     for binding in bindings {
         assert_eq!(
             binding["subjects"],
