@@ -136,6 +136,8 @@ mod alone {
     #[ignore = "needs a cluster"]
     fn an_api_server_without_group_members_refuses_pods_only_where_the_label_was_lost() {
         let cluster = Cluster::connect().expect("a cluster");
+        // A namespace that goes while the CRD is hidden leaves its GroupMembers behind.
+        e2e::cluster::delete_test_namespaces(&cluster).expect("deleted");
         let lost = create_encrypting_namespace(&cluster, "e2e-lost-label");
         let other = Namespace::new(&cluster, "e2e-no-label").expect("a namespace");
         let unlabel = [
