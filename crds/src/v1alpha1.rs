@@ -7,6 +7,7 @@
 mod common_fields;
 mod condition;
 mod edges;
+mod enforcement;
 mod exposure;
 mod group;
 mod group_member;
@@ -21,6 +22,7 @@ pub use common_fields::{
 };
 pub use condition::{MAX_CONDITION_MESSAGE_LEN, NEVER_OBSERVED};
 pub use edges::*;
+pub use enforcement::*;
 pub use exposure::*;
 pub use group::*;
 pub use group_member::*;

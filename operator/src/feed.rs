@@ -171,16 +171,10 @@ impl FeedServer {
             }
             Output::Close(id) => _ = self.senders.remove(&id),
             Output::FlowsChanged(uid) => index.update(|index| index.record_activity(&uid)),
-            Output::Counted {
-                group,
-                member,
-                counts,
-            } => {
-                if index.read(|view| {
-                    lock(&context.traffic).record(view, &context.metrics, &group, &member, &counts)
-                })? {
-                    index.update(|index| index.record_activity(&member.uid));
-                }
+            Output::Counted(counted) => {
+                let uid = index
+                    .read(|view| lock(&context.traffic).record(view, &context.metrics, &counted))?;
+                index.update(|index| index.record_activity(&uid));
             }
             Output::KeyWarning(member, warning) => {
                 pair_keys::report_key_warning(context, member, warning)

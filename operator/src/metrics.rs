@@ -1,6 +1,8 @@
 //! Prometheus metrics of the operator. All label values but the names of workloads come from fixed
 //! sets.
 
+mod audit;
+
 use std::sync::Arc;
 
 use crds::v1alpha1::ExposureReason::{Exception, Migrating, NoRule, Outsider, Refused};
@@ -108,6 +110,7 @@ pub struct Metrics {
     pub injection_seconds: Histogram,
     pub enrolments: Family<EnrolmentLabel, Counter>,
     pub traffic: Family<TrafficLabels, Counter>,
+    pub audit: audit::AuditMetrics,
     unencrypted_flows: Family<FlowLabel, Gauge>,
     nodes_without_agent: Gauge,
 }
@@ -131,10 +134,12 @@ impl Metrics {
             injection_seconds: Histogram::new(exponential_buckets(0.000_1, 2.0, 14)),
             enrolments: Family::default(),
             traffic: Family::default(),
+            audit: audit::AuditMetrics::default(),
             unencrypted_flows: Family::default(),
             nodes_without_agent: Gauge::default(),
         };
         metrics.initialize_series();
+        metrics.audit.register(&mut registry);
         registry.register(
             "injections",
             "Pods reviewed by the admission webhook, by decision",

@@ -181,9 +181,12 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
 async fn update_gauges(context: Context) {
     loop {
         tokio::time::sleep(Duration::from_secs(10)).await;
-        context
-            .metrics
-            .update_unencrypted_flow_gauge(&context.cache.members.all());
+        let mut members = context.cache.members.all();
+        context.metrics.update_unencrypted_flow_gauge(&members);
+        // A time without a leader is a gap in the record.
+        members.retain(|_| context.metrics.leader.get() == 1);
+        let now = runtime::clock::since_epoch().as_secs().cast_signed();
+        context.metrics.audit.update(&members, now);
         runtime::lock(&context.traffic).prune(&context.metrics);
         let nodes = context.cache.index.read(count_nodes_without_agent);
         context.metrics.update_missing_agent_gauge(nodes);

@@ -2,11 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crds::feed::TrafficCounts;
-use crds::node_member::PodName;
 use operator_core::cluster::View;
-use operator_core::resources::group_sharing::GroupKey;
-use operator_core::traffic::edges::{PERIOD_SECONDS, build_edge};
+use operator_core::cluster::counts::{self, Counted};
+use operator_core::traffic::edges::PERIOD_SECONDS;
 use operator_core::traffic::ledgers::Ledgers;
 
 use crate::cache::shared_index::now;
@@ -23,51 +21,27 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Adds what `sender` has sent on the feed of `group`. Returns whether the status of its
-    /// GroupMember must change soon, or `None` if the sender is gone.
+    /// Returns the UID of the sender if the status of its GroupMember must change soon.
     pub(crate) fn record(
         &mut self,
         view: &View<'_>,
         metrics: &Metrics,
-        group: &str,
-        sender: &PodName,
-        counts: &TrafficCounts,
-    ) -> Option<bool> {
-        let PodName {
-            namespace,
-            name,
-            uid,
-        } = sender;
-        let group = GroupKey::parse(group)?;
-        let host = view
-            .hosts(namespace)
-            .map(|(_, host)| host)
-            .find(|host| host.uid == *uid);
-        let sender = host.or_else(|| view.pod(namespace, name))?;
-        let mut members = sender.group_members(&view.settings(namespace).catalog().members);
-        // The counts go to the first.
-        members.sort_by_key(|member| GroupKey::from_member(member) != group);
-        let policy = view.settings(group.namespace).policy(group.name);
-
-        let now = view.now.seconds();
-        self.ledgers.record_contact(uid, now);
-        let ledger = self.ledgers.open(members.first()?, now);
-        let mut has_changed = ledger.is_silent(uid);
+        counted: &Counted,
+    ) -> Option<String> {
+        let recorded = counts::record(view, &mut self.ledgers, counted)?;
+        let namespace = &recorded.sender.namespace;
         let series = self.series.entry(namespace.clone()).or_default();
-        for (flow, bytes, idle) in &counts.flows {
-            let edge = build_edge(sender, &members, policy, (flow, *bytes), |address| {
-                view.find_owner(address)
-            });
-            let mut labels =
-                TrafficLabels::new(namespace, &edge.workload, flow.treatment.verdict().as_str());
+        for (edge, _) in &recorded.edges {
+            let verdict = edge.treatment.verdict().as_str();
+            let mut labels = TrafficLabels::new(namespace, &edge.workload, verdict);
             if series.len() >= MAX_SERIES_PER_NAMESPACE && !series.contains_key(&labels) {
-                labels = TrafficLabels::new(namespace, "", flow.treatment.verdict().as_str());
+                labels = TrafficLabels::new(namespace, "", verdict);
             }
-            metrics.traffic.get_or_create(&labels).inc_by(*bytes);
-            series.insert(labels, now);
-            has_changed |= ledger.add(edge, now - i64::from(*idle));
+            (metrics.traffic.get_or_create(&labels)).inc_by(edge.bytes.unsigned_abs());
+            series.insert(labels, view.now.seconds());
+            metrics.audit.count_border(namespace, edge);
         }
-        Some(has_changed)
+        recorded.has_changed.then_some(recorded.sender.uid)
     }
 
     /// Forgets the members, GroupMembers and workloads that have been gone for a period.

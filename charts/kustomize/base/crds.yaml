@@ -1669,6 +1669,28 @@ spec:
                 maxItems: 5000
                 type: array
                 x-kubernetes-list-type: atomic
+              enforcement:
+                description: The namespaces that enforce encryption, and since when.
+                items:
+                  description: >-
+                    A namespace whose selected pods are all members, and refuse plaintext from
+                    other members.
+                  properties:
+                    namespace:
+                      description: The namespace.
+                      maxLength: 63
+                      type: string
+                    sinceTime:
+                      description: The time since which the operator has seen no interruption.
+                      format: date-time
+                      type: string
+                  required:
+                  - namespace
+                  - sinceTime
+                  type: object
+                maxItems: 1000
+                type: array
+                x-kubernetes-list-type: atomic
               evicted:
                 description: |-
                   Backup of the list of evicted members, which are banned from registering again. The operator
@@ -1709,6 +1731,37 @@ spec:
                     minimum: 0
                     type: integer
                 type: object
+              interruptions:
+                description: >-
+                  The latest times in which a namespace stopped enforcing encryption, oldest
+                  first.
+                items:
+                  description: A time in which a namespace did not enforce encryption, after it had done so.
+                  properties:
+                    endTime:
+                      description: Absent while it lasts.
+                      format: date-time
+                      type: string
+                    namespace:
+                      description: The namespace.
+                      maxLength: 63
+                      type: string
+                    reason:
+                      description: "What began it: `NoGroupMember`, `PlaintextAccepted` or `PodsLeftOut`."
+                      maxLength: 63
+                      type: string
+                    startTime:
+                      description: When the operator noticed it.
+                      format: date-time
+                      type: string
+                  required:
+                  - namespace
+                  - reason
+                  - startTime
+                  type: object
+                maxItems: 100
+                type: array
+                x-kubernetes-list-type: atomic
               keyServers:
                 description: Status of the key servers.
                 properties:
@@ -3499,7 +3552,9 @@ spec:
                           - Overflow
                           type: string
                         port:
-                          description: The server's port, or 0 if there is none.
+                          description: >-
+                            The server's port. 0 if there is none, and for the sum of a peer's further
+                            ports.
                           format: int32
                           maximum: 65535
                           minimum: 0
@@ -3510,6 +3565,13 @@ spec:
                           maximum: 255
                           minimum: 0
                           type: integer
+                        relation:
+                          description: How plaintext relates to the pods that GroupMembers select.
+                          enum:
+                          - InScope
+                          - Multicast
+                          - Border
+                          type: string
                         treatment:
                           description: |-
                             `Encrypted`; plaintext because of `Exception`, `Outsider`, `Migrating`, `NoRule` or
@@ -3544,6 +3606,192 @@ spec:
                     maxItems: 1024
                     type: array
                     x-kubernetes-list-type: atomic
+                  evidence:
+                    description: What the verdict of `kubectl getvpn report` rests on.
+                    properties:
+                      hostNetwork:
+                        description: The running pods that match the selector, but use the node's network.
+                        items:
+                          maxLength: 253
+                          type: string
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      leftOut:
+                        description: The selected pods that ran without a member.
+                        items:
+                          description: Something that keeps the verdict from being "yes".
+                          properties:
+                            exception:
+                              description: The preset, bypass or Deny rule that exempts the traffic.
+                              maxLength: 400
+                              type: string
+                            lastTime:
+                              description: When it last applied.
+                              format: date-time
+                              type: string
+                            name:
+                              description: The name of the pod, workload or host.
+                              maxLength: 253
+                              type: string
+                            peer:
+                              description: >-
+                                The `NAMESPACE/NAME` or address of the other end of the plaintext, if it is
+                                known.
+                              maxLength: 317
+                              type: string
+                            treatment:
+                              description: What happened to packets, and why.
+                              enum:
+                              - NoRule
+                              - Migrating
+                              - Outsider
+                              - Unclassified
+                              - OutsiderRefused
+                              - PlaintextRefused
+                              - NetworkPolicy
+                              - Exception
+                              - Encrypted
+                              type: string
+                          required:
+                          - lastTime
+                          - name
+                          type: object
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      missing:
+                        description: The members whose counts are late, lost or incomplete.
+                        items:
+                          description: Something that keeps the verdict from being "yes".
+                          properties:
+                            exception:
+                              description: The preset, bypass or Deny rule that exempts the traffic.
+                              maxLength: 400
+                              type: string
+                            lastTime:
+                              description: When it last applied.
+                              format: date-time
+                              type: string
+                            name:
+                              description: The name of the pod, workload or host.
+                              maxLength: 253
+                              type: string
+                            peer:
+                              description: >-
+                                The `NAMESPACE/NAME` or address of the other end of the plaintext, if it is
+                                known.
+                              maxLength: 317
+                              type: string
+                            treatment:
+                              description: What happened to packets, and why.
+                              enum:
+                              - NoRule
+                              - Migrating
+                              - Outsider
+                              - Unclassified
+                              - OutsiderRefused
+                              - PlaintextRefused
+                              - NetworkPolicy
+                              - Exception
+                              - Encrypted
+                              type: string
+                          required:
+                          - lastTime
+                          - name
+                          type: object
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      optedOut:
+                        description: The running pods that match the selector, but have opted out.
+                        items:
+                          maxLength: 253
+                          type: string
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      plaintext:
+                        description: The workloads that exchanged plaintext with a selected pod or a joined host.
+                        items:
+                          description: Something that keeps the verdict from being "yes".
+                          properties:
+                            exception:
+                              description: The preset, bypass or Deny rule that exempts the traffic.
+                              maxLength: 400
+                              type: string
+                            lastTime:
+                              description: When it last applied.
+                              format: date-time
+                              type: string
+                            name:
+                              description: The name of the pod, workload or host.
+                              maxLength: 253
+                              type: string
+                            peer:
+                              description: >-
+                                The `NAMESPACE/NAME` or address of the other end of the plaintext, if it is
+                                known.
+                              maxLength: 317
+                              type: string
+                            treatment:
+                              description: What happened to packets, and why.
+                              enum:
+                              - NoRule
+                              - Migrating
+                              - Outsider
+                              - Unclassified
+                              - OutsiderRefused
+                              - PlaintextRefused
+                              - NetworkPolicy
+                              - Exception
+                              - Encrypted
+                              type: string
+                          required:
+                          - lastTime
+                          - name
+                          type: object
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                      sinceTime:
+                        description: >-
+                          Earlier findings are not listed. A change of the operator's leader does not
+                          move this time.
+                        format: date-time
+                        type: string
+                      untilTime:
+                        description: >-
+                          The time up to which all members have sent their counts, except those in
+                          `missing`.
+                        format: date-time
+                        type: string
+                      versions:
+                        description: The versions that the running members report.
+                        items:
+                          description: The number of members that run one version.
+                          properties:
+                            members:
+                              description: The number of members.
+                              format: int32
+                              maximum: 2147483647
+                              minimum: 0
+                              type: integer
+                            version:
+                              description: The version.
+                              maxLength: 64
+                              type: string
+                          required:
+                          - members
+                          - version
+                          type: object
+                        maxItems: 16
+                        type: array
+                        x-kubernetes-list-type: atomic
+                    required:
+                    - sinceTime
+                    - untilTime
+                    type: object
                   reporting:
                     description: The number of running members that report their traffic.
                     format: int32

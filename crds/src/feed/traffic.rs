@@ -15,6 +15,12 @@ pub struct TrafficCounts {
     pub pod: String,
     /// Each flow with its bytes in both directions, and the seconds since its last packet.
     pub flows: Vec<(CountedFlow, u64, u32)>,
+    /// Whether the member sends a last message when it stops. Earlier releases do not.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub sends_last: bool,
+    /// Whether this is that message.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub is_last: bool,
 }
 
 impl TrafficCounts {
@@ -46,11 +52,14 @@ pub struct CountedFlow {
     /// The label of the drop, if [`Treatment::PlaintextRefused`] stands for another reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drop_reason: Option<String>,
+    /// Whether the peer of a [`Treatment::Exception`] is on the member's roster.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub peer_is_member: bool,
 }
 
 constructors! {
     CountedFlow(treatment: Treatment, direction: FlowDirection, protocol: u8, port: u16) {
-        peer, bypass, pair_keys, drop_reason,
+        peer, bypass, pair_keys, drop_reason, peer_is_member,
     }
 }
 
@@ -66,6 +75,7 @@ impl CountedFlow {
             bypass: None,
             pair_keys: false,
             drop_reason: None,
+            peer_is_member: false,
         }
     }
 }

@@ -35,6 +35,94 @@ pub struct TrafficStatus {
     #[schemars(length(max = 1024))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub edges: Vec<Edge>,
+    /// What the verdict of `kubectl getvpn report` rests on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evidence: Option<Evidence>,
+}
+
+/// Whether every selected pod was a member, and all traffic with other such pods was encrypted.
+/// Each list has only its latest entries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Evidence {
+    /// Earlier findings are not listed. A change of the operator's leader does not move this time.
+    #[schemars(schema_with = "date_time_schema")]
+    pub since_time: Time,
+    /// The time up to which all members have sent their counts, except those in `missing`.
+    #[schemars(schema_with = "date_time_schema")]
+    pub until_time: Time,
+    /// The selected pods that ran without a member.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub left_out: Vec<Finding>,
+    /// The workloads that exchanged plaintext with a selected pod or a joined host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub plaintext: Vec<Finding>,
+    /// The members whose counts are late, lost or incomplete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub missing: Vec<Finding>,
+    /// The running pods that match the selector, but use the node's network.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), inner(length(max = 253)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub host_network: Vec<String>,
+    /// The running pods that match the selector, but have opted out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), inner(length(max = 253)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub opted_out: Vec<String>,
+    /// The versions that the running members report.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub versions: Vec<VersionCount>,
+}
+
+impl Evidence {
+    /// The maximum length of each list.
+    pub const MAX_LIST_LEN: usize = 16;
+}
+
+/// Something that keeps the verdict from being "yes".
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Finding {
+    /// The name of the pod, workload or host.
+    #[schemars(length(max = 253))]
+    pub name: String,
+    /// When it last applied.
+    #[schemars(schema_with = "date_time_schema")]
+    pub last_time: Time,
+    /// The `NAMESPACE/NAME` or address of the other end of the plaintext, if it is known.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 317))]
+    pub peer: String,
+    /// Why the traffic was plaintext, as in `edges`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub treatment: Option<Treatment>,
+    /// The preset, bypass or Deny rule that exempts the traffic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 400))]
+    pub exception: Option<String>,
+}
+
+/// The number of members that run one version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
+#[non_exhaustive]
+pub struct VersionCount {
+    /// The version.
+    #[schemars(length(max = 64))]
+    pub version: String,
+    /// The number of members.
+    #[schemars(range(min = 0, max = 2147483647))]
+    pub members: i32,
 }
 
 /// The connections of a workload with one peer and server port that are treated alike.
@@ -55,7 +143,7 @@ pub struct Edge {
     /// The IP protocol number, or 0 if it is unknown.
     #[schemars(range(min = 0, max = 255))]
     pub protocol_number: i32,
-    /// The server's port, or 0 if there is none.
+    /// The server's port. 0 if there is none, and for the sum of a peer's further ports.
     #[schemars(range(min = 0, max = 65535))]
     pub port: i32,
     /// `Encrypted`; plaintext because of `Exception`, `Outsider`, `Migrating`, `NoRule` or
@@ -73,6 +161,10 @@ pub struct Edge {
     /// `Pairs` if the member encrypted the traffic with pair keys.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub keying: super::Keying,
+    /// For plaintext: `InScope` if a GroupMember selects both ends, `Multicast` for broadcast and
+    /// multicast that no rule protects, and otherwise `Border`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub relation: Option<Relation>,
     /// The size of the IP packets in both directions, before encryption.
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub bytes: i64,
@@ -80,12 +172,31 @@ pub struct Edge {
 
 constructors! {
     TrafficStatus(since_time: Time, update_time: Time, reporting: i32, silent: i32) {
-        silent_names, edges,
+        silent_names, edges, evidence,
     }
+    Evidence(since_time: Time, until_time: Time) {
+        left_out, plaintext, missing, host_network, opted_out, versions,
+    }
+    Finding(name: impl Into<String>, last_time: Time) { peer, treatment, exception }
+    VersionCount(version: impl Into<String>, members: i32) {}
     Edge(
         workload: impl Into<String>, direction: FlowDirection, peer_kind: PeerKind,
         peer: impl Into<String>, protocol_number: i32, port: i32, treatment: Treatment, bytes: i64,
-    ) { exception, drop_reason, keying }
+    ) { exception, drop_reason, keying, relation }
+}
+
+/// How plaintext relates to the pods that GroupMembers select.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[non_exhaustive]
+pub enum Relation {
+    /// Both ends are such pods, or joined hosts.
+    InScope,
+    /// Broadcast, or multicast that no rule protects.
+    Multicast,
+    /// One end is something else.
+    Border,
 }
 
 /// The kind of a workload's peer.

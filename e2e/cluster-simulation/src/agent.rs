@@ -221,7 +221,7 @@ impl World {
                 && current().is_some_and(|current| has_left(&view, &name, &pod.name, current))
             {
                 pod.kind = Kind::Outsider;
-                pod.member = None;
+                pod.stop_member(cx.now);
                 pod.saved_settings = None;
                 pod.kernel.remove_rules();
                 cx.record("a running pod leaves", &pod.name.name);

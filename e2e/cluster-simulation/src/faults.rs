@@ -103,7 +103,7 @@ impl Schedule {
 }
 
 impl World {
-    fn replace_pod(&mut self, pod: usize) {
+    pub(crate) fn replace_pod(&mut self, pod: usize) {
         let name = self.pods[pod].name.clone();
         if self.cx.is_api_up() {
             self.delete_pod(&name.namespace, &name.name);
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    fn hang_leader(&mut self, _: usize) {
+    pub(crate) fn hang_leader(&mut self, _: usize) {
         if let Some(replica) = self.operator.leader.as_ref().map(|leader| leader.replica) {
             self.operator.stop_replica(replica, true, &mut self.cx);
         }
@@ -198,7 +198,7 @@ impl World {
         }
     }
 
-    fn crash_member(&mut self, pod: usize) {
+    pub(crate) fn crash_member(&mut self, pod: usize) {
         let at = self.cx.after(1.0, 8.0);
         self.restart_member(pod, at);
     }

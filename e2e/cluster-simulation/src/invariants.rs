@@ -37,6 +37,10 @@ pub enum Invariant {
     ServicesKeepTheirEndpoints,
     /// Members on nodes drop a deleted endpoint even if the operator hangs or is down.
     EndpointsFollowWithoutTheOperator,
+    /// The report says yes only for a period without plaintext between pods in scope.
+    YesMeansNoPlaintext,
+    /// Each situation of `audit.rs` has its verdict.
+    VerdictsAreRight,
     /// After the faults, every command ends and all members agree.
     Converges,
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
+use crds::feed::CountedFlow;
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
 use gm_core::feed::{
     DesiredState, Inherited, LEARNED_MEMBER_TIMEOUT, MemberFeed, OpenConnection, Peer,
@@ -28,6 +29,8 @@ pub(crate) struct Kernel {
     pub(crate) peers: BTreeSet<IpAddr>,
     /// When the pod last sent plaintext to each member.
     pub(crate) plaintext: BTreeMap<IpAddr, Instant>,
+    /// The bytes of each flow, and the time of its last packet.
+    pub(crate) counters: BTreeMap<CountedFlow, (u64, Instant)>,
 }
 
 /// One end of a TCP connection.
@@ -115,6 +118,10 @@ impl Kernel {
     fn is_member(&self, rules: &DesiredState, address: IpAddr, now: Instant) -> bool {
         matches!(rules.peers.get(&address), Some(Peer::Member(_)))
             || self.learned.get(&address).is_some_and(|until| now < *until)
+    }
+
+    pub(crate) fn knows_member(&self, address: IpAddr, now: Instant) -> bool {
+        (self.rules.as_ref()).is_some_and(|rules| self.is_member(rules, address, now))
     }
 
     /// Decides how a packet leaves. `connection` is `None` for the first packet of a flow.

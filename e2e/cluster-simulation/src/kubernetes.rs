@@ -197,6 +197,7 @@ impl World {
             }
             _ if pod.stops_at.is_some_and(|at| at <= cx.now) => {
                 pod.write_status(is_gate_open, cx);
+                pod.stop_member(cx.now);
                 pod.set_phase(Phase::Stopped, cx);
             }
             // The CNI plugin fails without an agent.

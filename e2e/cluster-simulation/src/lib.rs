@@ -5,6 +5,7 @@
 
 mod agent;
 mod api;
+mod audit;
 mod faults;
 mod git;
 mod invariants;
@@ -86,6 +87,8 @@ struct World {
     /// The SecurityAssociation while it is deleted, and when it is applied again.
     deleted_rules: Option<(Object, Instant)>,
     deleted_group: Option<git::DeletedGroup>,
+    /// A pod that could count plaintext with another pod in scope, that pod, and the Unix time.
+    plaintext_in_scope: Vec<(usize, usize, i64)>,
 }
 
 /// Runs one seed. With `is_traced`, prints its events.
@@ -108,6 +111,13 @@ pub fn run(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
         world.cx.record("former members expire", "");
         (0..IDLE_TIME.as_secs()).try_for_each(|_| world.tick(Duration::from_secs(1)))?;
     }
+    Ok(world.cx.coverage)
+}
+
+/// Like [`run`], but with one situation at a time, after which the report's verdict is known.
+pub fn run_audit(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
+    let mut world = World::new(seed, is_traced);
+    world.run_audit()?;
     Ok(world.cx.coverage)
 }
 
@@ -137,6 +147,7 @@ impl World {
             pods: Vec::new(),
             deleted_rules: None,
             deleted_group: None,
+            plaintext_in_scope: Vec::new(),
             namespaces,
             cx,
         }
@@ -161,6 +172,7 @@ impl World {
         self.check_steps();
         self.check_pruned_pods();
         self.check_services();
+        self.check_verdicts();
         self.cx.violation.take().map_or(Ok(()), Err)
     }
 }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use cluster_simulation::{Coverage, run};
+use cluster_simulation::{Coverage, run, run_audit};
 
 /// Runs a deterministic simulation of the operator, node agents and members for each seed.
 #[derive(Parser)]
@@ -21,6 +21,9 @@ struct Arguments {
     /// Run seeds for this many minutes
     #[arg(long)]
     minutes: Option<u32>,
+    /// Instead of faults, go through situations whose verdict in the report is known
+    #[arg(long)]
+    audit: bool,
     /// Print each event
     #[arg(long)]
     trace: bool,
@@ -35,6 +38,10 @@ fn main() -> ExitCode {
         None => seed - first < arguments.count,
     };
     println!("starting at seed {first}");
+    let (run, flag): (fn(_, _) -> _, _) = match arguments.audit {
+        true => (run_audit, " --audit"),
+        false => (run, ""),
+    };
     let mut total = Coverage::new();
     let mut passed = 0;
     let mut failed = 0;
@@ -49,7 +56,7 @@ fn main() -> ExitCode {
             Err(violation) => {
                 failed += 1;
                 println!(
-                    "seed {seed}: {violation}\n  repeat: cargo run --bin getvpn-cluster-sim -- {seed} --trace"
+                    "seed {seed}: {violation}\n  repeat: cargo run --bin getvpn-cluster-sim -- {seed}{flag} --trace"
                 );
             }
         }

@@ -228,6 +228,7 @@ impl World {
             probes.retain(|_| member.feed.should_exchange_probes());
             if is_due || member.feed.is_migrating() {
                 member.update_report(&pod.kernel, is_ready, member.feed.is_migrating(), now);
+                member.send_counts(&pod.kernel, false, now);
             }
         }
         let from = pod.address;

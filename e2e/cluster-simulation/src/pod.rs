@@ -10,7 +10,7 @@ use crds::feed::{
 };
 use crds::node_member::PodName;
 use crds::pair_keys::PublicKey;
-use gm_core::feed::{Action, Flush, MemberFeed, Observation, PodInfo};
+use gm_core::feed::{Action, Flush, MemberFeed, Observation, PodInfo, TrafficMeter};
 use operator_core::cluster::configuration::{Caller, build_for_host, build_for_pod};
 use operator_core::cluster::{Index, Reads};
 use operator_core::resources::host;
@@ -83,6 +83,8 @@ pub(crate) struct Member {
     pub(crate) watch: Option<(Instant, Reads, bool)>,
     pub(crate) next_tick: Instant,
     pub(crate) ticks: u32,
+    pub(crate) meter: TrafficMeter,
+    pub(crate) has_inherited_counters: bool,
 }
 
 impl Pod {
@@ -126,6 +128,17 @@ impl Pod {
             "{} is {phase:?}: {:?} at {} on node {}",
             self.name.name, self.kind, self.address, self.node
         ));
+    }
+
+    /// Ends the member's process as SIGTERM does.
+    pub(crate) fn stop_member(&mut self, now: Instant) {
+        if let Some(mut member) = self
+            .member
+            .take()
+            .filter(|member| member.paused_until <= now)
+        {
+            member.send_counts(&self.kernel, true, now);
+        }
     }
 
     pub(crate) fn public_key(&self) -> PublicKey {
@@ -179,6 +192,8 @@ impl Pod {
             watch: None,
             next_tick: at,
             ticks: 0,
+            meter: TrafficMeter::default(),
+            has_inherited_counters: self.kernel.rules.is_some(),
         });
     }
 

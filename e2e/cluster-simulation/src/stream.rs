@@ -60,7 +60,10 @@ impl<In, Out> End<In, Out> {
             return (now < self.last_received + IDLE_TIMEOUT).then(Vec::new);
         }
         self.last_received = now;
-        incoming.drain(..).collect()
+        // What was sent before the stream was closed still arrives.
+        let open = incoming.iter().take_while(|message| message.is_some());
+        let count = open.count().max(1);
+        incoming.drain(..count).collect()
     }
 }
 

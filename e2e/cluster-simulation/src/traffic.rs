@@ -45,6 +45,7 @@ impl World {
 
     /// Returns the pod that accepts a packet, and whether its flow gets the mark there.
     fn deliver(&mut self, from: usize, to: IpAddr, verdict: Verdict) -> Option<(usize, bool)> {
+        self.count_packet(from, to, verdict);
         let source = self.pods[from].address;
         let owner = self.find_owner(to)?;
         let is_marked = match verdict {
@@ -221,7 +222,9 @@ impl World {
     /// Checks a packet that is meant for a pod of `namespace`. `peer` is `None` for a Service.
     fn check_plaintext(&mut self, from: usize, namespace: usize, to: IpAddr, peer: Option<usize>) {
         let sender = &self.pods[from];
-        if !(self.is_migrated(sender.namespace) && self.is_migrated(namespace)) {
+        let is_checked =
+            |index| self.is_migrated(index) && !self.namespaces[index].has_left_out_pod;
+        if !(is_checked(sender.namespace) && is_checked(namespace)) {
             return;
         }
         if let Some(exception) = self.find_exception(from, namespace, to, peer) {

@@ -30,6 +30,8 @@ pub(crate) struct Namespace {
     pub(crate) activity: f64,
     pub(crate) service_address: IpAddr,
     pub(crate) is_injected: bool,
+    /// Whether a pod was left out on purpose, so that plaintext is expected.
+    pub(crate) has_left_out_pod: bool,
     pub(crate) state: State,
     next_action: Instant,
 }
@@ -72,6 +74,7 @@ impl Namespace {
                 uses_git: name != SYSTEM && (cx.is_group_in_git || cx.chance(0.4)),
                 is_pruned: false,
                 is_injected: false,
+                has_left_out_pod: false,
                 state: State::Plain,
                 next_action: cx.after(5.0, 60.0),
             };

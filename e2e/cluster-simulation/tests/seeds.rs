@@ -1,6 +1,6 @@
 //! Runs the simulation of the cluster for fixed seeds.
 
-use cluster_simulation::{Coverage, run};
+use cluster_simulation::{Coverage, run, run_audit};
 
 #[test]
 fn the_invariants_hold_and_the_seeds_reach_rare_events() {
@@ -48,5 +48,24 @@ fn seeds_that_found_rare_faults_pass() {
         ),
     ] {
         run(seed, false).unwrap_or_else(|violation| panic!("{situation}: {violation}"));
+    }
+}
+
+#[test]
+fn each_situation_gets_its_verdict() {
+    let mut total = Coverage::new();
+    for seed in 0..6 {
+        let result = run_audit(seed, false);
+        total.extend(result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
+    }
+    for event in [
+        "a pod ends, as a Job does",
+        "the leader changes",
+        "a member is silent for a while",
+        "an exception applies between members",
+        "a pod is left out",
+        "a pod is killed",
+    ] {
+        assert!(total.contains_key(event), "no seed in which {event}");
     }
 }

@@ -122,6 +122,9 @@ fn operator_registry() -> Arc<Registry> {
         ))
         .inc();
     metrics.enrolments.get_or_create(&enrolment).inc();
+    let member = r#"{"metadata": {"namespace": "shop"}, "spec": {"groupRef": {"name": "wan"}}}"#;
+    let member = serde_json::from_str(member).expect("a GroupMember");
+    metrics.audit.update(&[Arc::new(member)], 0);
     registry
 }
 

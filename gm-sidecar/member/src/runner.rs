@@ -442,6 +442,7 @@ impl Runner {
         reconciler: ReconcilerHandle,
         remove_firewall: bool,
     ) -> Result<(), RunError> {
+        self.feed.send_last_counts().await;
         let now = clock::now();
         let mut leaving = false;
         for membership in self.member.memberships_mut() {

@@ -5,6 +5,7 @@
 
 pub mod companions;
 pub mod configuration;
+pub mod counts;
 pub mod feeds;
 pub mod groups;
 mod index;

@@ -1661,6 +1661,28 @@ spec:
                 maxItems: 5000
                 type: array
                 x-kubernetes-list-type: atomic
+              enforcement:
+                description: The namespaces that enforce encryption, and since when.
+                items:
+                  description: >-
+                    A namespace whose selected pods are all members, and refuse plaintext from
+                    other members.
+                  properties:
+                    namespace:
+                      description: The namespace.
+                      maxLength: 63
+                      type: string
+                    sinceTime:
+                      description: The time since which the operator has seen no interruption.
+                      format: date-time
+                      type: string
+                  required:
+                  - namespace
+                  - sinceTime
+                  type: object
+                maxItems: 1000
+                type: array
+                x-kubernetes-list-type: atomic
               evicted:
                 description: |-
                   Backup of the list of evicted members, which are banned from registering again. The operator
@@ -1701,6 +1723,37 @@ spec:
                     minimum: 0
                     type: integer
                 type: object
+              interruptions:
+                description: >-
+                  The latest times in which a namespace stopped enforcing encryption, oldest
+                  first.
+                items:
+                  description: A time in which a namespace did not enforce encryption, after it had done so.
+                  properties:
+                    endTime:
+                      description: Absent while it lasts.
+                      format: date-time
+                      type: string
+                    namespace:
+                      description: The namespace.
+                      maxLength: 63
+                      type: string
+                    reason:
+                      description: "What began it: `NoGroupMember`, `PlaintextAccepted` or `PodsLeftOut`."
+                      maxLength: 63
+                      type: string
+                    startTime:
+                      description: When the operator noticed it.
+                      format: date-time
+                      type: string
+                  required:
+                  - namespace
+                  - reason
+                  - startTime
+                  type: object
+                maxItems: 100
+                type: array
+                x-kubernetes-list-type: atomic
               keyServers:
                 description: Status of the key servers.
                 properties:

@@ -11,6 +11,7 @@ use super::super::common_fields::{Ordinal, StringMap, default_is_empty_object, s
 use super::super::condition::{
     conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
 };
+use super::super::enforcement::{Enforcement, Interruption};
 use super::super::migration::MigrationStatus;
 
 /// State of a group.
@@ -69,6 +70,16 @@ pub struct GetVpnGroupStatus {
     #[schemars(length(max = 5000), inner(length(max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Atomic)]
     pub encrypted_namespaces: Vec<String>,
+    /// The namespaces that enforce encryption, and since when.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 1000))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub enforcement: Vec<Enforcement>,
+    /// The latest times in which a namespace stopped enforcing encryption, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 100))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub interruptions: Vec<Interruption>,
     /// The GroupMembers through which running pods joined the group. Traffic to these pods stays
     /// encrypted if their GroupMember is deleted or their namespace is no longer allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -11,7 +11,7 @@ use operator_core::cluster::groups::{
 };
 use operator_core::cluster::member::{MemberInputs, has_observed, plan_host, plan_member};
 use operator_core::cluster::node_agents::{PodUpdate, plan_pod_updates};
-use operator_core::cluster::{Index, Object, ObjectKind, Reads, View};
+use operator_core::cluster::{Index, Object, ObjectKind, Reads, View, counts};
 use operator_core::feed::Subscriber;
 use operator_core::pods::injection::build_group_join_patch;
 use operator_core::resources::deletion::{
@@ -54,12 +54,14 @@ struct Pass {
 
 impl Leader {
     pub(super) fn new(replica: usize, cx: &Context) -> Self {
+        let mut ledgers = Ledgers::default();
+        ledgers.leading_since = cx.clock().seconds();
         Self {
             replica,
             elected_at: cx.now,
             feeds: Feeds::new(cx.clock()),
             streams: BTreeMap::new(),
-            ledgers: Ledgers::default(),
+            ledgers,
             registered: RegisteredMembers::new(),
             next_group_poll: cx.now,
             member_passes: BTreeMap::new(),
@@ -110,6 +112,13 @@ impl Leader {
                     .for_each(|stream| stream.send(line.clone())),
                 Output::Close(id) => drop(self.streams.remove(&id)),
                 Output::FlowsChanged(uid) => index.record_activity(&uid),
+                Output::Counted(counted) => {
+                    let view = index.view(cx.clock());
+                    let recorded = counts::record(&view, &mut self.ledgers, &counted);
+                    if let Some(recorded) = recorded.filter(|recorded| recorded.has_changed) {
+                        index.record_activity(&recorded.sender.uid);
+                    }
+                }
                 _ => {}
             }
         }

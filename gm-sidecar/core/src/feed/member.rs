@@ -353,6 +353,11 @@ impl MemberFeed {
                 .is_some_and(|state| state.sums_traffic && !state.is_stale)
     }
 
+    /// Returns whether any feed does.
+    pub fn can_send_counts(&self) -> bool {
+        (self.roster_groups.first()).is_some_and(|group_id| self.carries_counts(*group_id))
+    }
+
     /// Returns the step that applies to traffic with a member: the earlier of both pods' steps.
     pub fn step_with(&self, address: IpAddr) -> Option<MigrationStep> {
         match self.peers.get(&self.member_for(address))? {

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crds::feed::{CountedFlow, FlowDirection, TrafficCounts, Verdict};
+use crds::feed::{CountedFlow, FlowDirection, TrafficCounts, Treatment, Verdict};
 use crds::member_config::{FlowEntry, Ports};
 
-/// Number of flows of each verdict that wait to be sent. Further ones count as overflow.
+/// Number of flows of each treatment that wait to be sent. Further ones lose their ports.
 const MAX_PENDING_FLOWS: usize = 1024;
-/// Time for which a plaintext flow is listed after its last packet. A restart or a broken stream
-/// may then lose its bytes, but not the fact.
+/// Number of peers that still fit then. Further ones count as overflow.
+const MAX_PENDING_PEERS: usize = 256;
+/// Time for which a plaintext flow is listed after its last packet. The operator may learn only
+/// later whose address its peer has.
 const PLAINTEXT_REPEAT_SECONDS: u32 = 60;
 
 /// The kernel set that a counter is in.
@@ -34,7 +36,12 @@ pub struct TrafficMeter {
     /// The counters at the last reading.
     previous: Option<BTreeMap<(CounterKind, CountedFlow), u64>>,
     /// The bytes and the time of the last packet of each flow.
-    pending: BTreeMap<Verdict, BTreeMap<CountedFlow, (u64, Instant)>>,
+    pending: BTreeMap<Treatment, BTreeMap<CountedFlow, (u64, Instant)>>,
+    /// All plaintext flows of the last reading, each with the time of its last packet.
+    plaintext: Vec<(CountedFlow, Instant)>,
+    /// The stream of the last message.
+    stream: Option<u64>,
+    is_finished: bool,
     /// `None` if the next message should not wait.
     next_message: Option<Instant>,
 }
@@ -53,6 +60,7 @@ impl TrafficMeter {
         // A flow's reason can change, so its latest request must come last.
         counters.sort_by_key(|it| (it.kind, std::cmp::Reverse(it.idle_seconds)));
         let mut requests = BTreeMap::new();
+        self.plaintext.clear();
         for FlowCounter {
             kind,
             mut flow,
@@ -79,23 +87,29 @@ impl TrafficMeter {
             }
             // A counter starts again when its table is rebuilt.
             let gained = bytes.checked_sub(before.unwrap_or(0)).unwrap_or(bytes);
-            if gained > 0 || (is_plaintext && idle_seconds < PLAINTEXT_REPEAT_SECONDS) {
-                explain(&mut flow);
+            if gained == 0 && !is_plaintext {
+                continue;
+            }
+            explain(&mut flow);
+            let idle = Duration::from_secs(idle_seconds.into());
+            let seen = now.checked_sub(idle).unwrap_or(now);
+            if is_plaintext {
+                self.plaintext.push((flow.clone(), seen));
+            }
+            if gained > 0 || idle_seconds < PLAINTEXT_REPEAT_SECONDS {
                 self.next_message.take_if(|_| before.is_none());
-                self.add(
-                    flow,
-                    gained,
-                    now.checked_sub(Duration::from_secs(idle_seconds.into()))
-                        .unwrap_or(now),
-                );
+                self.add(flow, gained, seen);
             }
         }
         self.previous = Some(current);
     }
 
     fn add(&mut self, mut flow: CountedFlow, bytes: u64, seen: Instant) {
-        let flows = self.pending.entry(flow.treatment.verdict()).or_default();
+        let flows = self.pending.entry(flow.treatment).or_default();
         if flows.len() >= MAX_PENDING_FLOWS && !flows.contains_key(&flow) {
+            (flow.protocol, flow.port) = (0, 0);
+        }
+        if flows.len() >= MAX_PENDING_FLOWS + MAX_PENDING_PEERS && !flows.contains_key(&flow) {
             flow = CountedFlow::overflow(flow.treatment);
         }
         let entry = flows.entry(flow).or_insert((0, seen));
@@ -107,9 +121,20 @@ impl TrafficMeter {
         self.next_message = None;
     }
 
-    /// Returns the messages that are due.
-    pub fn poll_messages(&mut self, now: Instant) -> Vec<TrafficCounts> {
-        if self.next_message.is_some_and(|it| now < it) {
+    /// Marks the next messages as the member's last.
+    pub fn finish(&mut self) {
+        self.is_finished = true;
+        self.hurry();
+    }
+
+    /// Returns the messages that are due on the feed's current `stream`. A new stream gets all
+    /// plaintext flows again, so a broken one may lose their bytes, but not the fact.
+    pub fn poll_messages(&mut self, stream: Option<u64>, now: Instant) -> Vec<TrafficCounts> {
+        if std::mem::replace(&mut self.stream, stream) != stream {
+            for (flow, seen) in self.plaintext.clone() {
+                self.add(flow, 0, seen);
+            }
+        } else if self.next_message.is_some_and(|due| now < due) {
             return Vec::new();
         }
         self.next_message = Some(now + TrafficCounts::INTERVAL);
@@ -117,15 +142,15 @@ impl TrafficMeter {
             |seen| u32::try_from(now.saturating_duration_since(seen).as_secs()).unwrap_or(u32::MAX);
         let pending = std::mem::take(&mut self.pending).into_values().flatten();
         let flows = Vec::from_iter(pending.map(|(flow, (bytes, seen))| (flow, bytes, idle(seen))));
-        let chunks = flows
-            .chunks(TrafficCounts::MAX_FLOWS)
-            .chain(flows.is_empty().then_some(&[][..]));
-        chunks
-            .map(|it| TrafficCounts {
-                pod: String::new(),
-                flows: it.to_vec(),
-            })
-            .collect()
+        let count = flows.len().div_ceil(TrafficCounts::MAX_FLOWS).max(1);
+        let mut chunks = flows.chunks(TrafficCounts::MAX_FLOWS);
+        let build = |number| TrafficCounts {
+            pod: String::new(),
+            flows: chunks.next().unwrap_or_default().to_vec(),
+            sends_last: true,
+            is_last: self.is_finished && number == count,
+        };
+        (1..=count).map(build).collect()
     }
 }
 
@@ -147,7 +172,7 @@ pub fn find_bypass<'a>(entries: &'a [FlowEntry], flow: &CountedFlow) -> Option<&
 
 #[cfg(test)]
 mod tests {
-    use crds::feed::{MAX_REQUEST_BYTES, Request, Treatment, encode};
+    use crds::feed::{MAX_REQUEST_BYTES, Request, encode};
 
     use super::*;
 
@@ -175,7 +200,7 @@ mod tests {
             it.bypass = it.peer.map(|_| "x".repeat(70))
         });
         meter.hurry();
-        meter.poll_messages(now)
+        meter.poll_messages(None, now)
     }
 
     #[test]
@@ -199,26 +224,46 @@ mod tests {
     }
 
     #[test]
-    fn overflow_keeps_the_bytes_and_messages_fit_the_feed() {
-        let counters = (60_000..63_000).map(|port| {
-            counter(
-                CounterKind::Classified,
-                Treatment::PlaintextRefused,
-                port,
-                1 << 40,
-            )
+    fn a_new_stream_gets_old_plaintext_again() {
+        let now = Instant::now() + Duration::from_secs(1000);
+        let mut meter = TrafficMeter::default();
+        let old = FlowCounter {
+            idle_seconds: 600,
+            ..counter(CounterKind::Classified, Treatment::NoRule, 80, 9)
+        };
+        let sent = [1, 1, 2].map(|stream| {
+            meter.record(vec![old.clone()], false, now, |_| {});
+            let messages = meter.poll_messages(Some(stream), now);
+            let flows = messages.into_iter().flat_map(|message| message.flows);
+            Vec::from_iter(flows.map(|(_, bytes, idle)| (bytes, idle)))
         });
-        let messages = send(&mut TrafficMeter::default(), counters.collect(), false);
-        let flows = Vec::from_iter(messages.iter().flat_map(|it| &it.flows));
-        assert_eq!(
-            (flows.len(), flows[0].0.peer),
-            (MAX_PENDING_FLOWS + 1, None)
-        );
-        assert_eq!(flows.iter().map(|it| it.1).sum::<u64>(), 3000 << 40);
-        assert!(
-            messages
-                .into_iter()
-                .all(|it| (encode(&Request::Traffic(it)).len() as u64) < MAX_REQUEST_BYTES - 100)
-        );
+        assert_eq!(sent, [vec![(9, 600)], vec![], vec![(0, 600)]]);
+    }
+
+    #[test]
+    fn overflow_keeps_the_bytes_and_other_peers_and_messages_fit_the_feed() {
+        let refused = |port| {
+            let treatment = Treatment::PlaintextRefused;
+            counter(CounterKind::Classified, treatment, port, 1 << 40)
+        };
+        let other_peers = (0..1000).map(|number| {
+            let mut counter = refused(80);
+            counter.flow.peer = Some([0xfffe, number, 1, 1, 1, 1, 1, 1].into());
+            counter
+        });
+        let counters = (60_000..62_000).map(refused).chain(other_peers);
+        let mut meter = TrafficMeter::default();
+        meter.finish();
+        let messages = send(&mut meter, counters.collect(), false);
+        let flows = Vec::from_iter(messages.iter().flat_map(|message| &message.flows));
+        let without_port = flows.iter().filter(|(flow, ..)| flow.port == 0);
+        assert_eq!(without_port.count(), MAX_PENDING_PEERS + 1);
+        assert_eq!(flows[0].0.peer, None);
+        assert_eq!(flows.iter().map(|flow| flow.1).sum::<u64>(), 3000 << 40);
+        let last = messages.iter().position(|message| message.is_last);
+        assert_eq!(last, Some(messages.len() - 1));
+        for message in messages {
+            assert!((encode(&Request::Traffic(message)).len() as u64) < MAX_REQUEST_BYTES - 100);
+        }
     }
 }

@@ -57,6 +57,11 @@ impl RosterReader {
     ) -> io::Result<Vec<FlowCounter>> {
         let mut counters = Vec::new();
         for set in sets {
+            for element in self.read_sets(&format!("{}_peers", set.name()), &FAMILIES)? {
+                let mut counter = to_counter(&element, set.treatment, set.direction, set.timeout());
+                counter.flow.peer = element.address();
+                counters.push(counter);
+            }
             for element in self.read_sets(&set.name(), &["ipv4", "ipv6", "full"])? {
                 let mut counter = to_counter(&element, set.treatment, set.direction, set.timeout());
                 if let Some((peer, protocol, port)) = element.flow() {
@@ -132,7 +137,7 @@ pub(super) fn select_exposed(counters: &[FlowCounter]) -> (Vec<(Flow, u32)>, Opt
             Treatment::Exception => ExposureReason::Exception,
             _ => continue,
         };
-        match counter.flow.peer {
+        match counter.flow.peer.filter(|_| protocol != 0) {
             Some(peer) => flows.push((
                 Flow {
                     reason,

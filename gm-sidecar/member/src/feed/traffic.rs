@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crds::feed::{CountedFlow, FlowDirection, MigrationStep, TrafficCounts, Treatment};
 use crds::member_config::FlowEntry;
 use crds::pod::KUBELET_PROBES_FLOW_PREFIX;
-use gm_core::feed::{CounterKind, FlowCounter, TrafficMeter, find_bypass};
+use gm_core::feed::{CounterKind, FlowCounter, MemberFeed, TrafficMeter, find_bypass};
 use gm_core::recent_drops::DroppedPackets;
 use gm_core::spd::Selector;
 use runtime::clock;
@@ -17,6 +17,8 @@ use crate::kernel::nftables::drops::Reason;
 
 /// Time after a migration or an outage in which every reading is sent, to fill a new period.
 const HURRY_TIME: Duration = Duration::from_secs(15);
+/// Longest delay of a shutdown for the last counts. A member is killed after two or three seconds.
+const LAST_COUNTS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Default)]
 pub(super) struct Traffic {
@@ -25,6 +27,8 @@ pub(super) struct Traffic {
     /// Whether the counters were read since the last poll. A member that cannot read them is silent.
     is_fresh: bool,
     last_unsettled: Option<Instant>,
+    is_stopping: bool,
+    has_sent_last: bool,
 }
 
 impl Feed {
@@ -45,9 +49,32 @@ impl Feed {
     pub(crate) async fn next_traffic_counts(&self, group_id: u32) -> Vec<TrafficCounts> {
         self.wait_for_state(|state| state.traffic.is_fresh && state.feed.carries_counts(group_id))
             .await;
-        let traffic = &mut self.lock_state().traffic;
+        let State { traffic, feed, .. } = &mut *self.lock_state();
         traffic.is_fresh = false;
-        traffic.meter.poll_messages(clock::now())
+        (traffic.meter).poll_messages(feed.configuration_stream(), clock::now())
+    }
+
+    /// Reads the counters once more, and waits until a stream has carried them.
+    pub(crate) async fn send_last_counts(&self) {
+        if !self.read(MemberFeed::can_send_counts) {
+            return;
+        }
+        let send = async {
+            let read = |feed: &Self| {
+                feed.lock_state().traffic.is_stopping = true;
+                feed.update_report(false);
+            };
+            self.block(&self.take_turn().await, read).await;
+            self.wait_for_state(|state| state.traffic.has_sent_last)
+                .await;
+        };
+        if (tokio::time::timeout(LAST_COUNTS_TIMEOUT, send).await).is_err() {
+            tracing::warn!("cannot send the last traffic counts to the operator");
+        }
+    }
+
+    pub(crate) fn confirm_last_counts(&self) {
+        self.update(|state| state.traffic.has_sent_last = true);
     }
 }
 
@@ -74,6 +101,9 @@ impl State {
             .is_some_and(|it| now < it + HURRY_TIME)
         {
             meter.hurry();
+        }
+        if self.traffic.is_stopping {
+            meter.finish();
         }
         (self.traffic.meter, self.traffic.is_fresh) = (meter, true);
         self.remove_probes_that_hide_outsiders(&mut counters);
@@ -127,6 +157,8 @@ impl State {
             },
             (treatment, _) => treatment,
         };
+        flow.peer_is_member = flow.treatment == Treatment::Exception
+            && (flow.peer).is_some_and(|peer| self.feed.step_with(peer).is_some());
     }
 }
 

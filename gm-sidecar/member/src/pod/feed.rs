@@ -317,7 +317,15 @@ impl Subscription {
                 tokio::select! {
                     () = self.feed.wait_until(|feed| feed.report().is_some_and(|(_, number)| Some(number) != last)) => {}
                     all = self.feed.next_traffic_counts(group_id) => {
-                        all.into_iter().try_for_each(|it| send(&Request::Traffic(it)))?;
+                        let is_last = all.iter().any(|counts| counts.is_last);
+                        all.into_iter().try_for_each(|counts| send(&Request::Traffic(counts)))?;
+                        if is_last {
+                            // `exchange` runs in this task, and writes each line that it takes.
+                            while sender.capacity() < sender.max_capacity() {
+                                tokio::task::yield_now().await;
+                            }
+                            self.feed.confirm_last_counts();
+                        }
                     }
                 }
             }

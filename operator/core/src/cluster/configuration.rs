@@ -30,9 +30,8 @@ use crate::pods::services::{
 };
 use crate::resources::group_sharing::{GroupKey, requires_node_agent};
 use crate::workload::Workload;
-use environment::{
-    find_dns_endpoints, is_pod_address, resolve_pod_environment, source_addresses_of_node,
-};
+pub(super) use environment::find_dns_endpoints;
+use environment::{is_pod_address, resolve_pod_environment, source_addresses_of_node};
 
 pub use host::build_for_host;
 
@@ -122,14 +121,15 @@ pub fn build_for_pod(
     let networks = networks_matched_by_rules(settings);
     // Rules without a CIDR match only members, which neither DNS pods nor nodes are.
     if !networks.is_empty() {
-        environment.dns_endpoints = (find_dns_endpoints(view, &environment.dns_servers)
-            .into_iter())
-        .filter(|(address, _)| {
-            networks.iter().any(|network| network.contains(address))
-                && !is_pod_address(view, *address)
-        })
-        .take(MAX_NETWORKS_PER_FLOW)
-        .collect();
+        environment.dns_endpoints =
+            (find_dns_endpoints(view, |address| environment.dns_servers.contains(address))
+                .into_iter())
+            .filter(|(address, _)| {
+                networks.iter().any(|network| network.contains(address))
+                    && !is_pod_address(view, *address)
+            })
+            .take(MAX_NETWORKS_PER_FLOW)
+            .collect();
     }
     environment.node_port_flows =
         build_node_port_bypass_flows(pod, view.services(namespace), &networks, || {

@@ -5,12 +5,11 @@ mod namespaces;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crds::feed::{
-    EncodedMessage, FAST_HEARTBEAT_INTERVAL, Request, Response, TrafficCounts, encode,
-};
+use crds::feed::{EncodedMessage, FAST_HEARTBEAT_INTERVAL, Request, Response, encode};
 use crds::node_member::PodName;
 use kube::ResourceExt;
 
+use super::counts::Counted;
 use super::index::{Index, Reads, Selection};
 use super::{Now, groups};
 use crate::feed::{ClusterState, KeyWarning, MembershipTopic, Subscriber, is_node_ready};
@@ -31,12 +30,8 @@ pub enum Output {
     Close(u64),
     /// The unencrypted flows of the member with this UID have changed.
     FlowsChanged(String),
-    /// A member of a group has sent its traffic counts.
-    Counted {
-        group: String,
-        member: PodName,
-        counts: TrafficCounts,
-    },
+    /// Pass this to [`counts::record`](super::counts::record).
+    Counted(Counted),
     KeyWarning(PodName, KeyWarning),
     OverBudget {
         namespace: String,
@@ -138,13 +133,12 @@ impl Feeds {
         };
         match (request, self.topics.get_mut(group)) {
             (Request::Traffic(counts), Some(topic)) => {
-                if let Some(member) = topic.identify_sender(id, &counts.pod) {
-                    let group = group.clone();
-                    self.outputs.push(Output::Counted {
-                        group,
-                        member,
+                if let Some(subscriber) = topic.subscriber(id) {
+                    self.outputs.push(Output::Counted(Counted {
+                        group: group.clone(),
+                        subscriber: subscriber.clone(),
                         counts,
-                    });
+                    }));
                 }
             }
             (request, Some(topic)) => self.needs_publish |= topic.handle_request(id, request, now),

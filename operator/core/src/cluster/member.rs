@@ -3,6 +3,7 @@
 mod host;
 mod leaving;
 mod migration;
+mod traffic;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -247,7 +248,7 @@ pub fn plan_member(
         leaving,
         traffic: (accepted.as_ref().filter(|_| !is_host))
             .and_then(|accepted| accepted.build_traffic_status(ledgers))
-            .filter(|traffic| traffic.reporting + traffic.silent > 0 || !traffic.edges.is_empty()),
+            .filter(traffic::has_content),
         exposure: accepted
             .as_ref()
             .and_then(AcceptedMember::build_exposure_status),

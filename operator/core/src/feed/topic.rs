@@ -186,6 +186,10 @@ impl MembershipTopic {
         self.streams.contains_key(&id)
     }
 
+    pub fn subscriber(&self, id: u64) -> Option<&Subscriber> {
+        self.streams.get(&id)
+    }
+
     fn remove_streams(&mut self, matches: impl Fn(u64, &Subscriber) -> bool) {
         for (id, _) in self.streams.extract_if(.., |id, it| matches(*id, it)) {
             for entry in self.pods.values_mut().filter(|it| it.stream == Some(id)) {

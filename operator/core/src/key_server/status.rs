@@ -112,6 +112,8 @@ pub fn compute_status_with_conditions(
             namespaces.take(MAX_NAMESPACES_IN_STATUS).cloned().collect()
         }),
         encrypted_namespaces: previous.encrypted_namespaces,
+        enforcement: previous.enforcement,
+        interruptions: previous.interruptions,
         admissions: Some(inputs.members.admissions.clone()),
         evicted: inputs.evicted.clone().or(previous.evicted),
         last_handled_rekey_request: inputs

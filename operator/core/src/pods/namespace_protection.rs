@@ -3,6 +3,7 @@
 //! This module checks the prerequisites and builds the resources. Both `kubectl getvpn protect` and
 //! the operator use it.
 
+pub mod cold_start;
 mod gitops;
 pub mod webhooks;
 

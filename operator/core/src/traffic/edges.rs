@@ -2,25 +2,20 @@
 
 mod naming;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
-use crds::feed::{FlowDirection, TrafficCounts, Verdict};
-use crds::v1alpha1::{Edge, PeerKind, TrafficStatus};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use k8s_openapi::jiff::Timestamp;
+use crds::feed::{FlowDirection, Verdict};
+use crds::v1alpha1::{Edge, PeerKind};
 
-use crate::traffic::exposure::TIMESTAMP_REFRESH_INTERVAL_SECONDS;
-use crate::workload::Identity;
-pub use naming::{build_edge, bypass_label, deny_rule_label, is_preset_label, preset_label};
+pub use naming::{Owner, build_edge, bypass_label, deny_rule_label, is_preset_label, preset_label};
 
 const SLOT_SECONDS: i64 = 600;
 const SLOTS: usize = 6;
 pub const PERIOD_SECONDS: i64 = SLOT_SECONDS * SLOTS as i64;
-/// Time without counts after which a member's traffic is missing.
-const SILENCE_SECONDS: i64 = 3 * TrafficCounts::INTERVAL.as_secs() as i64;
 /// Number of a GroupMember's edges with plain addresses, of which the internet has many.
 const MAX_ADDRESS_EDGES: usize = 64;
-const MAX_SILENT_NAMES: usize = 64;
+/// Number of edges of one pair of workloads that keep their ports. Passive FTP uses hundreds.
+const MAX_PORTS_PER_PAIR: usize = 16;
 /// The largest integer that JSON represents exactly.
 const MAX_BYTES: i64 = (1 << 53) - 1;
 
@@ -43,9 +38,6 @@ pub struct Ledger {
     edges: BTreeMap<Verdict, BTreeMap<Edge, [Option<i64>; SLOTS]>>,
     address_edges: usize,
     last_unexplained: Option<i64>,
-    /// The name, and the first and last time, of each member that was found silent. They stay when
-    /// the member is gone, because its traffic is still missing.
-    silent: BTreeMap<String, (String, i64, i64)>,
 }
 
 impl Ledger {
@@ -55,7 +47,7 @@ impl Ledger {
         if start > self.since {
             self.restart(start);
         }
-        self.since = self.since.max((slot + 1) * SLOT_SECONDS - PERIOD_SECONDS);
+        self.since = self.since.max(earliest_start(now));
         if let Ok(passed @ 1..) = usize::try_from(slot - self.slot) {
             self.slot = slot;
             for edges in self.edges.values_mut() {
@@ -99,6 +91,12 @@ impl Ledger {
         }
         let (bytes, verdict) = (std::mem::take(&mut edge.bytes), edge.treatment.verdict());
         let edges = self.edges.entry(verdict).or_default();
+        let is_same_pair = |other: &&Edge| pair(other) == pair(&edge);
+        if !edges.contains_key(&edge)
+            && edges.keys().filter(is_same_pair).count() >= MAX_PORTS_PER_PAIR
+        {
+            edge.port = 0;
+        }
         if edge.peer_kind == PeerKind::Address
             && self.address_edges >= MAX_ADDRESS_EDGES
             && !edges.contains_key(&edge)
@@ -114,6 +112,7 @@ impl Ledger {
                 protocol_number: 0,
                 port: 0,
                 exception: None,
+                relation: None,
                 ..edge
             };
         }
@@ -124,61 +123,27 @@ impl Ledger {
         is_new
     }
 
-    /// `heard` has the time of each member's last counts, by UID. Returns `previous` if only the
-    /// bytes differ and it is recent, to spare the API server.
-    pub fn build_status(
-        &mut self,
-        running: &[&Identity],
-        heard: &HashMap<String, i64>,
-        previous: Option<&TrafficStatus>,
-        now: i64,
-    ) -> TrafficStatus {
-        let (mut reporting, mut was_silent) = (0, std::mem::take(&mut self.silent));
-        for (uid, name) in running.iter().map(|it| (&it.uid, &it.name)) {
-            let first = was_silent.remove(uid).map_or(now, |it| it.1);
-            match heard.get(uid) {
-                Some(time) if now - time <= SILENCE_SECONDS => reporting += 1,
-                last => {
-                    _ = self
-                        .silent
-                        .insert(uid.clone(), (name.clone(), *last.unwrap_or(&first), now))
-                }
-            }
-        }
-        self.silent.extend(
-            was_silent.into_iter().filter(|(_, (_, first, last))| {
-                last - first > SILENCE_SECONDS && *last >= self.since
-            }),
-        );
-        let to_time = |seconds| Time(Timestamp::from_second(seconds).unwrap_or_default());
+    /// Returns the start of the period.
+    pub fn since(&self) -> i64 {
+        self.since
+    }
+
+    /// Lists the edges with their bytes in the period.
+    pub fn sum_edges(&self) -> Vec<Edge> {
         let total = |(edge, slots): (&Edge, &[Option<i64>; SLOTS])| Edge {
             bytes: slots.iter().flatten().sum::<i64>().min(MAX_BYTES),
             ..edge.clone()
         };
-        let status = TrafficStatus {
-            since_time: to_time(self.since),
-            update_time: to_time(now),
-            reporting,
-            silent: i32::try_from(self.silent.len()).unwrap_or(i32::MAX),
-            silent_names: self
-                .silent
-                .values()
-                .take(MAX_SILENT_NAMES)
-                .map(|it| it.0.clone())
-                .collect(),
-            edges: self.edges.values().flatten().map(total).collect(),
-        };
-        let shape = |it: &TrafficStatus| (it.since_time.clone(), it.silent > 0, it.edges.len());
-        let recent = previous
-            .filter(|it| now - it.update_time.0.as_second() < TIMESTAMP_REFRESH_INTERVAL_SECONDS);
-        recent
-            .filter(|it| shape(it) == shape(&status))
-            .cloned()
-            .unwrap_or(status)
+        self.edges.values().flatten().map(total).collect()
     }
+}
 
-    /// Returns whether the last status listed this member as silent.
-    pub fn is_silent(&self, uid: &str) -> bool {
-        self.silent.contains_key(uid)
-    }
+/// Returns the earliest time that a period can have begun.
+pub(super) fn earliest_start(now: i64) -> i64 {
+    (now / SLOT_SECONDS + 1) * SLOT_SECONDS - PERIOD_SECONDS
+}
+
+/// Returns what the edges of one pair of workloads have in common.
+fn pair(edge: &Edge) -> (&str, FlowDirection, PeerKind, &str) {
+    (&edge.workload, edge.direction, edge.peer_kind, &edge.peer)
 }

@@ -4,14 +4,19 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use crds::feed::Treatment;
-use crds::v1alpha1::{Edge, GroupMember, MigrationStep, TrafficStatus};
+use crds::feed::{TrafficCounts, Treatment};
+use crds::v1alpha1::{Edge, Evidence, GroupMember, MigrationStep, TrafficStatus, VersionCount};
 
-use super::edges::{Ledger, PERIOD_SECONDS};
+use super::completeness::{Completeness, Contact, Counter};
+use super::edges::{Ledger, PERIOD_SECONDS, earliest_start};
+use super::exposure::TIMESTAMP_REFRESH_INTERVAL_SECONDS;
+use super::findings::Findings;
+use super::{MAX_DATING_ERROR_SECONDS, to_time};
 use crate::workload::Identity;
 
-/// Time by which a packet can seem more recent than it is, through rounding and a delayed message.
-const MAX_DATING_ERROR_SECONDS: i64 = 5;
+const MAX_SILENT_NAMES: usize = 64;
+/// Time for which the counts of a member are accepted after it was last seen.
+const SENDER_TIMEOUT_SECONDS: i64 = 300;
 
 /// The ledgers by UID of their GroupMember.
 #[derive(Default)]
@@ -19,15 +24,34 @@ pub struct Ledgers {
     /// When this replica of the operator began to lead.
     pub leading_since: i64,
     entries: HashMap<String, Entry>,
-    /// The time of the last counts of each member, by UID.
-    heard: HashMap<String, i64>,
+    /// By UID of the member.
+    contacts: HashMap<String, Contact>,
+    /// Each member by UID, and when it was last seen. Its last counts can arrive after its pod
+    /// has left the index.
+    senders: HashMap<String, (Identity, i64)>,
 }
 
 #[derive(Default)]
 struct Entry {
     ledger: Ledger,
+    findings: Findings,
+    completeness: Completeness,
     migration: Option<MigrationSpan>,
+    /// The value of [`Ledgers::leading_since`] when it was last used.
+    term: Option<i64>,
+    /// Whether `findings` has those of the stored status, which the index does not keep.
+    is_restored: bool,
     last_used: i64,
+}
+
+/// The running pods that match a GroupMember, or its host.
+#[derive(Default)]
+pub struct Scope<'a> {
+    pub members: Vec<Counter<'a>>,
+    pub left_out: Vec<&'a str>,
+    pub host_network: Vec<&'a str>,
+    pub opted_out: Vec<&'a str>,
+    pub versions: Vec<VersionCount>,
 }
 
 /// The time in which a GroupMember's pods last sent plaintext to other members by design.
@@ -45,7 +69,8 @@ impl Ledgers {
 
     /// Starts a new period if all unexplained plaintext of `member` comes from migrations that
     /// overlapped with its own and have finished. Otherwise, the faster of two namespaces that are
-    /// protected together would fail its report for an hour.
+    /// protected together would fail its report for an hour. For the findings, plaintext across
+    /// the border does not prevent that.
     ///
     /// A later migration never starts a period, so a tenant cannot hide that it stopped encrypting.
     pub fn restart_after_migrations(
@@ -54,65 +79,135 @@ impl Ledgers {
         members_in_namespace: impl Fn(&str) -> Vec<Arc<GroupMember>>,
         now: i64,
     ) {
-        let end = self.find_end_of_migrations(member, members_in_namespace, now);
-        let ledger = self.open(member, now);
-        if let (Some(end), Some(last)) = (end, ledger.last_unexplained())
-            && last <= end + MAX_DATING_ERROR_SECONDS
-        {
-            ledger.restart(now);
+        let entry = self.update(member, now);
+        let edges = (entry.ledger.edges()).filter(|edge| edge.treatment.is_unexplained());
+        let edges = list_namespaces(edges.map(|edge| (&edge.peer, Some(edge.treatment))));
+        let findings = entry.findings.plaintext().iter();
+        let last_finding = (findings.clone().map(|found| found.last_time.0.as_second())).max();
+        let findings = list_namespaces(findings.map(|found| (&found.peer, found.treatment)));
+        let [last_edge, last_finding] = [
+            (edges, entry.ledger.last_unexplained()),
+            (findings, last_finding),
+        ]
+        .map(|(namespaces, last)| {
+            let last = last?;
+            let end = self.find_end_of_migrations(member, namespaces?, &members_in_namespace, now);
+            (last <= end? + MAX_DATING_ERROR_SECONDS).then_some(last)
+        });
+        let entry = self.update(member, now);
+        if last_edge.is_some() {
+            entry.ledger.restart(now);
+        }
+        if let Some(last) = last_finding {
+            entry.findings.forget_before(last + 1);
         }
     }
 
-    /// Records that the member with `uid` has sent counts.
-    pub fn record_contact(&mut self, uid: &str, now: i64) {
-        self.heard.insert(uid.to_owned(), now);
+    /// Returns the member with `uid`, even if it has just gone.
+    pub fn find_sender(&self, uid: &str) -> Option<&Identity> {
+        Some(&self.senders.get(uid)?.0)
     }
 
-    /// See [`Ledger::build_status`].
+    /// Records that `sender` has sent `counts`, whose flows are `edges` with the times of their
+    /// last packets. Only the first of its GroupMembers sums them. Returns whether a status must
+    /// change soon.
+    pub fn add(
+        &mut self,
+        sender: &Identity,
+        members: &[&GroupMember],
+        counts: &TrafficCounts,
+        edges: &[(Edge, i64)],
+        now: i64,
+    ) -> bool {
+        let contact = Contact {
+            time: now,
+            sends_last: counts.sends_last,
+            is_last: counts.is_last,
+        };
+        self.contacts.insert(sender.uid.clone(), contact);
+        (self.senders).insert(sender.uid.clone(), (sender.clone(), now));
+        let mut has_changed = false;
+        for (index, member) in members.iter().enumerate() {
+            let entry = self.update(member, now);
+            has_changed |= entry.completeness.awaits(&sender.uid);
+            for (edge, seen) in edges {
+                has_changed |= entry.findings.add(edge, *seen);
+                has_changed |= index == 0 && entry.ledger.add(edge.clone(), *seen);
+            }
+        }
+        has_changed
+    }
+
+    /// Returns the previous status if it is recent and only bytes and times differ, to spare the
+    /// API server.
     pub fn build_status(
         &mut self,
         member: &GroupMember,
-        running: &[&Identity],
+        scope: Scope<'_>,
         now: i64,
     ) -> TrafficStatus {
-        let previous = member
-            .status
-            .as_ref()
-            .and_then(|status| status.traffic.as_ref());
-        let heard = std::mem::take(&mut self.heard);
-        let status = self
-            .open(member, now)
-            .build_status(running, &heard, previous, now);
-        self.heard = heard;
-        status
+        for pod in scope.members.iter().map(|counter| counter.workload) {
+            match self.senders.get_mut(&pod.uid) {
+                Some((_, seen)) => *seen = now,
+                None => _ = (self.senders).insert(pod.uid.clone(), (pod.identity.clone(), now)),
+            }
+        }
+        let contacts = std::mem::take(&mut self.contacts);
+        let entry = self.update(member, now);
+        if !std::mem::replace(&mut entry.is_restored, true) {
+            match stored_status(member).and_then(|status| status.evidence.as_ref()) {
+                Some(evidence) => entry.findings.restore(evidence),
+                None => entry.findings.forget_before(entry.ledger.since()),
+            }
+        }
+        (entry.findings).add_left_out(&scope.left_out, now);
+        let since = entry.ledger.since().max(entry.findings.since());
+        let mut summary = (entry.completeness).update(&scope.members, &contacts, since, now);
+
+        let list = |names: &[&str]| {
+            let first = names.iter().take(Evidence::MAX_LIST_LEN);
+            Vec::from_iter(first.map(|name| (*name).to_owned()))
+        };
+        let mut evidence = (entry.findings).build_evidence(summary.missing, summary.until);
+        evidence.host_network = list(&scope.host_network);
+        evidence.opted_out = list(&scope.opted_out);
+        evidence.versions = scope.versions;
+        let silent = i32::try_from(summary.silent.len()).unwrap_or(i32::MAX);
+        summary.silent.truncate(MAX_SILENT_NAMES);
+        let status = TrafficStatus {
+            since_time: to_time(entry.ledger.since()),
+            update_time: to_time(now),
+            reporting: i32::try_from(summary.reporting).unwrap_or(i32::MAX),
+            silent,
+            silent_names: summary.silent,
+            edges: entry.ledger.sum_edges(),
+            evidence: Some(evidence),
+        };
+        self.contacts = contacts;
+        let is_current = |previous: &&TrafficStatus| {
+            now - previous.update_time.0.as_second() < TIMESTAMP_REFRESH_INTERVAL_SECONDS
+                && shape(previous) == shape(&status)
+        };
+        (stored_status(member).filter(is_current).cloned()).unwrap_or(status)
     }
 
-    /// Forgets the members and GroupMembers that have been gone for a period.
+    /// Forgets the members and GroupMembers that are gone.
     pub fn prune(&mut self, now: i64) {
-        self.heard.retain(|_, time| *time > now - PERIOD_SECONDS);
-        self.entries
-            .retain(|_, it| it.last_used > now - PERIOD_SECONDS);
+        (self.contacts).retain(|_, contact| contact.time > now - PERIOD_SECONDS);
+        (self.senders).retain(|_, (_, seen)| *seen > now - SENDER_TIMEOUT_SECONDS);
+        (self.entries).retain(|_, entry| entry.last_used > now - PERIOD_SECONDS);
     }
 
-    /// Returns when the migrations of `member` and of its plaintext peers finished. Returns `None` if
-    /// one has not, or if a peer had no migration that overlapped.
+    /// Returns when the migrations of `member` and of the `namespaces` finished. Returns `None` if
+    /// one has not, or if a namespace had no migration that overlapped.
     fn find_end_of_migrations(
         &mut self,
         member: &GroupMember,
+        namespaces: BTreeSet<String>,
         members_in_namespace: impl Fn(&str) -> Vec<Arc<GroupMember>>,
         now: i64,
     ) -> Option<i64> {
-        let own = self.update(member, now);
-        let (own_end, mut namespaces) = (own.migration?.end?, BTreeSet::new());
-        for edge in own.ledger.edges() {
-            match peer_namespace(edge) {
-                _ if !edge.treatment.is_unexplained() => {}
-                Some(namespace) => _ = namespaces.insert(namespace.to_owned()),
-                // A new pod sends before its status has the address.
-                None if edge.treatment == Treatment::Migrating => {}
-                None => return None,
-            }
-        }
+        let own_end = self.update(member, now).migration?.end?;
         let mut end = own_end;
         for namespace in namespaces {
             let peers = members_in_namespace(&namespace);
@@ -129,7 +224,7 @@ impl Ledgers {
         let entry = self.entries.entry(uid).or_default();
         let created = member.metadata.creation_timestamp.as_ref();
         let created = created.map_or(0, |it| it.0.as_second());
-        let mut start = self.leading_since.max(created);
+        let mut start = created;
         if let Some(status) = member.migration() {
             let step_time = status.since_time.0.as_second();
             let encrypts =
@@ -149,11 +244,50 @@ impl Ledgers {
             start = start.max(step_time);
         }
         entry.last_used = now;
-        entry.ledger.advance(start, now);
+        entry.ledger.advance(start.max(self.leading_since), now);
+        if entry.term.replace(self.leading_since) != Some(self.leading_since) {
+            entry.completeness = Completeness::default();
+            entry.findings = Findings::default();
+            entry.is_restored = false;
+        }
+        entry.findings.forget_before(start.max(earliest_start(now)));
         entry
     }
 }
 
-fn peer_namespace(edge: &Edge) -> Option<&str> {
-    Some(edge.peer.split_once('/')?.0)
+fn stored_status(member: &GroupMember) -> Option<&TrafficStatus> {
+    member.status.as_ref()?.traffic.as_ref()
+}
+
+/// Returns the part of a status whose change is written at once.
+fn shape(status: &TrafficStatus) -> impl PartialEq {
+    let evidence = status.evidence.as_ref().map(|evidence| {
+        let since = (&evidence.since_time).max(&status.since_time);
+        let versions = evidence.versions.iter();
+        (
+            (since.clone(), evidence.until_time >= *since),
+            [&evidence.left_out, &evidence.plaintext, &evidence.missing].map(Vec::len),
+            [&evidence.host_network, &evidence.opted_out].map(Vec::len),
+            Vec::from_iter(versions.map(|count| count.version.clone())),
+        )
+    });
+    let counts = (status.silent > 0, status.edges.len());
+    (status.since_time.clone(), counts, evidence)
+}
+
+/// Returns the namespaces of the peers of plaintext, or `None` if a migration cannot explain one.
+fn list_namespaces<'a>(
+    plaintext: impl Iterator<Item = (&'a String, Option<Treatment>)>,
+) -> Option<BTreeSet<String>> {
+    let mut namespaces = BTreeSet::new();
+    for (peer, treatment) in plaintext {
+        match peer.split_once('/') {
+            _ if treatment == Some(Treatment::Exception) => return None,
+            Some((namespace, _)) => _ = namespaces.insert(namespace.to_owned()),
+            // A new pod sends before its status has the address.
+            None if treatment == Some(Treatment::Migrating) => {}
+            None => return None,
+        }
+    }
+    Some(namespaces)
 }

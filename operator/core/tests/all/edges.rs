@@ -1,7 +1,5 @@
 //! Summing traffic by workload.
 
-use std::collections::HashMap;
-
 use crds::feed::{CountedFlow, Treatment};
 use crds::v1alpha1::{Edge, PeerKind};
 use operator_core::resources::{namespace, policy};
@@ -29,12 +27,12 @@ fn flow(treatment: Treatment, port: u16) -> CountedFlow {
 }
 
 fn edge(treatment: Treatment, port: u16) -> Edge {
-    build_edge(&pod(), &[], None, (&flow(treatment, port), 10), |_| None)
+    build_edge(&pod(), &[], None, (&flow(treatment, port), 10), None)
 }
 
 fn edges_at(ledger: &mut Ledger, start: i64, now: i64) -> Vec<Edge> {
     ledger.advance(start, now);
-    ledger.build_status(&[], &HashMap::new(), None, now).edges
+    ledger.sum_edges()
 }
 
 #[test]
@@ -63,7 +61,11 @@ fn overflow_keeps_bytes_and_verdicts_within_the_schema() {
         Treatment::NetworkPolicy,
     ];
     for treatment in treatments {
-        (0..2000).for_each(|port| _ = ledger.add(edge(treatment, port), START));
+        for number in 0..2000 {
+            let mut edge = edge(treatment, 80);
+            (edge.peer_kind, edge.peer) = (PeerKind::Workload, format!("shop/{number}"));
+            ledger.add(edge, START);
+        }
     }
     let edges = edges_at(&mut ledger, START, START);
     assert!(edges.len() <= 1024 && edges.iter().any(|it| it.peer_kind == PeerKind::Overflow));
@@ -80,22 +82,18 @@ fn overflow_keeps_bytes_and_verdicts_within_the_schema() {
 }
 
 #[test]
-fn member_that_fell_silent_stays_missing_after_it_is_gone() {
-    let (mut ledger, pod, heard) = (
-        Ledger::default(),
-        pod(),
-        HashMap::from([("1".to_owned(), START)]),
-    );
-    for (seconds, running, expected) in [
-        (30, &[&pod][..], (1, 0)),
-        (200, &[&pod], (0, 1)),
-        (300, &[], (0, 1)),
-        (4000, &[], (0, 0)),
-    ] {
-        ledger.advance(START, START + seconds);
-        let status = ledger.build_status(running, &heard, None, START + seconds);
-        assert_eq!((status.reporting, status.silent), expected, "{seconds}");
-    }
+fn the_ports_of_one_pair_hide_no_other_pair() {
+    let mut ledger = Ledger::default();
+    ledger.advance(START, START);
+    (1..=600).for_each(|port| _ = ledger.add(edge(Treatment::Encrypted, port), START));
+    let other = Edge {
+        workload: "other".to_owned(),
+        ..edge(Treatment::Encrypted, 80)
+    };
+    ledger.add(other.clone(), START);
+    let edges = ledger.sum_edges();
+    assert!(edges.len() < 20 && edges.contains(&other), "{edges:?}");
+    assert_eq!(edges.iter().map(|edge| edge.bytes).sum::<i64>(), 6010);
 }
 
 #[test]
@@ -122,13 +120,7 @@ fn plaintext_names_its_exception() {
             bypass: bypass.map(str::to_owned),
             ..flow(Treatment::Exception, 22)
         };
-        let edge = build_edge(
-            &pod(),
-            &[&all.members[0]],
-            Some(&policy),
-            (&flow, 1),
-            |_| None,
-        );
+        let edge = build_edge(&pod(), &[&all.members[0]], Some(&policy), (&flow, 1), None);
         assert_eq!(
             (edge.workload.as_str(), edge.exception.as_deref()),
             ("backup", expected)

@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use crds::feed::FORMER_MEMBER_TIMEOUT;
 use crds::node_member::{ANNOTATION, PodName};
-use crds::v1alpha1::{GroupMemberStatus, MigrationStep, PeerKind};
+use crds::v1alpha1::{GroupMemberStatus, MigrationStep};
 use operator_core::cluster::configuration::{Caller, build_for_pod};
 use operator_core::cluster::member::{MemberInputs, plan_member};
 use operator_core::cluster::node_agents::{
     compare_members, confirm_joining, count_nodes_without_agent, has_left,
 };
 use operator_core::cluster::{Index, Now, Object, ObjectKind, Options, Reads, Selection, View};
+use operator_core::traffic::edges::Owner;
 use operator_core::traffic::ledgers::Ledgers;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -198,8 +199,8 @@ fn a_list_removes_what_it_lacks_and_the_address_stays_vacant_for_a_while() {
         .finish_list(ObjectKind::Pod, None, &listed, now);
     assert_eq!(cluster.view().pods(Selection::Node("node-1")).len(), 1);
     assert_eq!(cluster.view().vacant_addresses()[0].address, address);
-    let owner = (PeerKind::Workload, "shop".to_owned(), "web-3".to_owned());
-    assert_eq!(cluster.view().find_owner(address), Some(owner));
+    let owner = cluster.view().find_owner(address);
+    assert!(matches!(owner, Some(Owner::Workload(pod)) if pod.name == "web-3"));
 
     cluster.now.instant += FORMER_MEMBER_TIMEOUT;
     assert!(cluster.view().vacant_addresses().is_empty());

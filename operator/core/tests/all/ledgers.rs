@@ -1,13 +1,13 @@
 //! When the traffic period of a GroupMember starts.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crds::feed::FlowDirection::Outbound;
 use crds::feed::Treatment::{self, Migrating, Outsider};
 use crds::v1alpha1::{Edge, GroupMember, PeerKind};
 use k8s_openapi::jiff::Timestamp;
-use operator_core::traffic::ledgers::Ledgers;
+use operator_core::traffic::ledgers::{Ledgers, Scope};
 use serde_json::{Value, json};
 
 const START: i64 = 6_000_000;
@@ -64,8 +64,9 @@ impl Namespaces {
         let (shop, now) = (&self.members["shop"], START + now);
         let find = |it: &str| Vec::from_iter(self.members.get(it).cloned().map(Arc::new));
         self.ledgers.restart_after_migrations(shop, find, now);
-        let ledger = self.ledgers.open(shop, now);
-        let status = ledger.build_status(&[], &HashMap::new(), None, now);
+        let mut current = shop.clone();
+        current.status.get_or_insert_default().traffic = None;
+        let status = self.ledgers.build_status(&current, Scope::default(), now);
         let result = (status.since_time.0.as_second() - START, status.edges.len());
         let shop = self.members.get_mut("shop").expect("a GroupMember");
         shop.status.get_or_insert_default().traffic = Some(status);

@@ -4,6 +4,7 @@
 mod bulk;
 mod bypass_pods;
 mod edges;
+mod enforcement;
 mod examples;
 mod explain;
 mod group;
@@ -30,6 +31,7 @@ mod rollout;
 mod roster;
 mod services;
 mod sharing;
+mod verdict;
 mod versions;
 mod warnings;
 

@@ -161,7 +161,12 @@ async fn a_ca_whose_certificates_would_be_refused_is_not_used() {
             "needs the annotation",
         ),
         ("voice", &good.certificate, &leaf.key, "signature"),
-        ("voice", &leaf.certificate, &leaf.key, "not allowed to issue"),
+        (
+            "voice",
+            &leaf.certificate,
+            &leaf.key,
+            "not allowed to issue",
+        ),
         ("voice", &expired.certificate, &expired.key, "has expired"),
         (
             "voice",

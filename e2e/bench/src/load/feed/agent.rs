@@ -51,6 +51,8 @@ impl Agents {
         }
         for pod in &population.pods {
             let counts = TrafficCounts {
+                sends_last: true,
+                is_last: false,
                 pod: pod.name.uid.clone(),
                 flows: flows.remove(&pod.address).unwrap_or_default(),
             };

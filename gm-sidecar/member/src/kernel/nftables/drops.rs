@@ -15,7 +15,7 @@ use crds::feed::FlowDirection::{self, Inbound, Outbound};
 use gm_core::recent_drops::DroppedPackets;
 use netlink_sys::Socket;
 
-use super::flow_sets::{port_keys, render_sets, render_updates};
+use super::flow_sets::{port_keys, render_overflow, render_sets, render_updates};
 use crate::kernel::netfilter::layout::TableId;
 use crate::kernel::netfilter::messages::list_sets;
 use crate::kernel::netfilter::set_elements::SetElementClient;
@@ -150,7 +150,8 @@ pub(crate) fn add_chains(body: &str) -> String {
             Reason::ClearInbound => vec![("", "meta l4proto & 0 . th dport & 0".to_owned())],
             _ => port_keys("th dport").to_vec(),
         };
-        let rules = render_updates(&sets, reason.direction(), keys, verdict);
+        let rules = render_updates(&sets, reason.direction(), keys, verdict)
+            + &render_overflow(&sets, verdict);
         let _ = writeln!(
             text,
             "chain {action}_{name} {{\ncounter name {label}\n{rules}}}"

@@ -14,6 +14,9 @@ use crds::feed::Verdict;
 
 use super::match_expressions::FAMILIES;
 
+/// Number of peers that are counted without their ports while a set is full.
+const MAX_PEERS_WITHOUT_PORTS: usize = 256;
+
 /// The set for `Unclassified` has the responses of all plaintext flows.
 #[derive(Clone, Copy)]
 pub(crate) struct FlowSet {
@@ -63,8 +66,14 @@ impl FlowSet {
         }
     }
 
+    /// Also declares `<name>_peers_<version>`, so that the many ports of one peer hide no other.
     pub(super) fn render_declarations(self) -> String {
-        render_sets(&self.name(), self.capacity(), self.timeout())
+        let name = self.name();
+        let options = format_options(MAX_PEERS_WITHOUT_PORTS, self.timeout());
+        let peers = FAMILIES.map(|(_, version)| {
+            format!("set {name}_peers_{version} {{ type {version}_addr; {options} }}\n")
+        });
+        render_sets(&name, self.capacity(), self.timeout()) + &peers.concat()
     }
 
     /// Renders the rules that count a packet that travels in `direction`, and then apply `verdict`.
@@ -83,15 +92,25 @@ impl FlowSet {
         };
         let tcp = tcp_port.map(|port| ("meta l4proto tcp", format!("meta l4proto . {port}")));
         let keys = tcp.into_iter().chain(port_keys(port));
-        render_updates(&self.name(), direction, keys, verdict)
+        let name = self.name();
+        let peer = peer_address_keyword(direction);
+        let peers = FAMILIES.map(|(ip, version)| {
+            format!("update @{name}_peers_{version} {{ {ip} {peer} counter }} {verdict}\n")
+        });
+        render_updates(&name, direction, keys, verdict)
+            + &peers.concat()
+            + &render_overflow(&name, verdict)
     }
+}
+
+fn format_options(size: usize, timeout: Duration) -> String {
+    let seconds = timeout.as_secs();
+    format!("size {size}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;")
 }
 
 /// Declares three sets: `<name>_ipv4`, `<name>_ipv6`, and `<name>_full` for what did not fit.
 pub(super) fn render_sets(name: &str, capacity: usize, timeout: Duration) -> String {
-    let seconds = timeout.as_secs();
-    let options =
-        |size| format!("size {size}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;");
+    let options = |size| format_options(size, timeout);
     let sets = FAMILIES.map(|(_, version)| {
         format!(
             "set {name}_{version} {{ type {version}_addr . inet_proto . inet_service; {} }}\n",
@@ -133,7 +152,12 @@ pub(super) fn render_updates(
             );
         }
     }
-    format!("{text}update @{name}_full {{ meta l4proto & 0 counter }}\n{verdict}\n")
+    text
+}
+
+/// Renders the rules for a packet that did not fit into the sets of `name`.
+pub(super) fn render_overflow(name: &str, verdict: &str) -> String {
+    format!("update @{name}_full {{ meta l4proto & 0 counter }}\n{verdict}\n")
 }
 
 pub(super) fn peer_address_keyword(direction: FlowDirection) -> &'static str {

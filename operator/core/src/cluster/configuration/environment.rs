@@ -16,15 +16,15 @@ use crate::pods::services::{PodLocation, cluster_ips_of_service};
 /// Namespaces in which distributions run the cluster's DNS Service.
 const DNS_NAMESPACES: [&str; 2] = ["kube-system", "openshift-dns"];
 
-/// Returns the endpoints of the Services whose cluster IP is one of `servers`.
-pub(super) fn find_dns_endpoints(view: &View<'_>, servers: &[IpAddr]) -> Vec<(IpAddr, u16)> {
+/// Returns the endpoints of the DNS Services that have a cluster IP for which `is_server` holds.
+pub(in crate::cluster) fn find_dns_endpoints(
+    view: &View<'_>,
+    is_server: impl Fn(&IpAddr) -> bool,
+) -> Vec<(IpAddr, u16)> {
     let mut endpoints = Vec::new();
     for namespace in DNS_NAMESPACES {
         for service in view.services(namespace) {
-            if cluster_ips_of_service(service)
-                .iter()
-                .any(|address| servers.contains(address))
-            {
+            if cluster_ips_of_service(service).iter().any(&is_server) {
                 endpoints.extend(dns_endpoints(service, &view.endpoint_slices(namespace)));
             }
         }

@@ -13,6 +13,7 @@ use crate::objects::conditions::ConditionUpdate;
 use crate::resources::deletion::CONDITION_DELETION_WAITING;
 use crate::resources::group_sharing::{self, GroupKey};
 use crate::resources::opt_out::next_encrypted_namespaces;
+use crate::traffic::enforcement;
 
 fn create_migration_planner<'a>(
     group: &'a GetVpnGroup,
@@ -81,9 +82,17 @@ pub fn build_status(
             !view.options().watch_namespaces.is_empty() || view.namespace_labels(name).is_some();
         exists && group_sharing::allows_namespace(group, name, &view.known_labels(name))
     };
-    GetVpnGroupStatus {
+    let mut status = GetVpnGroupStatus {
         migration,
         encrypted_namespaces: next_encrypted_namespaces(group, members, is_allowed),
         ..compute_status_with_conditions(inputs, conditions)
-    }
+    };
+    enforcement::update(
+        &mut status.enforcement,
+        &mut status.interruptions,
+        group,
+        members,
+        &view.now.time(),
+    );
+    status
 }

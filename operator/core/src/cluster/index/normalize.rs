@@ -39,6 +39,8 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
             encrypted_namespaces: Vec::from_iter(locked),
             // Each namespace gets its own entries.
             admissions: None,
+            enforcement: Vec::new(),
+            interruptions: Vec::new(),
             on_deletion: None,
             members: None,
             sender_ids: None,

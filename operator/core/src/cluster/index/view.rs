@@ -7,12 +7,11 @@ use std::sync::{Arc, LazyLock, PoisonError};
 
 use crds::enrolment::MemberReport;
 use crds::feed::FORMER_MEMBER_TIMEOUT;
-use crds::v1alpha1::{GetVpnGroup, GroupMember, PeerKind};
+use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::ResourceExt;
 
 use super::reads::{Key, Reads, Selection};
 use super::reports::ReportSource;
@@ -24,6 +23,7 @@ use crate::migration::plugin_policies::PluginPolicies;
 use crate::objects::labels::{self, Labels};
 use crate::pods::services::{DnatCandidateService, SERVICE_NAME_LABEL};
 use crate::resources::group_sharing::GroupKey;
+use crate::traffic::edges::Owner;
 use crate::workload::{Identity, Workload};
 
 /// The index at one moment.
@@ -201,6 +201,11 @@ impl<'a> View<'a> {
             .collect()
     }
 
+    /// Returns a namespace's pods without recording the read, for what a periodic update covers.
+    pub fn peek_pods(&self, namespace: &str) -> impl Iterator<Item = &'a Arc<Workload>> + use<'a> {
+        self.objects(namespace).pods.values()
+    }
+
     pub fn is_on_ready_node(&self, pod: &Identity) -> bool {
         let node = pod.node.as_ref().and_then(|name| self.node(name));
         node.is_some_and(is_node_ready)
@@ -252,12 +257,10 @@ impl<'a> View<'a> {
             .collect()
     }
 
-    /// Returns the kind, the namespace and the name of what has an address, or last had it. The
-    /// result is only for traffic that has already passed, so this records no read.
-    pub fn find_owner(&self, address: IpAddr) -> Option<(PeerKind, String, String)> {
+    /// Returns what has an address, or last had it. The result is only for traffic that has
+    /// already passed, so this records no read.
+    pub fn find_owner(&self, address: IpAddr) -> Option<Owner<'a>> {
         let index = self.index;
-        let describe =
-            |kind, owner: &Identity| (kind, owner.namespace.clone(), owner.owner.clone());
         let pods = index.pods.by_address.get(&address).into_iter().flatten();
         let pod = pods
             .filter(|pod| pod.holds_addresses())
@@ -272,21 +275,15 @@ impl<'a> View<'a> {
                 .iter()
                 .any(|network| network.contains(&address))
         };
-        if let Some(pod) = pod {
-            Some(describe(PeerKind::Workload, pod))
-        } else if let Some(host) = index.hosts.values().find(has_address) {
-            Some(describe(PeerKind::Host, host))
+        if let Some(workload) = pod.or_else(|| index.hosts.values().find(has_address)) {
+            Some(Owner::Workload(workload))
         } else if let Some(service) = index.cluster_ips.get(&address) {
-            Some((PeerKind::Service, service.namespace()?, service.name_any()))
-        } else if let Some(node) = index.node_addresses.get(&address) {
-            Some((PeerKind::Node, String::new(), node.name_any()))
-        } else if let Some(pod) = former() {
-            Some(describe(PeerKind::Workload, pod))
+            Some(Owner::Service(service))
+        } else if index.node_addresses.contains_key(&address) {
+            Some(Owner::Node)
         } else {
-            Some(describe(
-                PeerKind::Host,
-                index.hosts.values().find(has_network)?,
-            ))
+            let workload = former().or_else(|| index.hosts.values().find(has_network))?;
+            Some(Owner::Workload(workload))
         }
     }
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use crds::policy::{Action, GroupPolicy, Rule};
 use crds::v1alpha1::{
     ExposureStatus, GetVpnGroup, GroupMember, Migration, MigrationStatus, MigrationStep, Outsiders,
-    Rehearsal, TrafficStatus,
+    Rehearsal,
 };
 use kube::ResourceExt;
 
@@ -26,7 +26,6 @@ use crate::resources::group_member::pods::has_readiness_gate;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::host;
 use crate::traffic::exposure;
-use crate::traffic::ledgers::Ledgers;
 use crate::workload::{Kind, Workload};
 
 /// Age at which a pod that still has no network no longer holds a migration.
@@ -59,7 +58,7 @@ pub(super) struct AcceptedMember<'a> {
 }
 
 impl AcceptedMember<'_> {
-    fn namespace(&self) -> &str {
+    pub(super) fn namespace(&self) -> &str {
         self.member
             .metadata
             .namespace
@@ -67,7 +66,7 @@ impl AcceptedMember<'_> {
             .unwrap_or_default()
     }
 
-    fn has_member_to_member_rule(&self) -> bool {
+    pub(super) fn has_member_to_member_rule(&self) -> bool {
         (self.policy).is_none_or(|policy| policy.rules().any(Rule::is_between_members))
     }
 
@@ -315,23 +314,6 @@ impl AcceptedMember<'_> {
         status
             .map(migration::build_migration_conditions)
             .unwrap_or_default()
-    }
-
-    pub(super) fn build_traffic_status(&self, ledgers: &mut Ledgers) -> Option<TrafficStatus> {
-        let now = self.view.now.seconds();
-        let running = self.pods.iter().filter(|pod| pod.is_active());
-        self.has_member_to_member_rule().then(|| {
-            ledgers.restart_after_migrations(
-                self.member,
-                |name| self.view.members(name).cloned().collect(),
-                now,
-            );
-            ledgers.build_status(
-                self.member,
-                &Vec::from_iter(running.map(|pod| &pod.identity)),
-                now,
-            )
-        })
     }
 
     pub(super) fn build_exposure_status(&self) -> Option<ExposureStatus> {

@@ -6,11 +6,10 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::TrafficReport;
-use crds::node_member::PodName;
 use crds::v1alpha1::MigrationStep;
 
+use super::MembershipTopic;
 use super::contact::SILENCE_THRESHOLD;
-use super::{MembershipTopic, Subscriber};
 
 /// A snapshot of a member pod, including its addresses, migration step and latest status report.
 #[derive(Clone, Copy, Debug, Default)]
@@ -79,20 +78,6 @@ impl MembershipTopic {
             self.new_flows.insert(uid.clone());
         }
         reports.insert(uid, (report, now));
-    }
-
-    /// Returns the pod for which stream `id` speaks, if it has joined. Only a node agent names a `uid`.
-    pub fn identify_sender(&self, id: u64, uid: &str) -> Option<PodName> {
-        let uid = match self.streams.get(&id)? {
-            Subscriber::Sidecar { uid, .. } => uid,
-            Subscriber::Agent { .. } => uid,
-        };
-        let entry = self.pods.get(uid).filter(|it| it.stream == Some(id))?;
-        Some(PodName {
-            namespace: entry.namespace.clone(),
-            name: entry.name.clone(),
-            uid: uid.to_owned(),
-        })
     }
 
     /// Returns the UID of each pod whose reported traffic flows have changed since the

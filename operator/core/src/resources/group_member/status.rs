@@ -44,7 +44,7 @@ pub const CONDITION_MULTICAST_UNAVAILABLE: &str = "MulticastUnavailable";
 
 /// Status reason: a selected pod has no sidecar. Used in [`CONDITION_REGISTERED`] and in the list
 /// of unhealthy pods.
-pub(super) const REASON_NO_SIDECAR: &str = "NoSidecar";
+pub const REASON_NO_SIDECAR: &str = "NoSidecar";
 /// Reason used in [`CONDITION_REGISTERED`] when all unregistered pods are still starting.
 pub const REASON_PODS_STARTING: &str = "PodsStarting";
 /// Status reason: a pod's own routes or firewall cut it off from other members.

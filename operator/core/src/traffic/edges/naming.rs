@@ -1,19 +1,27 @@
 //! Gives names to the peer and the exception of a counted flow.
 
-use std::net::IpAddr;
-
 use crds::feed::{CountedFlow, FlowDirection, Treatment};
 use crds::policy::{Action, GroupPolicy};
 use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, Preset};
+use k8s_openapi::api::core::v1::Service;
+use kube::ResourceExt;
 
 use crate::pods::presets::preset_of_flow;
 use crate::resources::rule_expansion::covers_ports;
 use crate::traffic::drops::DropKind;
 use crate::traffic::explain::rules_in_order;
-use crate::workload::Identity;
+use crate::workload::{Identity, Kind, Workload};
 
 /// Longer names are cut, because a pod can name any owner.
 const MAX_NAME_CHARS: usize = 253;
+
+/// What has an address.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Owner<'a> {
+    Workload(&'a Workload),
+    Service(&'a Service),
+    Node,
+}
 
 pub fn preset_label(preset: Preset) -> String {
     format!(
@@ -40,13 +48,13 @@ fn without_suffix(name: &str) -> &str {
     name.split_once('.').map_or(name, |it| it.0)
 }
 
-/// `members` are the GroupMembers of `pod`, which counted `flow`. `find_owner` names an address.
+/// `members` are the GroupMembers of `pod`, which counted `flow`. `owner` has the peer's address.
 pub fn build_edge(
     pod: &Identity,
     members: &[&GroupMember],
     policy: Option<&GroupPolicy>,
     (flow, bytes): (&CountedFlow, u64),
-    find_owner: impl Fn(IpAddr) -> Option<(PeerKind, String, String)>,
+    owner: Option<Owner<'_>>,
 ) -> Edge {
     let exception = match (flow.treatment, &flow.bypass) {
         (Treatment::Exception, Some(name)) => name_bypass(members, name),
@@ -63,9 +71,20 @@ pub fn build_edge(
         {
             (PeerKind::Node, String::new())
         }
-        Some(address) => match find_owner(address) {
-            Some((PeerKind::Node, ..)) => (PeerKind::Node, String::new()),
-            Some((kind, namespace, name)) => (kind, format!("{namespace}/{name:.MAX_NAME_CHARS$}")),
+        Some(address) => match owner {
+            Some(Owner::Node) => (PeerKind::Node, String::new()),
+            Some(Owner::Service(service)) => {
+                let namespace = service.namespace().unwrap_or_default();
+                let name = service.name_any();
+                (PeerKind::Service, format!("{namespace}/{name}"))
+            }
+            Some(Owner::Workload(peer)) => (
+                match peer.kind {
+                    Kind::Host => PeerKind::Host,
+                    _ => PeerKind::Workload,
+                },
+                format!("{}/{:.MAX_NAME_CHARS$}", peer.namespace, peer.owner),
+            ),
             None => (PeerKind::Address, address.to_string()),
         },
     };
@@ -89,6 +108,7 @@ pub fn build_edge(
                 .map_or("other", |kind| kind.label)
                 .to_owned()
         }),
+        relation: None,
         bytes: bytes.try_into().unwrap_or(i64::MAX),
     }
 }

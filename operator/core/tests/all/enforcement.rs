@@ -1,0 +1,128 @@
+//! The group's record of enforcement, and the namespaces that `protect --all` skips.
+
+use crds::v1alpha1::{GetVpnGroup, GroupMember};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use operator_core::pods::namespace_protection::cold_start::Infrastructure;
+use operator_core::traffic::enforcement;
+use serde_json::{Value, json};
+
+use crate::index::parse;
+
+fn time(seconds: i64) -> Time {
+    Time(Timestamp::from_second(seconds).expect("a time"))
+}
+
+fn group() -> GetVpnGroup {
+    let spec = json!({ "groupID": 7, "keyServers": {} });
+    parse(json!({ "metadata": { "namespace": "keys", "name": "wan" }, "spec": spec }))
+}
+
+/// `state` is a migration step, or the reason of the condition `Registered`.
+fn member(namespace: &str, state: &str) -> GroupMember {
+    let step = if state == "NoSidecar" {
+        "Strict"
+    } else {
+        state
+    };
+    let condition = json!({
+        "type": "Registered", "status": "False", "reason": state, "message": "", "lastTransitionTime": time(0),
+    });
+    parse(json!({
+        "metadata": { "namespace": namespace }, "spec": { "groupRef": { "name": "wan" } },
+        "status": { "conditions": [condition], "migration": { "step": step, "sinceTime": time(0) } },
+    }))
+}
+
+/// Returns the two lists after `shop` and `data` have had these states, one in each second.
+fn record(states: &[[&str; 2]]) -> [Value; 2] {
+    let (mut enforced, mut interruptions) = (Vec::new(), Vec::new());
+    for (states, second) in states.iter().zip(0..) {
+        let present =
+            (["shop", "data"].into_iter().zip(states)).filter(|(_, state)| !state.is_empty());
+        let members = Vec::from_iter(present.map(|(namespace, state)| member(namespace, state)));
+        let members = Vec::from_iter(&members);
+        enforcement::update(
+            &mut enforced,
+            &mut interruptions,
+            &group(),
+            &members,
+            &time(second),
+        );
+    }
+    [json!(enforced), json!(interruptions)]
+}
+
+#[test]
+fn an_interruption_is_listed_and_restarts_the_enforcement() {
+    for (lapse, reason) in [
+        ("InboundOptional", "PlaintextAccepted"),
+        ("NoSidecar", "PodsLeftOut"),
+        ("", "NoGroupMember"),
+    ] {
+        let states = [
+            "InboundOnly",
+            "Bidirectional",
+            lapse,
+            lapse,
+            "Strict",
+            "Strict",
+        ];
+        let [enforced, interruptions] = record(&states.map(|shop| [shop, "Bidirectional"]));
+        let since =
+            |namespace, second| json!({ "namespace": namespace, "sinceTime": time(second) });
+        assert_eq!(enforced, json!([since("data", 0), since("shop", 4)]));
+        assert_eq!(
+            interruptions,
+            json!([{ "namespace": "shop", "reason": reason, "startTime": time(2), "endTime": time(4) }])
+        );
+    }
+}
+
+#[test]
+fn one_namespace_cannot_displace_the_interruptions_of_another() {
+    let mut states = vec![["Strict", "Strict"], ["Strict", ""]];
+    states.extend([["", "Strict"], ["Strict", "Strict"]].repeat(300));
+    let [_, interruptions] = record(&states);
+    assert_eq!(interruptions.as_array().map(Vec::len), Some(100));
+    assert_eq!(interruptions[0]["namespace"], "data");
+    assert_eq!(interruptions[99]["endTime"], json!(time(601)));
+}
+
+#[test]
+fn a_cold_start_needs_key_servers_drivers_plugins_and_webhooks() {
+    let pods = [
+        ("shop", "example.com/forensics:1", "/var/log"),
+        ("node-driver", "example.com/disk", "/var/lib/kubelet/plugins_registry/"),
+        ("controller", "registry.k8s.io/sig-storage/csi-attacher:v4", "/tmp"),
+        ("local-path", "rancher/local-path-provisioner:v0.0.30", "/tmp"),
+        ("network", "example.com/node", "/etc/cni/net.d"),
+    ]
+    .map(|(namespace, image, path)| {
+        parse(json!({
+            "metadata": { "namespace": namespace, "name": "a" },
+            "spec": { "containers": [{ "name": "a", "image": image }], "volumes": [{ "name": "a", "hostPath": { "path": path } }] },
+        }))
+    });
+    let webhook = json!({
+        "name": "policy.example.com", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+        "clientConfig": { "service": { "namespace": "policy", "name": "policy" } },
+    });
+    let infrastructure = Infrastructure {
+        pods: pods.into(),
+        groups: vec![group()],
+        validating: vec![parse(json!({ "webhooks": [webhook] }))],
+        ..Infrastructure::default()
+    };
+    assert_eq!(
+        json!(infrastructure.list_namespaces()),
+        json!({
+            "controller": "has a storage driver, in pod `a`",
+            "keys": "has the key servers of group `wan`",
+            "local-path": "has a storage driver, in pod `a`",
+            "network": "has a network plugin, in pod `a`",
+            "node-driver": "has a storage driver, in pod `a`",
+            "policy": "serves the admission webhook `policy.example.com`",
+        })
+    );
+}
