@@ -13,7 +13,8 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 pub use self::cluster::{
-    ClusterCommand, InstallArgs, ListArgs, LogsArgs, NamespaceArgs, ProtectArgs, RsaCommand,
+    Check, ClusterCommand, InstallArgs, ListArgs, LogsArgs, NamespaceArgs, ProtectArgs, ReportArgs,
+    RsaCommand,
 };
 use self::completion::CompletionTarget;
 pub(crate) use self::help::command_with_grouped_help;

@@ -25,6 +25,7 @@ pub mod member;
 pub mod object_reference;
 pub mod port_forward;
 pub mod preflight;
+pub mod prometheus;
 pub mod protect_preflight;
 pub mod protected_flows;
 pub mod resources;

@@ -2,26 +2,31 @@
 
 mod figure;
 pub(crate) mod graph;
+pub(crate) mod history;
 mod inventory;
 mod keys;
 pub(crate) mod traffic;
 
 use askama::Template;
-use crds::v1alpha1::GroupMember;
+use crds::feed::Treatment;
+use crds::v1alpha1::{GroupMember, Relation};
 use serde_json::{Value, json};
 
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::format_cell;
 use figure::Figure;
+use history::History;
 pub(crate) use inventory::list_associations;
 use traffic::{Conversation, Traffic};
 
 pub(crate) struct Report {
     scope: String,
+    cluster: String,
     server: String,
     generated: String,
     pub(crate) traffic: Traffic,
+    pub(crate) history: Option<History>,
     inventory: Vec<Section>,
 }
 
@@ -141,23 +146,25 @@ pub(crate) async fn list_members(
 }
 
 impl Report {
-    pub(crate) async fn fetch(connection: &Connection, members: &[GroupMember]) -> Self {
+    pub(crate) async fn fetch(
+        connection: &Connection,
+        members: &[GroupMember],
+        history: Option<History>,
+    ) -> Self {
         let traffic = Traffic::new(members);
+        // The URL may contain a password.
+        let server = connection.server.rsplit('@').next().unwrap_or_default();
         Self {
             scope: match connection.all_namespaces {
                 true => "all namespaces".to_owned(),
                 false => format!("namespace {}", connection.namespace),
             },
-            // The URL may contain a password.
-            server: connection
-                .server
-                .rsplit('@')
-                .next()
-                .unwrap_or_default()
-                .to_owned(),
+            cluster: (connection.cluster_name.as_deref().unwrap_or(server)).to_owned(),
+            server: server.to_owned(),
             generated: format_time(now()),
             inventory: inventory::fetch(connection, members).await,
             traffic,
+            history,
         }
     }
 
@@ -165,68 +172,90 @@ impl Report {
         let mut object = self.traffic.to_json("edges");
         let header = [
             ("scope", &self.scope),
+            ("cluster", &self.cluster),
             ("server", &self.server),
             ("generatedTime", &self.generated),
         ]
-        .map(|(key, it)| (key, json!(it)));
-        for (key, value) in header
-            .into_iter()
-            .chain(self.inventory.iter().map(|it| (it.key, it.to_json())))
-        {
+        .map(|(key, text)| (key, json!(text)));
+        let sections = (self.inventory.iter()).map(|section| (section.key, section.to_json()));
+        let history = (self.history.iter()).map(|history| ("history", history.to_json()));
+        for (key, value) in header.into_iter().chain(sections).chain(history) {
             object[key] = value;
         }
         object
     }
 
     pub(crate) fn to_html(&self) -> String {
-        let edges = |key, title, note, is_unexplained| Section {
-            rows: self
-                .traffic
-                .edges
-                .iter()
-                .filter(|it| it.treatment.is_unexplained() == is_unexplained)
-                .map(|it| json!(it.cells()))
-                .collect(),
+        let edges = |key, title, note, is_listed: fn(&&Conversation) -> bool| Section {
+            rows: Vec::from_iter(
+                (self.traffic.edges.iter().filter(is_listed)).map(|edge| json!(edge.cells())),
+            ),
             ..Section::new(key, title, &Conversation::COLUMNS, note)
         };
-        let missing = Section {
-            rows: self
-                .traffic
-                .missing
-                .iter()
-                .map(|it| json!([it.group_member, it.reason]))
-                .collect(),
+        let encrypted = edges(
+            "encrypted",
+            "Encrypted connections",
+            "Volumes are IP packets in both directions, before encryption.",
+            |edge| edge.treatment == Treatment::Encrypted,
+        );
+        let in_scope = edges(
+            "plaintext",
+            "Plaintext between pods in scope",
+            "Each of these makes the verdict no, even if an exception allows it.",
+            |edge| edge.relation == Some(Relation::InScope),
+        );
+        let border = Section {
+            rows: self.traffic.border_rows().map(Value::from).collect(),
             ..Section::new(
-                "missing",
-                "Missing data",
-                &["groupMember", "reason"],
-                "The traffic of these members may or may not be encrypted.",
+                "border",
+                "Traffic across the border",
+                &Traffic::BORDER_COLUMNS,
+                "One end is not in scope, so getvpn cannot encrypt it. The application may use TLS.",
             )
         };
-        let unexplained = edges(
-            "unexplained",
-            "Unexplained plaintext",
-            "No preset, bypass or Deny rule exempts this traffic.",
-            true,
-        );
         let others = edges(
             "edges",
-            "Other edges",
-            "Volumes are IP packets in both directions, before encryption.",
-            false,
+            "Presets, multicast and drops",
+            "“Exceptions” explains the presets.",
+            |edge| {
+                edge.treatment != Treatment::Encrypted
+                    && edge.relation != Some(Relation::InScope)
+                    && !edge.crosses_border()
+            },
         );
+        let history = self.history.iter().flat_map(build_history_sections);
+        let history = Vec::from_iter(history);
         let (overview, details) = figure::draw_all(&self.traffic);
-        let sections = [&missing, &unexplained]
-            .into_iter()
-            .chain(&self.inventory)
-            .chain([&others])
-            .collect();
+        let sections = [&encrypted, &in_scope].into_iter().chain(&history);
         Page {
             report: self,
             overview,
             details,
-            sections,
+            sections: Vec::from_iter(sections.chain([&border, &others]).chain(&self.inventory)),
         }
         .to_string()
     }
+}
+
+fn build_history_sections(history: &History) -> [Section; 2] {
+    [
+        Section {
+            rows: history.rows().map(Value::from).collect(),
+            ..Section::new(
+                "history",
+                "History",
+                &History::COLUMNS,
+                "The time with each verdict. Prometheus has no data for a gap, and an idle namespace had no pods. “Border” estimates the plaintext across the border, and “missing” is the greatest number of members whose counts were missing.",
+            )
+        },
+        Section {
+            rows: history.list_exceptions().collect(),
+            ..Section::new(
+                "periods",
+                "Times without the verdict yes",
+                &["namespace", "verdict", "start", "end"],
+                "A verdict covers up to an hour, so a no can outlast its cause by that long.",
+            )
+        },
+    ]
 }

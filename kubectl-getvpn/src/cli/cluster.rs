@@ -12,6 +12,7 @@ use operator_core::pods::namespace_protection::GroupName;
 use super::member::MemberCommand;
 use crate::cluster::arguments::{parse_duration, parse_multicast_prefix};
 use crate::cluster::object_reference;
+use crate::cluster::prometheus::{parse_history_length, parse_label, parse_prometheus_url};
 use crate::cluster::protect_preflight::{Placement, PolicyMode};
 
 /// Arguments shared by the list commands.
@@ -54,8 +55,8 @@ pub struct LogsArgs {
 #[derive(Args, Debug)]
 pub struct NamespaceArgs {
     /// Resource type; must be `namespace`
-    #[arg(value_parser = ["namespace", "namespaces", "ns"], hide_possible_values = true)]
-    pub kind: String,
+    #[arg(required = true, value_parser = ["namespace", "namespaces", "ns"], hide_possible_values = true)]
+    pub kind: Option<String>,
     /// Namespace names
     #[arg(required = true, value_name = "NAMESPACE")]
     pub namespaces: Vec<String>,
@@ -66,9 +67,28 @@ pub struct NamespaceArgs {
 
 /// The arguments of `protect`.
 #[derive(Args, Debug)]
+#[command(
+    mut_arg("kind", |kind| kind.required(false).required_unless_present("all")),
+    mut_arg("namespaces", |names| names.required(false).required_unless_present("all"))
+)]
 pub struct ProtectArgs {
     #[command(flatten)]
     pub targets: NamespaceArgs,
+    /// Protect all namespaces that exist now, except those that the cluster needs in order to
+    /// start. Lists them, and asks first
+    #[arg(long, conflicts_with = "kind")]
+    pub all: bool,
+    /// With --all, leave these namespaces out; may be repeated
+    #[arg(
+        long,
+        value_name = "NAMESPACE",
+        value_delimiter = ',',
+        conflicts_with = "kind"
+    )]
+    pub except: Vec<String>,
+    /// With --all, do not ask
+    #[arg(long, conflicts_with = "kind")]
+    pub yes: bool,
     /// Group to join. It is created if it does not exist. The default is the group named `cluster`
     /// in the operator's namespace
     #[arg(long, value_name = "NAMESPACE/NAME")]
@@ -108,6 +128,36 @@ pub struct ProtectArgs {
     /// Check the prerequisites, print the resources to commit to Git, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+}
+
+/// What `report --check` fails for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Check {
+    /// Any verdict but yes
+    Members,
+    /// That, and any plaintext that no exception explains, also with outsiders
+    All,
+}
+
+/// The arguments of `report`.
+#[derive(Args, Debug)]
+pub struct ReportArgs {
+    /// Exit with code 3 unless every selected pod is a member, and all traffic between them was
+    /// encrypted. Without a value, also for plaintext with outsiders that no exception explains
+    #[arg(
+        long, value_enum, ignore_case = true, value_name = "SCOPE",
+        num_args = 0..=1, require_equals = true, default_missing_value = "all"
+    )]
+    pub check: Option<Check>,
+    /// Add the verdicts of this past time, such as 12h or 90d, from Prometheus
+    #[arg(long, value_name = "TIME", requires = "prometheus", value_parser = parse_history_length)]
+    pub since: Option<Duration>,
+    /// The Prometheus that scrapes the operator. GETVPN_PROMETHEUS_TOKEN may hold a bearer token
+    #[arg(long, value_name = "URL", requires = "since", value_parser = parse_prometheus_url)]
+    pub prometheus: Option<http::Uri>,
+    /// Read only series with this label, if Prometheus has several clusters; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", requires = "since", value_parser = parse_label)]
+    pub prometheus_label: Vec<(String, String)>,
 }
 
 /// The arguments of `install`.
@@ -188,13 +238,9 @@ pub enum ClusterCommand {
     /// Write the evidence of encryption to the HTML or JSON file that `-o` names. Covers all
     /// namespaces unless you choose one with `-n`
     #[command(
-        after_help = "Examples:\n  kubectl getvpn report -o report.html\n  kubectl getvpn report --check -n shop"
+        after_help = "Examples:\n  kubectl getvpn report -o report.html\n  kubectl getvpn report --check=members -n shop\n  kubectl getvpn report --since 90d --prometheus http://localhost:9090 -o report.html"
     )]
-    Report {
-        /// Exit with code 3 if there is plaintext that no exception explains, or if data is missing
-        #[arg(long)]
-        check: bool,
-    },
+    Report(ReportArgs),
     /// List unencrypted flows from the last hour, and why they were not encrypted
     #[command(
         after_help = "Examples:\n  kubectl getvpn exposure -A\n  kubectl getvpn exposure -n shop --if-strict"

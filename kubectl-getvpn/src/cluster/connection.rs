@@ -35,6 +35,8 @@ pub struct Connection {
     pub client: Client,
     /// URL of the API server.
     pub server: String,
+    /// The kubeconfig's name for the cluster. `None` in a pod.
+    pub cluster_name: Option<String>,
     /// Namespace in which object names are resolved.
     pub namespace: String,
     /// Whether list requests cover all namespaces.
@@ -56,7 +58,13 @@ impl Connection {
             context: args.context.clone(),
             ..KubeConfigOptions::default()
         };
-        let mut config = match load_kubeconfig(args)? {
+        let kubeconfig = load_kubeconfig(args)?;
+        let cluster_name = kubeconfig.as_ref().and_then(|file| {
+            let name = args.context.as_ref().or(file.current_context.as_ref())?;
+            let named = file.contexts.iter().find(|named| named.name == *name)?;
+            Some(named.context.as_ref()?.cluster.clone())
+        });
+        let mut config = match kubeconfig {
             Some(kubeconfig) => Config::from_custom_kubeconfig(kubeconfig, &options)
                 .await
                 .map_err(|error| wrap_kubeconfig_error(&error))?,
@@ -80,6 +88,7 @@ impl Connection {
         Ok(Self {
             client,
             server,
+            cluster_name,
             namespace,
             all_namespaces: args.all_namespaces,
             group_selector: None,

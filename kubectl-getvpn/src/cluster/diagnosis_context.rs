@@ -305,6 +305,7 @@ mod tests {
         });
         let url = format!("http://{address}").parse().expect("a URL");
         Connection {
+            cluster_name: None,
             group_selector: None,
             operator_namespace: None,
             client: Client::try_from(Config::new(url)).expect("a client"),

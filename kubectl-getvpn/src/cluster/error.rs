@@ -52,6 +52,9 @@ pub enum ClusterError {
         member: String,
         message: String,
     },
+    /// Prometheus did not answer a query.
+    #[error("cannot query Prometheus at {url}: {message}")]
+    Prometheus { url: String, message: String },
     /// A file could not be read or written.
     #[error("cannot {action} {}: {source}", path.display())]
     File {

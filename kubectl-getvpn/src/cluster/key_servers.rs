@@ -292,6 +292,7 @@ mod tests {
         };
         let router: Router = Router::new().fallback(response);
         Connection {
+            cluster_name: None,
             group_selector: None,
             operator_namespace: None,
             client: kube::Client::new(router, "shop"),

@@ -57,7 +57,7 @@ pub(crate) fn run(
     }
     let mut arguments = arguments.clone();
     arguments.all_namespaces |=
-        matches!(command, ClusterCommand::Report { .. }) && arguments.namespace.is_none();
+        matches!(command, ClusterCommand::Report(_)) && arguments.namespace.is_none();
     with_session(&arguments, async |session| {
         if let ClusterCommand::Install(install) = &command {
             return session.install(&arguments, install).await;
@@ -116,7 +116,7 @@ impl ClusterSession {
             ClusterCommand::Migration { group, retry } => self.show_migration(group, retry).await,
             ClusterCommand::Exposure { if_strict } => self.show_exposure(if_strict).await,
             ClusterCommand::Edges => self.show_edges().await,
-            ClusterCommand::Report { check } => self.write_report(check).await,
+            ClusterCommand::Report(arguments) => self.write_report(&arguments).await,
             ClusterCommand::Status { group } => self.show_statuses(group).await,
             ClusterCommand::Groups { listing, array } => {
                 self.list(ListKind::Groups { array }, listing).await

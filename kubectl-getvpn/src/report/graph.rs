@@ -104,7 +104,7 @@ pub(crate) fn to_dot(traffic: &Traffic) -> String {
         identify_parties(&links),
         format!(
             "digraph edges {{\n  rankdir=LR; label=\"{}\";\n",
-            traffic.verdict()
+            traffic.judgement.headline()
         ),
     );
     for (party, id) in &ids {
@@ -154,7 +154,10 @@ pub(crate) fn to_mermaid(traffic: &Traffic) -> String {
     let links = build_links(&traffic.edges, Party::clone);
     let (ids, mut text) = (
         identify_parties(&links),
-        format!("---\ntitle: \"{}\"\n---\nflowchart LR\n", traffic.verdict()),
+        format!(
+            "---\ntitle: \"{}\"\n---\nflowchart LR\n",
+            traffic.judgement.headline()
+        ),
     );
     for (party, id) in &ids {
         let (open, close) = if traffic.members.contains(party) {

@@ -2,19 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use crds::v1alpha1::{Action, FailureMode, GetVpnGroup, GroupMember, SecurityAssociation};
+use crds::v1alpha1::{Action, FailureMode, GetVpnGroup, GroupMember, Preset, SecurityAssociation};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
+use operator_core::objects::labels;
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_member::node_limitations;
 use operator_core::resources::group_member::pods::{is_finished, runs_member};
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::traffic::edges::{bypass_label, deny_rule_label, preset_label};
+use operator_core::traffic::verdict::current_status;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::traffic::current_status;
-use super::{Section, keys};
+use super::{Section, keys, now};
 use crate::cluster::addresses::namespaced_name;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
@@ -51,6 +52,19 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         &["program", "version", "count"],
         "As the programs report them, or the image.",
     );
+    let mut enforcement = Section::new(
+        "enforcement",
+        "Enforcement",
+        &["namespace", "group", "since"],
+        "Since this time, all selected pods have been members, and have refused plaintext from other members.",
+    );
+    let mut interruptions = Section::new(
+        "interruptions",
+        "Interruptions",
+        &["namespace", "group", "reason", "start", "end"],
+        "The latest times in which a namespace stopped enforcing encryption.",
+    );
+    let is_covered = |name: &str| connection.all_namespaces || name == connection.namespace;
     let pods = connection.list::<Pod>(None, "list pods").await;
     let (mut exceptions, mut key_sections) =
         (list_member_exceptions(members), keys::Sections::new());
@@ -66,6 +80,8 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
             list_associations(&connection, key.name)
         );
         for section in [
+            &mut enforcement,
+            &mut interruptions,
             &mut exceptions,
             &mut algorithms,
             &mut versions,
@@ -77,6 +93,19 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         let Ok((group, associations)) = read else {
             continue;
         };
+        let name = key.to_string();
+        for status in group.status.iter() {
+            let enforced = status.enforcement.iter();
+            let enforced = enforced.filter(|entry| is_covered(&entry.namespace));
+            (enforcement.rows)
+                .extend(enforced.map(|entry| json!([entry.namespace, name, entry.since_time])));
+            let lapses = status.interruptions.iter();
+            let lapses = lapses.filter(|entry| is_covered(&entry.namespace));
+            interruptions.rows.extend(lapses.map(|entry| {
+                let (start, end) = (&entry.start_time, &entry.end_time);
+                json!([entry.namespace, name, entry.reason, start, end])
+            }));
+        }
         algorithms
             .rows
             .extend(list_algorithms(&group, &associations));
@@ -102,14 +131,18 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
             array_items(&status["keyServers"]["peers"])
                 .map(|it| (format!("key servers of {key}"), format_cell(it, "/version"))),
         );
-        let registered =
-            versions.accept(resources::fetch_member_rows(&connection, Some(key.name)).await);
-        programs.extend(
-            registered
-                .iter()
-                .flatten()
-                .map(|it| (format!("members of {key}"), format_cell(it, "/version"))),
-        );
+        let own = members
+            .iter()
+            .filter(|member| GroupKey::from_member(member) == key);
+        let mut reported = Vec::from_iter(own.flat_map(list_member_versions));
+        // Only key servers know the members that send no counts, and they know no version.
+        if reported.is_empty() {
+            let rows = resources::fetch_member_rows(&connection, Some(key.name)).await;
+            let rows = versions.accept(rows).into_iter().flatten();
+            reported.extend(rows.map(|row| format_cell(&row, "/version")));
+        }
+        let program = format!("members of {key}");
+        programs.extend((reported.into_iter()).map(|version| (program.clone(), version)));
     }
     programs.sort();
     versions.rows = programs
@@ -118,6 +151,8 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         .collect();
     vec![
         list_namespaces(members, pods),
+        enforcement,
+        interruptions,
         list_node_limitations(members),
         exceptions,
         algorithms,
@@ -125,6 +160,15 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         key_sections.events,
         versions,
     ]
+}
+
+/// Lists the version of each member.
+fn list_member_versions(member: &GroupMember) -> impl Iterator<Item = String> {
+    let evidence = current_status(member, now()).and_then(|traffic| traffic.evidence.as_ref());
+    let counts = evidence.into_iter().flat_map(|evidence| &evidence.versions);
+    counts.flat_map(|count| {
+        std::iter::repeat_n(count.version.clone(), count.members.unsigned_abs() as usize)
+    })
 }
 
 fn list_node_limitations(members: &[GroupMember]) -> Section {
@@ -165,13 +209,17 @@ fn list_namespaces(members: &[GroupMember], pods: Result<Vec<Pod>, ClusterError>
         "namespaces",
         "Namespaces",
         columns,
-        "A namespace is covered if all its pods are members. Members accept only encrypted traffic from each other at the step Bidirectional.",
+        "A namespace is covered if all its pods except key servers are members. Members accept only encrypted traffic from each other at the step Bidirectional.",
     );
     let (pods, mut namespaces) = (
         section.accept(pods),
         BTreeMap::<_, ([usize; 2], Vec<_>)>::new(),
     );
-    for pod in pods.iter().flatten().filter(|it| !is_finished(it)) {
+    let is_application = |pod: &&Pod| {
+        let role = labels::get(&pod.metadata, labels::ROLE_LABEL);
+        !is_finished(pod) && role != Some(labels::ROLE_KEY_SERVER)
+    };
+    for pod in pods.iter().flatten().filter(is_application) {
         namespaces.entry(pod.namespace()).or_default().0[usize::from(runs_member(pod))] += 1;
     }
     for member in members {
@@ -191,7 +239,7 @@ fn list_namespaces(members: &[GroupMember], pods: Result<Vec<Pod>, ClusterError>
         };
         let reporting: i64 = members
             .iter()
-            .filter_map(|it| current_status(it))
+            .filter_map(|member| current_status(member, now()))
             .map(|it| i64::from(it.reporting))
             .sum();
         let groups = sorted_unique(
@@ -238,8 +286,9 @@ fn list_member_exceptions(members: &[GroupMember]) -> Section {
                 describe_fields(it),
             );
         }
-        for it in fail_closed.presets {
-            add("spec.failClosed.presets", preset_label(it), String::new());
+        for preset in fail_closed.presets {
+            let matches = describe_preset(preset).to_owned();
+            add("spec.failClosed.presets", preset_label(preset), matches);
         }
         for it in &fail_closed.allow_clear {
             add(
@@ -273,6 +322,17 @@ fn list_member_exceptions(members: &[GroupMember]) -> Section {
             &["exception", "matches", "field", "setIn"],
             note,
         )
+    }
+}
+
+const fn describe_preset(preset: Preset) -> &'static str {
+    match preset {
+        Preset::KubeletProbes => "the health checks that a pod's own node sends to it",
+        Preset::ClusterDns => "queries to the cluster's DNS servers, and their answers",
+        Preset::KubernetesApi => "connections to the Kubernetes API server, which use TLS",
+        Preset::RegistrationTransit => "the encrypted key exchanges that a gateway forwards",
+        Preset::RoutingProtocols => "routing protocols between a host and its neighbours",
+        Preset::NetworkTime => "the synchronisation of a host's clock",
     }
 }
 

@@ -5,18 +5,20 @@ use std::fmt;
 
 use crds::feed::{FlowDirection, Treatment, Verdict};
 use crds::text::to_single_line;
-use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, TrafficStatus};
+use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, Relation};
 use kube::ResourceExt;
 use operator_core::objects::list_utils::counted;
 use operator_core::traffic::drops::DropKind;
+use operator_core::traffic::edges::is_preset_label;
+use operator_core::traffic::verdict::{
+    Answer, Judgement, current_status, describe_absent_status, describe_silence,
+    describe_treatment, judge,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{format_time, now};
 use crate::cluster::addresses::namespaced_name;
-
-/// The operator rewrites a status every minute or two, so an older one has been abandoned.
-const MAX_STATUS_AGE_SECONDS: i64 = 180;
 
 /// One end of a conversation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -74,6 +76,9 @@ pub(crate) struct Conversation {
     #[serde(skip_serializing_if = "Option::is_none")]
     drop_reason: Option<String>,
     pub(super) exceptions: BTreeSet<String>,
+    /// `None` unless it is plaintext.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) relation: Option<Relation>,
     pub(super) bytes: i64,
 }
 
@@ -104,7 +109,41 @@ impl Conversation {
             pair_keys: edge.keying == Keying::Pairs,
             drop_reason: edge.drop_reason.as_deref().map(to_single_line),
             exceptions: BTreeSet::new(),
+            relation: None,
             bytes: 0,
+        }
+    }
+
+    /// Returns whether it is plaintext with something out of scope that no preset covers.
+    pub(crate) fn crosses_border(&self) -> bool {
+        self.relation == Some(Relation::Border)
+            && !self.exceptions.iter().any(|label| is_preset_label(label))
+    }
+
+    /// Says how to encrypt or allow a conversation across the border.
+    pub(crate) fn describe_remedy(&self, members: &BTreeSet<Party>) -> String {
+        if self.treatment == Treatment::Exception {
+            let reason = describe_reason(self.treatment, &self.exceptions);
+            return format!("allowed by {reason}");
+        }
+        let mut ends = [&self.client, &self.server].into_iter();
+        let outsider = ends.find(|party| !members.contains(party));
+        let Party {
+            kind, namespace, ..
+        } = outsider.unwrap_or(&self.client);
+        let field = match kind {
+            PeerKind::Workload => "bypassPods",
+            _ => "bypass",
+        };
+        let is_protected = members.iter().any(|party| party.namespace == *namespace);
+        match kind {
+            PeerKind::Workload | PeerKind::Service
+                if !(is_protected || namespace.starts_with("kube-")) =>
+            {
+                format!("`protect namespace {namespace}`, or allow it in `{field}`")
+            }
+            PeerKind::Address => format!("join it as a host, or allow it in `{field}`"),
+            _ => format!("allow it in `{field}`"),
         }
     }
 
@@ -127,27 +166,18 @@ impl Conversation {
 }
 
 pub(crate) fn describe_reason(treatment: Treatment, exceptions: &BTreeSet<String>) -> String {
-    match treatment {
-        Treatment::Encrypted => "-",
-        Treatment::Exception if exceptions.is_empty() => "preset, bypass or Deny rule",
-        Treatment::Exception => {
-            return Vec::from_iter(exceptions.iter().map(|it| to_single_line(it))).join(", ");
-        }
-        Treatment::NoRule => "no rule matches",
-        Treatment::Migrating => "migration not complete",
-        Treatment::Outsider => "not a member",
-        Treatment::Unclassified => "not recorded",
-        Treatment::OutsiderRefused => "not a member; refused",
-        Treatment::PlaintextRefused => "arrived unencrypted",
-        Treatment::NetworkPolicy => "NetworkPolicy",
+    match treatment == Treatment::Exception && !exceptions.is_empty() {
+        true => Vec::from_iter(exceptions.iter().map(|label| to_single_line(label))).join(", "),
+        false => describe_treatment(treatment).to_owned(),
     }
-    .to_owned()
 }
 
 pub(crate) fn format_port(protocol_number: i32, port: i32) -> String {
     match protocol_number {
         0 => "-".to_owned(),
         1 | 58 => "ICMP".to_owned(),
+        6 if port == 0 => "other/TCP".to_owned(),
+        17 if port == 0 => "other/UDP".to_owned(),
         6 => format!("{port}/TCP"),
         17 => format!("{port}/UDP"),
         132 => format!("{port}/SCTP"),
@@ -172,58 +202,53 @@ pub(crate) struct MissingData {
     pub(crate) reason: String,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Traffic {
+    pub(crate) judgement: Judgement,
     pub(crate) edges: Vec<Conversation>,
     pub(crate) missing: Vec<MissingData>,
     /// The parties that are known to be members.
     pub(super) members: BTreeSet<Party>,
-    reporting: usize,
     /// The start and the end of each GroupMember's period.
     periods: Vec<(i64, i64)>,
 }
 
-/// Returns the traffic of a GroupMember, unless it is out of date.
-pub(super) fn current_status(member: &GroupMember) -> Option<&TrafficStatus> {
-    let status = member.status.as_ref()?.traffic.as_ref();
-    status.filter(|it| now() - it.update_time.0.as_second() <= MAX_STATUS_AGE_SECONDS)
+fn describe_missing_data(member: &GroupMember) -> Option<String> {
+    let Some(traffic) = current_status(member, now()) else {
+        return describe_absent_status(member);
+    };
+    let names = traffic.silent_names.iter().map(String::as_str);
+    (traffic.silent > 0).then(|| describe_silence(names, traffic.silent.unsigned_abs() as usize))
 }
 
-fn describe_missing_data(member: &GroupMember) -> Option<String> {
-    if let Some(traffic) = current_status(member) {
-        let silent = traffic.silent.unsigned_abs() as usize;
-        let more = if silent > traffic.silent_names.len() {
-            ", ..."
-        } else {
-            ""
-        };
-        return (silent > 0).then(|| {
-            format!(
-                "{} did not report: {}{more}",
-                counted(silent, "member", "members"),
-                traffic.silent_names.join(", ")
-            )
-        });
-    }
-    let status = member.status.as_ref();
-    if let Some(traffic) = status.and_then(|it| it.traffic.as_ref()) {
-        return Some(format!(
-            "the operator last updated it at {}",
-            traffic.update_time.0
-        ));
-    }
-    let is_empty = status
-        .and_then(|it| it.pods.as_ref())
-        .is_some_and(|it| it.injected == 0);
-    (!is_empty).then(|| "no counts; they come only from pods and joined hosts of a group with a `between: Members` rule".to_owned())
+/// Older operators do not record the relation, and neither does a row for an overflow.
+fn find_relation(edge: &Edge) -> Option<Relation> {
+    edge.relation.or(match edge.treatment {
+        Treatment::NoRule | Treatment::Migrating => Some(Relation::InScope),
+        other => (other.verdict() == Verdict::Plaintext).then_some(Relation::Border),
+    })
+}
+
+/// What the two ends of a conversation have counted.
+#[derive(Default)]
+struct Sides {
+    bytes: [i64; 2],
+    exceptions: BTreeSet<String>,
+    relation: Option<Relation>,
 }
 
 impl Traffic {
+    pub(crate) const BORDER_COLUMNS: [&str; 5] = ["client", "server", "port", "volume", "remedy"];
+
     pub(crate) fn new(members: &[GroupMember]) -> Self {
-        let (mut traffic, mut merged) = (
-            Self::default(),
-            BTreeMap::<Conversation, ([i64; 2], BTreeSet<String>)>::new(),
-        );
+        let mut traffic = Self {
+            judgement: judge(members, now()),
+            edges: Vec::new(),
+            missing: Vec::new(),
+            members: BTreeSet::new(),
+            periods: Vec::new(),
+        };
+        let mut merged = BTreeMap::<Conversation, Sides>::new();
         for member in members {
             traffic
                 .missing
@@ -231,10 +256,9 @@ impl Traffic {
                     group_member: namespaced_name(member),
                     reason,
                 }));
-            let Some(status) = current_status(member) else {
+            let Some(status) = current_status(member, now()) else {
                 continue;
             };
-            traffic.reporting += status.reporting.unsigned_abs() as usize;
             traffic.periods.push((
                 status.since_time.0.as_second(),
                 status.update_time.0.as_second(),
@@ -253,12 +277,13 @@ impl Traffic {
                         edge.workload
                     ),
                 );
-                let (sides, exceptions) = merged
+                let sides = merged
                     .entry(Conversation::new(own.clone(), edge))
                     .or_default();
-                let side = &mut sides[usize::from(edge.direction == FlowDirection::Inbound)];
+                let side = &mut sides.bytes[usize::from(edge.direction == FlowDirection::Inbound)];
                 *side = side.saturating_add(edge.bytes);
-                exceptions.extend(edge.exception.clone());
+                sides.exceptions.extend(edge.exception.clone());
+                sides.relation = sides.relation.into_iter().chain(find_relation(edge)).min();
                 traffic.members.insert(own);
                 traffic.members.extend(
                     (edge.treatment == Treatment::Encrypted)
@@ -267,9 +292,10 @@ impl Traffic {
             }
         }
         // Both ends count the same packets, but they report at different times.
-        let finish = |(key, ([client, server], exceptions)): (_, ([i64; 2], _))| Conversation {
-            bytes: i64::max(client, server),
-            exceptions,
+        let finish = |(key, sides): (Conversation, Sides)| Conversation {
+            bytes: i64::max(sides.bytes[0], sides.bytes[1]),
+            exceptions: sides.exceptions,
+            relation: sides.relation,
             ..key
         };
         traffic.edges = merged.into_iter().map(finish).collect();
@@ -291,12 +317,45 @@ impl Traffic {
     }
 
     pub(crate) fn has_passed(&self) -> bool {
-        self.reporting > 0 && self.missing.is_empty() && self.unexplained() == 0
+        self.judgement.answer == Answer::Yes
+            && self.judgement.reporting_members > 0
+            && self.missing.is_empty()
+            && self.unexplained() == 0
     }
 
-    /// Returns the result in one sentence.
-    pub(crate) fn verdict(&self) -> String {
-        if self.reporting == 0 {
+    /// Lists why the verdict is not yes.
+    pub(crate) fn describe_reasons(&self) -> impl Iterator<Item = String> {
+        let reasons = self.judgement.reasons.iter();
+        reasons.map(|reason| match reason.group_member.as_str() {
+            "" => reason.message.clone(),
+            name => format!("GroupMember {name}: {}", reason.message),
+        })
+    }
+
+    pub(crate) fn describe_exclusions(&self) -> Option<String> {
+        let exclusions = Vec::from_iter(self.judgement.exclusions.iter().map(String::as_str));
+        (!exclusions.is_empty()).then(|| {
+            format!(
+                "Out of scope, and not encrypted: {}.",
+                exclusions.join("; ")
+            )
+        })
+    }
+
+    /// Lists the conversations across the border, with the [`Self::BORDER_COLUMNS`].
+    pub(crate) fn border_rows(&self) -> impl Iterator<Item = Vec<String>> {
+        let border = self.edges.iter().filter(|edge| edge.crosses_border());
+        border.map(|edge| {
+            let mut row = edge.cells();
+            row.truncate(Self::BORDER_COLUMNS.len() - 1);
+            row.push(edge.describe_remedy(&self.members));
+            row
+        })
+    }
+
+    /// Returns the share of the bytes that were encrypted, in one sentence.
+    fn describe_bytes(&self) -> String {
+        if self.judgement.reporting_members == 0 {
             return "No member has reported its traffic, so it is unknown what is encrypted."
                 .to_owned();
         }
@@ -304,7 +363,7 @@ impl Traffic {
             [Verdict::Encrypted, Verdict::Plaintext].map(|it| self.bytes(it));
         let (total, members) = (
             encrypted.saturating_add(plaintext),
-            counted(self.reporting, "member", "members"),
+            counted(self.judgement.reporting_members, "member", "members"),
         );
         // Rounds down, so that 100 % is exact.
         let share = match (i128::from(encrypted) * 1000).checked_div(total.into()) {
@@ -347,6 +406,12 @@ impl Traffic {
     }
 
     pub(crate) fn describe_period(&self) -> String {
+        if let (Some(since), Some(until)) = (&self.judgement.since_time, &self.judgement.until_time)
+            && self.judgement.answer == Answer::Yes
+        {
+            let members = counted(self.judgement.reporting_members, "member", "members");
+            return format!("{members} reported from {} to {}.", since.0, until.0);
+        }
         match self.period() {
             None => "No period is covered.".to_owned(),
             Some([first, last, end]) if first == last => format!("Counted from {first} to {end}."),
@@ -360,10 +425,11 @@ impl Traffic {
         let bytes = [Verdict::Encrypted, Verdict::Plaintext, Verdict::Dropped]
             .map(|it| (it.as_str(), self.bytes(it)));
         json!({
-            "verdict": self.verdict(),
+            "membersEncrypted": self.judgement,
+            "verdict": self.describe_bytes(),
             "passed": self.has_passed(),
             "period": self.period().map(|[first, last, end]| json!({ "earliestTime": first, "sinceTime": last, "untilTime": end })),
-            "reportingMembers": self.reporting,
+            "reportingMembers": self.judgement.reporting_members,
             "missing": self.missing,
             "bytes": Value::from_iter(bytes),
         })
@@ -373,6 +439,12 @@ impl Traffic {
     pub(crate) fn to_json(&self, key: &str) -> Value {
         let mut object = self.summary();
         object[key] = json!(self.edges);
+        let border = self.edges.iter().filter(|edge| edge.crosses_border());
+        object["border"] = Value::from_iter(border.map(|edge| {
+            let mut item = json!(edge);
+            item["remedy"] = json!(edge.describe_remedy(&self.members));
+            item
+        }));
         object
     }
 }

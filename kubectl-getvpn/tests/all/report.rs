@@ -1,5 +1,6 @@
 //! `edges` and `report`, on statuses from a mock API server.
 
+mod history;
 mod rendering;
 
 use k8s_openapi::jiff::Timestamp;
@@ -22,7 +23,10 @@ fn member(namespace: &str, edges: &[Value]) -> Value {
     json!({
         "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember", "metadata": { "name": "pods", "namespace": namespace },
         "spec": { "groupRef": { "name": "wan", "namespace": "shop" }, "podSelector": {}, "bypass": [{ "name": "metrics", "protocol": "TCP" }] },
-        "status": { "traffic": { "sinceTime": since, "updateTime": until, "reporting": 2, "silent": 0, "edges": edges } },
+        "status": { "traffic": {
+            "sinceTime": since, "updateTime": until, "reporting": 2, "silent": 0, "edges": edges,
+            "evidence": { "sinceTime": since, "untilTime": until, "versions": [{ "version": "0.9.1", "members": 2 }] },
+        } },
     })
 }
 
@@ -63,23 +67,89 @@ CLIENT         SERVER    PORT    VOLUME  VERDICT    REASON
 front/web      shop/api  80/TCP  1.0 MB  encrypted  -
 tools/scraper  shop/api  80/TCP  1 B     plaintext  bypass metrics
 
-4 members encrypted 99.9 % of 1.0 MB, and exceptions explain all the rest.";
+Yes: every pod in scope is a member, and all traffic between them was encrypted.
+4 members reported from ";
     assert!(
         code == 0 && output.starts_with(expected),
         "{output}{errors}"
     );
+    let (_, output, _) = run(&serve(shop()), &["edges", "-A", "-ojson"]);
+    assert!(output.contains("4 members encrypted 99.9 % of 1.0 MB"));
+}
+
+#[test]
+fn check_members_follows_only_the_verdict() {
+    let time = "2020-01-01T00:00:00Z";
+    let finding = json!([{ "name": "api", "lastTime": time }]);
+    let exception = json!([{
+        "name": "api", "lastTime": time, "peer": "data/db", "treatment": "Exception", "exception": "bypass backup",
+    }]);
+    for (field, value, answer, expected) in [
+        (
+            "hostNetwork",
+            json!(["agent"]),
+            "yes",
+            "with `hostNetwork`: agent",
+        ),
+        ("optedOut", json!(["old"]), "yes", "that opted out: old"),
+        ("leftOut", finding.clone(), "no", "without a member: api"),
+        ("plaintext", exception, "no", "with data/db (bypass backup)"),
+        ("missing", finding, "unknown", "did not report: api"),
+        ("untilTime", json!(time), "unknown", "has just begun"),
+    ] {
+        let mut members = shop();
+        members[1]["status"]["traffic"]["evidence"][field] = value;
+        let server = serve(members);
+        for check in ["--check", "--check=members"] {
+            let (code, output, errors) = run(&server, &["report", check]);
+            assert_eq!(code, if answer == "yes" { 0 } else { 3 }, "{errors}");
+            assert!(output.contains(expected), "{output}");
+        }
+        for (command, pointer) in [
+            (&["report"][..], "/membersEncrypted/answer"),
+            (&["edges", "-A"], "/membersEncrypted/answer"),
+            (&["status", "wan"], "/encryption/membersEncrypted/answer"),
+        ] {
+            let (_, output, _) = run(&server, &[command, &["-ojson"]].concat());
+            let object: Value = serde_json::from_str(&output).expect("JSON");
+            assert_eq!(object.pointer(pointer), Some(&json!(answer)), "{command:?}");
+        }
+    }
+}
+
+#[test]
+fn an_ingress_is_listed_apart_and_fails_only_the_whole_check() {
+    let mut members = shop();
+    members[1]["status"]["traffic"]["edges"][1] =
+        edge("api", "Inbound", "ingress/nginx", "Outsider", 5);
+    let server = serve(members);
+    let (code, output, _) = run(&server, &["report", "--check=members"]);
+    let remedy = "5 B     `protect namespace ingress`, or allow it in `bypassPods`";
+    assert!(code == 0 && output.contains(remedy), "{output}");
+    assert_eq!(run(&server, &["report", "--check"]).0, 3);
+    let report: Value = serde_json::from_str(&run(&server, &["report", "-ojson"]).1).expect("JSON");
+    assert_eq!(report["border"][0]["client"]["name"], "nginx");
+    assert_eq!(report["cluster"], "test");
+    let versions = report["versions"]["items"].as_array().expect("a list");
+    let expected = json!({ "program": "members of shop/wan", "version": "0.9.1", "count": 4 });
+    assert!(versions.contains(&expected), "{versions:?}");
 }
 
 #[test]
 fn check_fails_for_unexplained_plaintext_and_for_missing_data() {
     for (field, value, expected_code, expected) in [
-        ("/edges/1/treatment", json!("NetworkPolicy"), 0, "100.0 %"),
-        ("/edges/1/treatment", json!("Outsider"), 3, "not a member"),
+        ("/edges/1/treatment", json!("NetworkPolicy"), 0, "Yes: "),
+        (
+            "/edges/1/treatment",
+            json!("Outsider"),
+            3,
+            "crosses the border",
+        ),
         (
             "/edges/1/treatment",
             json!("Unclassified"),
             3,
-            "1 edge carried plaintext",
+            "crosses the border",
         ),
         ("/silent", json!(1), 3, "shop/pods: 1 member did not report"),
         (
@@ -88,6 +158,7 @@ fn check_fails_for_unexplained_plaintext_and_for_missing_data() {
             3,
             "last updated it at 2020",
         ),
+        ("/evidence", Value::Null, 3, "the operator is too old"),
         ("", Value::Null, 3, "shop/pods: no counts"),
     ] {
         let mut members = shop();
@@ -116,11 +187,11 @@ fn check_fails_for_unexplained_plaintext_and_for_missing_data() {
 fn status_starts_with_encryption_for_each_group() {
     let (_, output, errors) = run(&serve(shop()), &["status", "-A"]);
     assert!(
-        output.starts_with("Encryption\n  Traffic  4 members encrypted"),
+        output.starts_with("Encryption\n  Verdict  Yes: "),
         "{output}{errors}"
     );
     assert!(
-        output.contains("\nEncryption\n  Traffic  No member") && output.contains("other/lan"),
+        output.contains("\nEncryption\n  Verdict  Unknown: ") && output.contains("other/lan"),
         "{output}"
     );
 }

@@ -1,6 +1,7 @@
 //! The `protect` and `unprotect` commands, which turn encryption on and off for whole namespaces.
 //! Both are safe to rerun after a failure or a timeout.
 
+mod all;
 mod dry_run;
 mod multicast;
 mod nodes;
@@ -46,7 +47,14 @@ use progress::{
 use workloads::{remove_temporary_opt_outs, restart_workloads};
 
 impl ClusterSession {
-    pub(super) async fn protect(&self, arguments: ProtectArgs) -> Result<ExitCode, CommandError> {
+    pub(super) async fn protect(
+        &self,
+        mut arguments: ProtectArgs,
+    ) -> Result<ExitCode, CommandError> {
+        if arguments.all {
+            arguments.targets.namespaces =
+                all::choose_namespaces(&self.connection, &arguments).await?;
+        }
         let (connection, targets) = (&self.connection, &arguments.targets);
         let request = ProtectRequest {
             namespaces: &targets.namespaces,

@@ -2,11 +2,18 @@
 
 use std::process::ExitCode;
 
+use crds::v1alpha1::{GroupMember, Relation};
+use kube::ResourceExt;
+use operator_core::traffic::verdict::Answer;
+
 use super::ClusterSession;
-use crate::cli::OutputFormat;
+use crate::cli::{Check, OutputFormat, ReportArgs};
+use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
+use crate::cluster::prometheus::Prometheus;
 use crate::cluster::table::{align_columns, render_structured};
 use crate::command::{CommandError, exit_code_for_checks};
+use crate::report::history::History;
 use crate::report::traffic::{Conversation, Traffic};
 use crate::report::{Report, graph, list_members};
 
@@ -22,77 +29,118 @@ impl ClusterSession {
         let text = match self.output {
             OutputFormat::Dot => graph::to_dot(&traffic),
             OutputFormat::Mermaid => graph::to_mermaid(&traffic),
-            output if output.is_table() => render_text(&traffic, |_| true),
+            output if output.is_table() => {
+                let rows = traffic.edges.iter().map(Conversation::cells);
+                render_table(&Conversation::COLUMNS, rows) + &render_verdict(&traffic)
+            }
             output => render_structured(output, &traffic.to_json("items")),
         };
         try_print!("{text}");
         Ok(ExitCode::SUCCESS)
     }
 
-    pub(super) async fn write_report(&self, check: bool) -> Result<ExitCode, CommandError> {
+    pub(super) async fn write_report(
+        &self,
+        arguments: &ReportArgs,
+    ) -> Result<ExitCode, CommandError> {
         let (scope, members) = list_members(&self.connection).await?;
-        if check && scope.all_namespaces != self.connection.all_namespaces {
+        if arguments.check.is_some() && scope.all_namespaces != self.connection.all_namespaces {
             return Err(CommandError::usage_error(
                 "--check cannot read all namespaces; choose one with -n",
             ));
         }
-        let summarize =
-            |traffic: &Traffic| render_text(traffic, |it| it.treatment.is_unexplained());
-        let (text, traffic) = match self.output {
+        let history = fetch_history(&scope, &members, arguments).await?;
+        let traffic = Traffic::new(&members);
+        let mut text = render_summary(&traffic, history.as_ref());
+        let was_yes = history.iter().all(|past| past.answer() == Answer::Yes);
+        match self.output {
             OutputFormat::File(path) => {
-                let report = Report::fetch(&scope, &members).await;
+                let report = Report::fetch(&scope, &members, history).await;
                 let content = match path.to_lowercase().ends_with(".json") {
                     true => render_structured(OutputFormat::Json, &report.to_json()),
                     false => report.to_html(),
                 };
                 std::fs::write(path, content)
                     .map_err(ClusterError::wrap_io_error("write", path))?;
-                (
-                    format!("{}Wrote {path}.\n", summarize(&report.traffic)),
-                    report.traffic,
-                )
+                text += &format!("Wrote {path}.\n");
             }
-            output if output.is_table() => {
-                let traffic = Traffic::new(&members);
-                (
-                    summarize(&traffic) + "For the whole report, add `-o report.html`.\n",
-                    traffic,
-                )
-            }
+            output if output.is_table() => text += "For the whole report, add `-o report.html`.\n",
             output => {
-                let report = Report::fetch(&scope, &members).await;
-                (render_structured(output, &report.to_json()), report.traffic)
+                let report = Report::fetch(&scope, &members, history).await;
+                text = render_structured(output, &report.to_json());
             }
-        };
+        }
         try_print!("{text}");
-        Ok(exit_code_for_checks(!check || traffic.has_passed()))
+        Ok(exit_code_for_checks(match arguments.check {
+            None => true,
+            Some(Check::Members) => was_yes && traffic.judgement.answer == Answer::Yes,
+            Some(Check::All) => was_yes && traffic.has_passed(),
+        }))
     }
 }
 
-fn render_text(traffic: &Traffic, is_listed: fn(&&Conversation) -> bool) -> String {
-    let rows = Vec::from_iter(
-        traffic
-            .edges
-            .iter()
-            .filter(is_listed)
-            .map(Conversation::cells),
-    );
-    let table = match rows.is_empty() {
-        true => String::new(),
-        false => {
-            align_columns(
-                std::iter::once(Conversation::COLUMNS.map(str::to_uppercase).into()).chain(rows),
-            ) + "\n"
-        }
+async fn fetch_history(
+    scope: &Connection,
+    members: &[GroupMember],
+    arguments: &ReportArgs,
+) -> Result<Option<History>, ClusterError> {
+    let Some((length, url)) = arguments.since.zip(arguments.prometheus.as_ref()) else {
+        return Ok(None);
     };
-    let missing = traffic
-        .missing
+    let mut labels = arguments.prometheus_label.clone();
+    if !scope.all_namespaces {
+        labels.push(("workload_namespace".to_owned(), scope.namespace.clone()));
+    }
+    let namespaces = members.iter().filter_map(ResourceExt::namespace);
+    (History::fetch(&Prometheus::new(url)?, &labels, namespaces, length).await).map(Some)
+}
+
+fn render_table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    let mut rows = rows.peekable();
+    if rows.peek().is_none() {
+        return String::new();
+    }
+    let headings = columns.iter().map(|column| column.to_uppercase()).collect();
+    align_columns(std::iter::once(headings).chain(rows)) + "\n"
+}
+
+fn render_verdict(traffic: &Traffic) -> String {
+    let mut lines = vec![traffic.judgement.headline().to_owned()];
+    lines.extend(
+        traffic
+            .describe_reasons()
+            .map(|reason| format!("  {reason}")),
+    );
+    lines.push(traffic.describe_period());
+    lines.extend(traffic.describe_exclusions());
+    // These fail `--check`. The verdict waits for a member that has just started.
+    if traffic.judgement.answer == Answer::Yes {
+        let missing = traffic.missing.iter();
+        lines.extend(
+            missing.map(|data| format!("GroupMember {}: {}", data.group_member, data.reason)),
+        );
+    }
+    lines.join("\n") + "\n"
+}
+
+fn render_summary(traffic: &Traffic, history: Option<&History>) -> String {
+    let is_listed = |edge: &&Conversation| {
+        edge.relation == Some(Relation::InScope)
+            || (edge.treatment.is_unexplained() && !edge.crosses_border())
+    };
+    let plaintext = traffic
+        .edges
         .iter()
-        .map(|it| format!("GroupMember {}: {}\n", it.group_member, it.reason));
-    format!(
-        "{table}{}\n{}\n{}",
-        traffic.verdict(),
-        traffic.describe_period(),
-        String::from_iter(missing)
-    )
+        .filter(is_listed)
+        .map(Conversation::cells);
+    let mut text = render_table(&Conversation::COLUMNS, plaintext) + &render_verdict(traffic);
+    let border = render_table(&Traffic::BORDER_COLUMNS, traffic.border_rows());
+    if !border.is_empty() {
+        text += &format!("\nThis traffic crosses the border, and is not encrypted:\n{border}");
+    }
+    if let Some(history) = history {
+        let table = render_table(&History::COLUMNS, history.rows());
+        text += &format!("\n{}\n{table}", history.describe());
+    }
+    text
 }

@@ -7,6 +7,7 @@ use crds::v1alpha1::{GroupMember, Keying};
 use kube::ResourceExt;
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_sharing::GroupKey;
+use operator_core::traffic::verdict::Answer;
 use serde_json::{Value, json};
 
 use super::ClusterSession;
@@ -76,7 +77,11 @@ impl ClusterSession {
     }
 
     /// Returns what the group's members have counted, and the ciphers of its policy.
-    async fn fetch_encryption(&self, group: &str, object: &Value) -> Result<Value, ClusterError> {
+    async fn fetch_encryption(
+        &self,
+        group: &str,
+        object: &Value,
+    ) -> Result<(Value, Traffic), ClusterError> {
         let (connection, namespaces) = (&self.connection, &object["status"]["namespaces"]);
         let is_shared = array_items(namespaces).any(|it| *it != connection.namespace);
         let scope = if is_shared {
@@ -93,7 +98,8 @@ impl ClusterSession {
                 }
         });
         let associations = list_associations(connection, group).await?;
-        let mut summary = Traffic::new(&members).summary();
+        let traffic = Traffic::new(&members);
+        let mut summary = traffic.summary();
         summary["ciphers"] =
             json!(sorted_unique(associations.iter().map(|it| {
                 table::format_json_value(&json!(it.spec.transform.encryption))
@@ -107,7 +113,7 @@ impl ClusterSession {
                     Keying::Pairs => "Pairs (not in effect yet)",
                 }
             )));
-        Ok(summary)
+        Ok((summary, traffic))
     }
 
     /// Prints the status, or returns it if the output format is structured.
@@ -117,9 +123,10 @@ impl ClusterSession {
             .await?
             .pop()
             .unwrap_or_default();
-        let encryption = self.fetch_encryption(group, object).await;
-        let encryption =
-            encryption.unwrap_or_else(|error| json!({ "verdict": format!("unknown: {error}") }));
+        let (encryption, traffic) = match self.fetch_encryption(group, object).await {
+            Ok((encryption, traffic)) => (encryption, Some(traffic)),
+            Err(error) => (json!({ "verdict": format!("unknown: {error}") }), None),
+        };
         let servers = resources::fetch_key_server_rows(connection, Some(group)).await?;
         // Show the group's status even if no key server responds.
         let members = resources::fetch_member_rows(connection, Some(group)).await;
@@ -130,12 +137,13 @@ impl ClusterSession {
                 "encryption": encryption, "group": object, "keyServers": servers, "members": members, "membersError": members_error,
             })));
         }
-        let lines = [
-            ("Traffic", "/verdict"),
-            ("Cipher", "/ciphers"),
-            ("Keying", "/keying"),
-        ]
-        .map(|(name, it)| (name, table::format_cell(&encryption, it)));
+        let cell = |pointer| table::format_cell(&encryption, pointer);
+        let verdict = traffic.as_ref().map(|traffic| traffic.judgement.headline());
+        let mut lines = vec![("Verdict", verdict.map_or(cell("/verdict"), str::to_owned))];
+        let reasons = traffic.iter().flat_map(Traffic::describe_reasons);
+        let notes = reasons.chain(traffic.iter().filter_map(Traffic::describe_exclusions));
+        lines.extend(notes.map(|note| ("", note)));
+        lines.extend([("Cipher", cell("/ciphers")), ("Keying", cell("/keying"))]);
         try_println!("{}", render_section("Encryption", &lines));
         let text = |pointer: &str| {
             table::format_json_value(object.pointer(pointer).unwrap_or(&Value::Null))
@@ -185,7 +193,10 @@ impl ClusterSession {
         }
         let findings = diagnose_group(object, servers);
         try_println!("Needs attention");
-        if findings.is_empty() {
+        if traffic.is_some_and(|traffic| traffic.judgement.answer == Answer::No) {
+            try_println!("  the verdict is no, for the reasons under Encryption");
+            try_println!("    `kubectl getvpn report` lists the plaintext");
+        } else if findings.is_empty() {
             try_println!("  nothing");
         }
         for finding in findings {
