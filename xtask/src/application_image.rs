@@ -1,4 +1,4 @@
-//! Builds the image for the soak test and the benchmark in pods, from Debian's packages.
+//! Builds the image for the long scenarios, the soak test and the benchmark, from Debian's packages.
 
 use std::fs;
 use std::path::Path;

@@ -16,6 +16,7 @@ use e2e_cluster::record::ProcessTable;
 use e2e_cluster::up::UpOptions;
 use e2e_cluster::{down, forward, host, kubectl, load, socket_lb, status, up, volumes};
 
+use crate::application_image;
 use crate::nextest::Stage;
 use crate::stage::TestRun;
 pub(crate) use install::install_chart;
@@ -143,6 +144,9 @@ pub(crate) enum Action {
         /// Skip the build and load the most recently built images
         #[arg(long, hide = true)]
         packed: bool,
+        /// Also load the image with nginx and other applications, which long scenarios need
+        #[arg(long)]
+        applications: bool,
     },
     /// Start the cluster, install getvpn, apply the quickstart and show that its traffic is
     /// encrypted
@@ -195,12 +199,19 @@ pub(crate) fn run(action: &Action) -> Result<()> {
         }
         Action::Status => print_status(&paths),
         Action::Build => up::build(&paths, Versions::Current),
-        Action::Install { profile, packed } => {
+        Action::Install {
+            profile,
+            packed,
+            applications,
+        } => {
             if status::status(&paths)?.is_none() {
                 bail!("no cluster is running; run `cargo xtask cluster up`");
             }
             if !packed {
                 install::build(profile)?;
+            }
+            if *applications {
+                application_image::load_image(&paths, &application_image::download(&paths)?)?;
             }
             install::install(&paths)
         }

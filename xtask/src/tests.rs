@@ -175,7 +175,10 @@ impl Runner<'_> {
         let cluster = TempCluster::new(&format!("getvpn-tests-{flavor}"))?;
         cluster.remove_after(run, || {
             let up = cluster.xtask(&[&["up", "--like", flavor], options].concat());
-            let install = cluster.xtask(&["install"]);
+            let mut install = cluster.xtask(&["install"]);
+            install.args(
+                (steps.iter().any(Step::needs_application_image)).then_some("--applications"),
+            );
             let is_running = run.check_command(&format!("create the {flavor} cluster"), &up)?
                 && run.check_command(&format!("install on the {flavor} cluster"), &install)?;
             let cluster = is_running.then_some(&cluster);

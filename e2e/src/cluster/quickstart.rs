@@ -147,6 +147,9 @@ impl<'a> Quickstart<'a> {
                 Ok(Some(()))
             })?;
         }
+        for [namespace, ..] in self.workloads {
+            run(&["report", "--check=members", "-n", namespace])?;
+        }
         Ok(run(&["report", "-o", &file.display().to_string()])?)
     }
 

@@ -4,6 +4,7 @@
 //! `cargo xtask cluster install`. `cargo xtask test --only cluster` does both and runs the tests.
 
 mod applications;
+mod audit;
 mod command_line;
 mod company_ca;
 mod compatibility;

@@ -123,7 +123,7 @@ pub(super) const BESIDE_NEWER_NFT: &str =
 /// Unit tests of the CEL rules, which run again to show that a real API server agrees.
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
-const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|company_ca|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
+const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|audit|company_ca|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
 const OWN_CLUSTER: &str = "test(/^(production|published|upgrade|vm)::/)";
 const ON_PRODUCTION: &str = "test(/^(injection|pod_life|production|quickstart|services)::/)";
 
@@ -192,7 +192,7 @@ impl Step {
         match (self.suite, self.tier) {
             (Suite::Static, _) => "git",
             (Suite::Unit | Suite::Lab, Tier::Check) => "git openssl python3 tshark",
-            (Suite::Unit, Tier::Test) => "chromium dot ip nft python3 tshark",
+            (Suite::Unit, Tier::Test) => "chromium dot ip nft prometheus promtool python3 tshark",
             (Suite::Unit, Tier::All) => "valgrind",
             (Suite::Lab, _) => {
                 "bird charon-systemd curl ip keepalived nft ping prometheus promtool swanctl"
@@ -203,10 +203,14 @@ impl Step {
             (Suite::Cluster, Tier::Check) => "lua5.4 promtool",
             // `cluster::check_prerequisites` checks for the tools that the cluster itself needs.
             (Suite::Cluster | Suite::Upgrade, _) => {
-                "avahi-daemon busybox conntrack curl dnsmasq etcdctl iperf3 ping python3 vsftpd"
+                "avahi-daemon busybox conntrack curl dnsmasq etcdctl iperf3 ping prometheus python3 vsftpd"
             }
         }
         .split(' ')
+    }
+
+    pub(super) fn needs_application_image(&self) -> bool {
+        self.tier == Tier::All && self.shape() == Some(Shape::Plain)
     }
 
     pub(super) fn shape(&self) -> Option<Shape> {

@@ -203,6 +203,7 @@ pub(super) fn compare_with_capture(cluster: &Cluster, quickstart: &Quickstart<'_
     ensure!(
         run(cluster, "report --check -n data").is_ok()
             && run(cluster, "report --check -n front").is_err()
+            && run(cluster, "report --check=members -n front").is_ok()
     );
 
     cluster.kubectl(&[
