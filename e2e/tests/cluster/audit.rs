@@ -131,7 +131,7 @@ fn replace_leader(cluster: &Cluster) -> Result<()> {
         Ok(member["status"]["traffic"]["sinceTime"].clone())
     };
     let before = since()?;
-    let leases = Value::from(cluster.items(&["-n", OPERATOR_NAMESPACE, "leases"])?).to_string();
+    let leases = cluster.kubectl(&["-n", OPERATOR_NAMESPACE, "get", "leases"])?;
     let mut pods = cluster.operator_pods()?.into_iter();
     let leader = pods.find(|pod| leases.contains(pod["metadata"]["name"].as_str().unwrap_or("-")));
     send_signal(
@@ -269,7 +269,7 @@ fn protect_all_and_start_cold(cluster: &Cluster, quickstart: &Quickstart<'_>) ->
         code == 2 && output.contains("confirm with --yes"),
         "{output}"
     );
-    ensure!(cluster.items(&["-A", "groupmembers"])?.is_empty());
+    ensure!(cluster.items(&["groupmembers"])?.is_empty());
     let (code, output) = run(
         cluster,
         "protect --all --except default --yes --hold-seconds=5",

@@ -241,8 +241,13 @@ impl Traffic {
     pub(crate) const BORDER_COLUMNS: [&str; 5] = ["client", "server", "port", "volume", "remedy"];
 
     pub(crate) fn new(members: &[GroupMember]) -> Self {
+        let mut judgement = judge(members, now());
+        // One GroupMember's period can begin after another's last update.
+        if judgement.until_time < judgement.since_time {
+            (judgement.since_time, judgement.until_time) = (None, None);
+        }
         let mut traffic = Self {
-            judgement: judge(members, now()),
+            judgement,
             edges: Vec::new(),
             missing: Vec::new(),
             members: BTreeSet::new(),

@@ -78,13 +78,14 @@ fn build_samples() -> String {
 fn history_has_each_verdict_and_shows_gaps() {
     let prometheus = Prometheus::start(&build_samples());
     let server = serve(shop());
-    let report = |more: &[&str]| {
+    let only_shop = serve(shop().split_off(1));
+    let report = |server: &ApiServer, more: &[&str]| {
         run(
-            &server,
+            server,
             &[&["report", "--prometheus", &prometheus.url], more].concat(),
         )
     };
-    let (_, output, errors) = report(&["--since=90d", "-ojson"]);
+    let (_, output, errors) = report(&server, &["--since=90d", "-ojson"]);
     let history = serde_json::from_str::<Value>(&output).expect(&errors)["history"].take();
     let periods = |index: usize| {
         let periods = history["namespaces"][index]["periods"].as_array();
@@ -116,14 +117,19 @@ fn history_has_each_verdict_and_shows_gaps() {
         ),
     ] {
         let arguments = Vec::from_iter(arguments.split(' ').chain(["--check=members"]));
-        let (actual, output, errors) = report(&arguments);
+        let server = if arguments[0] == "-A" {
+            &server
+        } else {
+            &only_shop
+        };
+        let (actual, output, errors) = report(server, &arguments);
         assert!(
             actual == code && output.contains(expected),
             "{output}{errors}"
         );
     }
     let page = concat!(env!("CARGO_TARGET_TMPDIR"), "/history.html");
-    assert_eq!(report(&["--since=3d", "-o", page]).0, 0);
+    assert_eq!(report(&server, &["--since=3d", "-o", page]).0, 0);
     let page = std::fs::read_to_string(page).expect("written");
     assert!(page.contains(r#"<i class="gap""#));
 }

@@ -368,7 +368,11 @@ fn build_sidecar_too_old_condition(inputs: &MemberStatusInputs<'_>) -> Option<Co
 fn describe_pods_without_network_policy_support(inputs: &MemberStatusInputs<'_>) -> Option<String> {
     let enforces = |pod: &MemberPod| {
         let report = inputs.reports.get(&pod.uid);
-        report.is_none_or(|report| report.enforces_network_policies)
+        report.is_none_or(|report| {
+            let mut reasons = report.groups.iter().map(|group| group.reason.as_str());
+            report.enforces_network_policies
+                || reasons.any(|reason| reason == crds::enrolment::RELEASED_REASON)
+        })
     };
     let pods = inputs.pods.iter().filter(|pod| !enforces(pod));
     let pods = join_truncated(pods.map(|pod| format!("`{}`", pod.name)))?;
