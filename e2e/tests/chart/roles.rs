@@ -73,8 +73,8 @@ fn namespaced_operator_reads_only_groups_in_other_namespaces() {
         namespaces.push(namespace.to_owned());
         let scope = match namespace {
             "getvpn-system" => Scope::Own,
-            _ if role["metadata"]["name"] == "getvpn-operator" => Scope::Watched,
-            _ => Scope::Groups,
+            _ if role["metadata"]["name"] == "getvpn-operator-key-servers" => Scope::Groups,
+            _ => Scope::Watched,
         };
         assert_eq!(rules(role), expected_rules(&[scope]), "{namespace}");
     }

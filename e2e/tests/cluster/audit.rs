@@ -288,7 +288,7 @@ fn protect_all_and_start_cold(cluster: &Cluster, quickstart: &Quickstart<'_>) ->
         e2e_cluster::up::reboot(paths, NODES[1], restart_control_plane).expect("started");
     })?;
     Cluster::wait_for("the application", 2 * TIMEOUT, || {
-        let request = ["wget", "-T5", "-qO-", "http://web.front/hostname"];
+        let request = ["timeout", "5", "wget", "-qO-", "http://web.front/hostname"];
         cluster.exec("data", "db-0", "db", &request).map(Some)
     })?;
     for workload in ["deployment/getvpn-operator", "daemonset/getvpn-node-agent"] {
