@@ -206,7 +206,10 @@ fn protect_encrypts_running_applications_and_unprotect_reverts() {
         explain()["to"],
         format!("{NODE_AGENT_NAMESPACE}/{}", before.0)
     );
-    assert_eq!(explain()["result"], "rule `members` of `all` encrypts it");
+    assert_eq!(
+        explain()["result"],
+        "rule `members` of `all` encrypts it with pair keys"
+    );
 
     plugin.run_until_ok(&["unprotect", "namespace", NODE_AGENT_NAMESPACE]);
     wait_until_reachable(&web, &db);
