@@ -369,10 +369,12 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
 /// Returns the hashes of the private keys of a pod on the second node.
 fn read_member_key(namespace: &Namespace<'_>, pod: &str) -> [String; 2] {
     let pod = namespace.json(&["pod", pod]).expect("a pod");
+    let node = namespace.cluster.find_process("init", NODES[1]);
+    let root = format!("/proc/{}/root", node.expect("the node").pid);
     let script = |file| {
         let uid = &pod["metadata"]["uid"];
         format!(
-            "cd $(dirname $(grep -l {uid} /run/getvpn/node/members/*/sandbox.json)); sha256sum {file}"
+            "cd $(dirname $(grep -l {uid} {root}/run/getvpn/node/members/*/sandbox.json)); sha256sum {file}"
         )
     };
     ["member.key", "pair.key"]
