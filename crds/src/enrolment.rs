@@ -174,6 +174,9 @@ pub struct SubscriptionSettings {
     /// Present if the member is a gateway or VM.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<crate::host::HostSettings>,
+    /// Present if the member's group uses flow announcements.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub announcements: Option<crate::announcements::AnnouncementSettings>,
 }
 
 /// A group that a pod belongs to.
@@ -218,6 +221,9 @@ pub struct MemberReport {
     /// What the agent has found out about the node, if a node agent runs the member.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub node_limitations: Vec<NodeLimitation>,
+    /// The step of flow announcements that the member has taken.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub announcements: Option<crate::announcements::AnnouncementStep>,
 }
 
 /// A property of a node that weakens its members without stopping them.

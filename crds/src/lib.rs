@@ -53,6 +53,7 @@
 mod constructors;
 
 pub mod admin;
+pub mod announcements;
 pub mod enrolment;
 pub mod feed;
 pub mod host;

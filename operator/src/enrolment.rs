@@ -165,8 +165,7 @@ async fn enrol(
     let has_address = timeout(POD_IP_TIMEOUT, caller.wait_for_pod_ip(&enrolment))
         .await
         .is_ok();
-    let supports_hosts = headers.contains_key(crds::host::SUPPORTS_HOSTS);
-    let response = issue_certificates(&enrolment, &caller, &request, supports_hosts).await;
+    let response = issue_certificates(&enrolment, &caller, &request, &headers).await;
     log_and_count_request(
         &enrolment,
         "enrol",
@@ -187,14 +186,15 @@ async fn issue_certificates(
     enrolment: &EnrolmentState,
     caller: &AuthenticatedPod,
     request: &EnrolRequest,
-    supports_hosts: bool,
+    headers: &HeaderMap,
 ) -> Result<EnrolResponse, EnrolmentError> {
     let context = &enrolment.context;
     check_certificate_eligibility(&caller.request.pod, |name| {
         context.cache.members.get(&caller.key.namespace, name)
     })?;
     let pod_member = member_config::build_for_pod(enrolment, caller, &request.group_ids)?;
-    if !supports_hosts {
+    member_config::check_announcement_support(&pod_member, headers)?;
+    if !headers.contains_key(crds::host::SUPPORTS_HOSTS) {
         let mut hosts = pod_member
             .certificate_groups
             .iter()

@@ -117,6 +117,21 @@ rules:
       - clusternetworkpolicies
     verbs:
       - list
+  # Finds policies that encryption would bypass.
+  - apiGroups:
+      - networking.k8s.aws
+    resources:
+      - applicationnetworkpolicies
+      - clusternetworkpolicies
+    verbs:
+      - list
+  # Finds the address from which a node reaches the pods of other nodes.
+  - apiGroups:
+      - cilium.io
+    resources:
+      - ciliumnodes
+    verbs:
+      - list
   # Sends members the node addresses for node ports and the source addresses of kubelet probes.
   - apiGroups:
       - ""
@@ -1070,6 +1085,42 @@ spec:
         || params.metadata.name != object.spec.groupRef.name || params.spec.traffic.lifetimeKilobytes != 4608000
       message: "by default, the whole group gets new keys whenever one pod has sent 4.7 GB; set `lifetimeKilobytes: 4294967295`"
 ---
+# Warns about a new policy of the network plugin that may select encrypted pods.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-plugin-policies
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  failurePolicy: Ignore
+  paramKind:
+    apiVersion: v1
+    kind: Namespace
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [cilium.io, crd.antrea.io, crd.projectcalico.org, networking.k8s.aws, policy.networking.k8s.io, projectcalico.org]
+        apiVersions: ["*"]
+        operations: [CREATE]
+        resources:
+          - adminnetworkpolicies
+          - applicationnetworkpolicies
+          - baselineadminnetworkpolicies
+          - ciliumclusterwidenetworkpolicies
+          - ciliumnetworkpolicies
+          - clusternetworkpolicies
+          - globalnetworkpolicies
+          - networkpolicies
+  validations:
+    - expression: >-
+        'getvpn.dev/opening-of' in object.metadata.?annotations.orValue({})
+        || object.metadata.?namespace.orValue(params.metadata.name) != params.metadata.name
+      message: "getvpn encrypts pods that this policy may select; unless their group has `flowAnnouncements`, the policy sees only UDP 4500 between them, and can cut their traffic; check with `kubectl getvpn diagnose`"
+---
 # Lets the operator detect when the API server's admission plugins have discovered the GroupMember CRD. The operator
 # creates the Lease `getvpn-definitions` as a dry run, which this policy rejects until the CRD is discovered.
 apiVersion: admissionregistration.k8s.io/v1
@@ -1639,6 +1690,26 @@ spec:
   validationActions: [Warn]
   paramRef:
     selector: {}
+    parameterNotFoundAction: Allow
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-plugin-policies
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  policyName: getvpn-plugin-policies
+  validationActions: [Warn]
+  paramRef:
+    selector:
+      matchExpressions:
+        - key: getvpn.dev/protected
+          operator: Exists
     parameterNotFoundAction: Allow
 ---
 apiVersion: admissionregistration.k8s.io/v1

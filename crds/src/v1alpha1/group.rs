@@ -5,6 +5,7 @@ mod access_control;
 mod external_key_servers;
 mod key_servers;
 mod namespaces;
+mod network;
 mod placement;
 mod rekey;
 mod status;
@@ -23,6 +24,7 @@ pub use access_control::*;
 pub use external_key_servers::*;
 pub use key_servers::*;
 pub use namespaces::*;
+pub use network::*;
 pub use placement::*;
 pub use rekey::*;
 pub use status::*;
@@ -190,6 +192,25 @@ pub struct GetVpnGroupSpec {
     #[schemars(length(max = 1000), inner(length(min = 1, max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub ignore_plugin_policies_in: Vec<String>,
+    /// Like `ignorePluginPoliciesIn`, but for single policies. Each entry is
+    /// `NAMESPACE/RESOURCE/NAME`: the namespace that encrypts, and the policy as the condition
+    /// `PluginPolicies` names it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(
+        length(max = 1000),
+        inner(length(max = 640), regex(pattern = "^[^/]+/[^/]+/[^/]+$"))
+    )]
+    #[x_kube(merge_strategy = ListMerge::Set)]
+    pub ignore_plugin_policies: Vec<String>,
+    /// Keeps the network's own policies in effect between members. If set, a member announces each
+    /// TCP or UDP flow with an empty, unencrypted packet, and its peer accepts the flow only if the
+    /// network has delivered that packet. This reveals the flows' ports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow_announcements: Option<FlowAnnouncements>,
+    /// What an `ipBlock` matches when members enforce NetworkPolicies. `AllAddresses`: as with most
+    /// network plugins. `ExceptPods`: as with Cilium. Defaults to `status.ipBlocks`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip_blocks: Option<IpBlockMatching>,
     /// Algorithms and limits of the registration exchange.
     #[serde(default)]
     pub registration: Registration,
@@ -250,7 +271,8 @@ constructors! {
     GetVpnGroupSpec(group_id: i32) {
         description, direction, migration, multicast_delivery, key_servers, key_servers_from,
         external_key_servers, authentication, identity, authorization, allowed_namespaces, opt_out,
-        ignore_plugin_policies_in, registration, traffic, rekey,
+        ignore_plugin_policies_in, ignore_plugin_policies, flow_announcements, ip_blocks,
+        registration, traffic, rekey,
     }
     KeyServersFrom(group_ref: GroupRef) {}
 }

@@ -86,6 +86,18 @@ impl PodNetns {
             .with_context(|| format!("cannot bind-mount the network namespace of {pod}"))?;
         Ok(Self { name, path })
     }
+
+    /// Finds the pod's member by its network namespace, which needs no API server.
+    pub fn member_pid(&self) -> Result<i32> {
+        let mut list = std::process::Command::new("ip");
+        let pids = processes::run(list.args(["netns", "pids", &self.name]))?;
+        let is_member = |pid: &&str| {
+            let command = std::fs::read(format!("/proc/{pid}/cmdline"));
+            command.is_ok_and(|command| command.ends_with(b"\0pod\0"))
+        };
+        let pid = pids.lines().find(is_member);
+        Ok(pid.context("the pod has no member")?.parse()?)
+    }
 }
 
 impl Drop for PodNetns {

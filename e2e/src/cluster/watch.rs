@@ -15,13 +15,16 @@ use crate::traffic::CANARY;
 /// The NAT-T port, which carries both ESP and IKE.
 const NAT_T_PORT: u16 = 4500;
 const IKE_PORT: u16 = 848;
+const ANNOUNCEMENT_MAGIC: u16 = 0x4756;
 
 /// Counts of the packets captured between members.
 #[derive(Clone, Debug, Default)]
 pub struct PacketCounts {
     /// The number of ESP packets between members.
     pub esp: u64,
-    /// The number of packets between members that are neither ESP nor IKE.
+    /// The number of flow announcements between members. They have headers and nothing else.
+    pub announcements: u64,
+    /// The number of other packets between members, except IKE.
     pub plaintext: u64,
     /// The number of packets, between any hosts, that contain the plaintext canary of
     /// [`crate::traffic`].
@@ -151,6 +154,8 @@ impl PacketClassifier {
         }
         if esp {
             self.counts.esp += 1;
+        } else if is_announcement(frame, packet.protocol) {
+            self.counts.announcements += 1;
         } else if !has_udp_port(IKE_PORT) {
             self.counts.plaintext += 1;
             if self.counts.examples.len() < 20 {
@@ -160,5 +165,18 @@ impl PacketClassifier {
                 ));
             }
         }
+    }
+}
+
+/// `frame` is an Ethernet frame with an IPv4 packet.
+fn is_announcement(frame: &[u8], protocol: u8) -> bool {
+    let word = |at: usize| Some(u16::from_be_bytes(*frame.get(14 + at..)?.first_chunk()?));
+    let (length, magic) = (word(2), Some(ANNOUNCEMENT_MAGIC));
+    match protocol {
+        protocol::TCP => {
+            length == Some(40) && matches!(word(32), Some(0x5002 | 0x5004)) && word(34) == magic
+        }
+        protocol::UDP => length == Some(28) && word(4) == magic && word(26) == Some(0),
+        _ => false,
     }
 }

@@ -2,16 +2,19 @@
 
 mod machine;
 
+use std::net::TcpStream;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use e2e::cluster::{Cluster, ClusterCapture, Namespace, OPERATOR_NAMESPACE, member_pod};
 use serde_json::{Value, json};
+use testbed::namespace::run_in;
 
 use crate::NODES;
 use crate::command_line::Plugin;
 use crate::load::{self, Load, PORT};
+use crate::node_filter::NodeFilter;
 use crate::outages::fixture::{Fixture, OnDrop, Pod, TIMEOUT};
 use machine::Machine;
 pub(crate) use machine::run_on;
@@ -436,6 +439,34 @@ mod alone {
         assert!(counts.esp > 0 && counts.plaintext == 0, "{counts:?}");
         assert!(run(&plugin, "members").contains("FQDN:e2e-vm."));
         assert!(run(&plugin, "connectivity-test").contains("host e2e-vm"));
+
+        run(
+            &plugin,
+            "protect namespace e2e-vm --group getvpn-system/e2e-vm --announce-flows",
+        );
+        let capture = ClusterCapture::start(&cluster, &*NODES).expect("a capture");
+        capture.add_members([web.address.ip(), vm.address.ip()]);
+        load.check("announced");
+        let counts = capture.finish().expect("a complete capture");
+        assert!(
+            counts.announcements > 0 && counts.plaintext == 0,
+            "{counts:?}"
+        );
+        let reaches_pod = || {
+            let to = (web.address.ip(), 8081).into();
+            let connect = || Ok(TcpStream::connect_timeout(&to, Duration::from_secs(3)));
+            run_in(&vm.network.name, connect).expect("the host's network")
+        };
+        let reaches_host = || web.request_within(vm.address, Duration::from_secs(3));
+        assert!(reaches_pod().is_ok() && reaches_host().is_ok());
+        let rule = format!(
+            "tcp dport 8081 drop\nip daddr {} tcp dport {PORT} drop",
+            vm.address.ip()
+        );
+        let filter = NodeFilter::new(&cluster, "e2e_announced", &rule);
+        assert!(reaches_pod().is_err() && reaches_host().is_err());
+        drop(filter);
+
         run(&plugin, "unprotect namespace e2e-vm --timeout 150s");
         run(&plugin, "member remove e2e-vm --timeout 150s");
         load.check("removed");

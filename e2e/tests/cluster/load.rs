@@ -127,6 +127,14 @@ impl Load {
         });
     }
 
+    pub(crate) fn add_client(
+        &mut self,
+        name: &str,
+        request: impl Fn() -> io::Result<()> + Send + 'static,
+    ) {
+        self.spawn(name.to_owned(), REQUEST_INTERVAL, request);
+    }
+
     fn spawn(
         &mut self,
         name: String,

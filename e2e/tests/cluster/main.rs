@@ -3,6 +3,7 @@
 //! They are ignored by default because they need `cargo xtask cluster up` and
 //! `cargo xtask cluster install`. `cargo xtask test --only cluster` does both and runs the tests.
 
+mod announcements;
 mod applications;
 mod audit;
 mod command_line;

@@ -274,10 +274,13 @@ mod alone {
         group.expect(
             "protect",
             &[namespace],
-            &["--ignore-plugin-policies"],
+            &[
+                "--ignore-plugin-policy",
+                &format!("{}/e2e-rule", policy.definition),
+            ],
             (0, "is encrypted"),
         );
-        group.patch(&json!({ "ignorePluginPoliciesIn": null }));
+        group.patch(&json!({ "ignorePluginPolicies": null }));
         wait_for_condition(namespace, MEMBER, "PluginPolicies", "NotEnforced");
         group.expect("protect", &[namespace], &[], (0, "is encrypted"));
         let (_, findings, _) = Plugin::new(namespace).run(&["diagnose"], None);
@@ -292,14 +295,58 @@ mod alone {
             "internet",
             &json!({ "podSelector": {}, "policyTypes": ["Egress"], "egress": to_all }),
         );
+        let status = group.home.json(&["getvpngroup/g"]).expect("a group")["status"].take();
+        assert_eq!(status["ipBlocks"], "AllAddresses");
+        group.patch(&json!({ "ipBlocks": "ExceptPods" }));
         let is_denied = || Ok((!client.reaches(server.server())).then_some(()));
-        Cluster::wait_for(
-            "the ipBlock to match no pod, as on Cilium",
-            TIMEOUT,
-            is_denied,
-        )
-        .expect("denied");
-        drop(policy);
+        Cluster::wait_for("the ipBlock to match no pod", TIMEOUT, is_denied).expect("denied");
+        group.patch(&json!({ "ipBlocks": null }));
         client.wait_until_it_reaches(server.server());
+
+        let later = json!({ "apiVersion": "cilium.io/v1", "kind": "Imitation", "metadata": { "name": "later" } });
+        let arguments = [
+            "create",
+            "--dry-run=server",
+            "--warnings-as-errors",
+            "-f",
+            "-",
+        ];
+        let warning = cluster.kubectl_with_input(&arguments, &later.to_string());
+        assert!(
+            format!("{warning:?}").contains("flowAnnouncements"),
+            "{warning:?}"
+        );
+    }
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn protect_proposes_announcements_and_the_plugin_then_keeps_deciding() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = &Namespace::new(&cluster, "e2e-opening").expect("a namespace");
+        let group = SharedGroup::new(&cluster, "e2e-opening-keys", &[namespace]);
+        let [client, server] = EchoPod::start([(namespace, "client", 0), (namespace, "server", 1)]);
+        let (api_group, plurals) = PLUGIN_POLICY_RESOURCES[2];
+        let selects_all = json!({ "endpointSelector": {} });
+        let _policy = PluginPolicy::create(&cluster, api_group, plurals[0], &selects_all);
+        let one_way = format!("ip saddr {} tcp dport {} drop", server.address, load::PORT);
+        let _network = NodeFilter::new(&cluster, "e2e_opening", &one_way);
+        let opening = ["opening", "--group=e2e-opening-keys/g", &namespace.name];
+        let print_opening = || Plugin::new(namespace).run(&opening, None);
+
+        group.expect("protect", &[namespace], &[], (2, "--announce-flows"));
+        assert_eq!(print_opening().0, 2);
+        let flags = ["--announce-flows"];
+        group.expect("protect", &[namespace], &flags, (3, "enableDefaultDeny"));
+        assert!(namespace.json(&[MEMBER]).is_err());
+        let manifests = print_opening().1;
+        let manifests = manifests.replace("CiliumClusterwideNetworkPolicy", "Imitation");
+        namespace.apply(&manifests).expect("applied");
+        group.expect("protect", &[namespace], &flags, (0, "is encrypted"));
+        assert!(client.reaches(server.server()) && !server.reaches(client.server()));
+        let conditions = namespace
+            .json(&[MEMBER])
+            .expect("a GroupMember")
+            .to_string();
+        assert!(!conditions.contains("PluginPolicies"), "{conditions}");
     }
 }

@@ -14,6 +14,7 @@
     )
 )]
 
+pub mod announcements;
 pub mod backlog;
 pub mod data_plane;
 pub mod delivery_queue;

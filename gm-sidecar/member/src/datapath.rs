@@ -5,6 +5,7 @@
 //! of those packets is either encrypted or dropped.
 
 mod aead;
+mod announcements;
 mod busy_poll;
 pub mod config;
 mod events;

@@ -17,6 +17,7 @@ mod traffic;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use crds::announcements::AnnouncementStep;
 use crds::feed::{FeedState, Response, SubscriptionSettings};
 use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::drop_reason::DropCounters;
@@ -64,6 +65,8 @@ struct State {
     /// MTU of the TUN device. Probes have this size, including the IP header.
     mtu: usize,
     traffic: traffic::Traffic,
+    /// The step that the data path last got, and whether it can send announcements.
+    announcements: (Option<AnnouncementStep>, bool),
 }
 
 struct Running {
@@ -134,10 +137,19 @@ impl Feed {
             if let Some(settings) = &settings {
                 state.rules.addresses.clone_from(&settings.addresses);
                 state.rules.denies_outsiders = settings.denies_outsiders;
+                (state.rules.announcements).clone_from(&settings.announcements);
                 state.rules.hosts.own = settings.host.clone().unwrap_or_default();
             }
             state.feed.set_settings(settings, clock::now());
         });
+    }
+
+    /// Returns the step of announcements that both the data path and the kernel have taken.
+    pub(crate) fn announcement_step(&self) -> Option<AnnouncementStep> {
+        let (step, can_send) = self.lock_state().announcements;
+        let status = self.running().ok()?.kernel.status();
+        let applied = status.applied.as_ref()?.rules.pod.announcements.as_ref()?;
+        step.min(Some(applied.step)).filter(|_| can_send)
     }
 
     /// See [`MemberFeed::handle_response`].
@@ -282,6 +294,15 @@ impl State {
             running
                 .health
                 .block_readiness(ROSTER_READINESS_CHECK, reason);
+        }
+        let step = (self.rules.announcements.as_ref()).map(|settings| settings.step);
+        if step != self.announcements.0 {
+            let firewall = &running.kernel.desired_rules().firewall;
+            let result = running.peers.set_announcement_step(step, firewall);
+            if let Err(error) = &result {
+                runtime::log_event!(&crate::messages::CANNOT_ANNOUNCE, %error);
+            }
+            self.announcements = (step, result.is_ok());
         }
         // An address loses its former owner's key before the kernel sees the new one.
         running.peers.store(self.feed.keys.table());

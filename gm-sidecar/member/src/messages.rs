@@ -228,6 +228,15 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    CANNOT_ANNOUNCE {
+        code: "cannot_announce",
+        severity: Error,
+        text: "cannot open a raw socket to announce flows",
+        advice: "The member needs `CAP_NET_RAW`. A sidecar gets it if its pod is created after the \
+                 group's `flowAnnouncements` was set, so restart the pod.",
+        cisco: "",
+        kubernetes: "",
+    }
     OTHER_TUNNELS {
         code: "other_tunnels",
         severity: Warning,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use crds::member_config::Protocol;
 use crds::v1alpha1::Keying;
 use ipnet::IpNet;
 use operator_core::pods::namespace_protection::GroupName;
@@ -101,6 +102,10 @@ pub struct ProtectArgs {
     /// the group's `migration.holdSeconds`
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=3600))]
     pub hold_seconds: Option<u16>,
+    /// Break the open connections that cannot be encrypted, instead of waiting until they close.
+    /// Sets the group's `migration.openConnections`
+    #[arg(long)]
+    pub reset_connections: bool,
     /// Which members share a key. With `pairs`, a member can read and send only its own traffic.
     /// Applies to the whole group, which keeps its keying by default
     #[arg(long, value_parser = keying_parser(), ignore_case = true)]
@@ -109,10 +114,22 @@ pub struct ProtectArgs {
     /// can then no longer read it. Applies to the whole group; may be repeated
     #[arg(long, value_name = "PREFIX", value_parser = parse_multicast_prefix, value_delimiter = ',')]
     pub multicast: Vec<IpNet>,
-    /// Whether members apply NetworkPolicies to encrypted traffic. Defaults to `enforce`; use
-    /// `ignore` if the cluster's network does not enforce them either
+    /// Whether members apply NetworkPolicies to encrypted traffic. Defaults to `enforce`, unless
+    /// flows are announced; use `ignore` if the cluster's network does not enforce them either
     #[arg(long, value_enum, ignore_case = true, value_name = "MODE")]
     pub network_policies: Option<PolicyMode>,
+    /// Keep the policies of the network plugin in effect: announce each flow to the network with an
+    /// empty packet, which reveals its ports. Applies to the whole group
+    #[arg(long)]
+    pub announce_flows: bool,
+    /// With --announce-flows, let this protocol pass between all members, such as ICMP or SCTP. Only
+    /// TCP and UDP can be announced. May be repeated
+    #[arg(long, value_name = "PROTOCOL", requires = "announce_flows", value_parser = parse_allowed_protocol, value_delimiter = ',')]
+    pub allow_protocol: Vec<String>,
+    /// Encrypt even if this policy of the network plugin may select the pods. It no longer applies
+    /// between members. Requires permission to edit the group; may be repeated
+    #[arg(long, value_name = "RESOURCE/NAME", value_parser = parse_policy_id)]
+    pub ignore_plugin_policy: Vec<String>,
     /// Encrypt even if policies of Calico, Cilium, Antrea or an administrator may select the pods.
     /// They no longer apply between members. Requires permission to edit the group
     #[arg(long)]
@@ -128,6 +145,22 @@ pub struct ProtectArgs {
     /// Check the prerequisites, print the resources to commit to Git, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+}
+
+/// Returns the protocol as the group's `allowedProtocols` spells it.
+fn parse_allowed_protocol(text: &str) -> Result<String, &'static str> {
+    match Protocol::number(text) {
+        None | Some(0) => Err("use a name such as ICMP or SCTP, or a number from 1 to 255"),
+        Some(6 | 17) => Err("TCP and UDP are announced, so the network decides about them"),
+        Some(number) => Ok(Protocol::name_of(number).map_or(number.to_string(), str::to_owned)),
+    }
+}
+
+fn parse_policy_id(text: &str) -> Result<String, &'static str> {
+    match text.split('/').collect::<Vec<_>>()[..] {
+        [resource, name] if resource.contains('.') && !name.is_empty() => Ok(text.to_lowercase()),
+        _ => Err("name the policy as `protect` does, such as ciliumnetworkpolicies.cilium.io/web"),
+    }
 }
 
 /// What `report --check` fails for.
@@ -385,6 +418,18 @@ pub enum ClusterCommand {
         after_help = "Each generated policy selects the member pods of the original policy, and allows encrypted packets, registration, rekeys and enrolment.\n\nExample:\n  kubectl getvpn network-policies -n shop | kubectl apply -f -"
     )]
     NetworkPolicies,
+    /// Print policies of the network plugin's own kind that allow getvpn's ports, for a group that
+    /// announces its flows
+    #[command(
+        after_help = "The policies come before all others, and isolate no pod. Apply them again when the group gets a namespace or a host.\n\nExample:\n  kubectl getvpn opening shop | kubectl apply -f -"
+    )]
+    Opening {
+        /// Namespaces that are about to be protected. Those in the group are always included
+        namespaces: Vec<String>,
+        /// The group. The default is the group named `cluster` in the operator's namespace
+        #[arg(long, value_name = "NAMESPACE/NAME")]
+        group: Option<GroupName>,
+    },
     /// Write a support bundle that contains no secrets
     Sysdump {
         /// Output file

@@ -11,7 +11,6 @@ mod tests;
 
 use crds::v1alpha1::Resources;
 use kube::ResourceExt;
-use operator_core::migration::plugin_policies::describe_bypass;
 use operator_core::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use operator_core::objects::list_utils::{counted, sorted_unique};
 use operator_core::pods::injection::find_quota_conflict;
@@ -28,11 +27,11 @@ pub fn check(state: &ClusterState) -> Report {
     network::check(state, &mut report);
     check_service_meshes(state, &mut report);
     check_namespaces(state, &mut report);
-    for (namespace, policies) in &state.plugin_policies {
+    for (namespace, bypass) in &state.plugin_policies {
         report.finding_recorder("Namespace", namespace).add_warning(
             "PluginPolicies",
-            &describe_bypass(policies),
-            "replace them with NetworkPolicies, or use `protect --ignore-plugin-policies`",
+            bypass,
+            "keep them in effect with `protect --announce-flows`",
         );
     }
     if state.has_list_permission("storageclasses") {

@@ -1,12 +1,12 @@
 //! Checks whether the `protect` command can enable encryption for the given namespaces. Does not
 //! change the cluster.
 
-use crds::v1alpha1::{GroupMember, MemberPlacement, MigrationStep};
+use crds::v1alpha1::{GetVpnGroupSpec, GroupMember, MemberPlacement, MigrationStep};
 use k8s_openapi::api::core::v1::{LimitRange, Namespace, Pod, ResourceQuota};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::migration::plugin_policies::{self, NamespacePods, PluginPolicies};
+use operator_core::migration::plugin_policies::{NamespacePods, PluginPolicies, Selecting};
 use operator_core::objects::labels;
 use operator_core::pods::injection::find_quota_conflict;
 use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
@@ -44,7 +44,8 @@ pub struct ProtectRequest<'a> {
     pub namespaces: &'a [String],
     pub group: Option<GroupName>,
     pub placement: Option<Placement>,
-    pub ignores_plugin_policies: bool,
+    /// Changes a group's spec as the command's flags do.
+    pub apply_flags: &'a dyn Fn(&mut GetVpnGroupSpec),
     pub is_rehearsal: bool,
     pub is_dry_run: bool,
 }
@@ -124,6 +125,9 @@ pub async fn resolve_protect_settings(
     let mut policies = scan_plugin_policies(connection).await?;
     // The operator checks what this user may not list.
     policies.unreadable.clear();
+    let mut spec =
+        (plan.existing.as_ref()).map_or(GetVpnGroupSpec::new(0), |group| group.spec.clone());
+    (request.apply_flags)(&mut spec);
     for name in namespaces {
         let object = get_namespace(connection, name).await?;
         if labels::is_released(&object.metadata) {
@@ -147,22 +151,20 @@ pub async fn resolve_protect_settings(
             it.migration()
                 .is_none_or(|it| it.step > MigrationStep::InboundOnly)
         });
-        let is_accepted = request.ignores_plugin_policies
-            || plan
-                .existing
-                .as_ref()
-                .is_some_and(|it| plugin_policies::is_ignored(it, name));
         if request.is_rehearsal && encrypts {
             problems.push(format!(
                 "namespace `{name}` already encrypts, so there is nothing to rehearse"
             ));
-        } else if !(request.is_rehearsal || encrypts || is_accepted)
-            && let Some(found) = describe_plugin_policies(connection, &policies, &object).await?
-        {
-            problems.push(format!(
-                "namespace `{name}`: {}; replace them with NetworkPolicies, or accept that with --ignore-plugin-policies",
-                plugin_policies::describe_bypass(&found)
-            ));
+        } else if !(request.is_rehearsal || encrypts) {
+            let found = find_plugin_policies(connection, &policies, &object).await?;
+            let announces = spec.flow_announcements.is_some();
+            let remedy = match announces {
+                true => "remove those rules",
+                false => "keep them in effect with --announce-flows",
+            };
+            problems.extend(found.without_ignored(&spec).describe_bypass(announces).map(|bypass| {
+                format!("namespace `{name}`: {bypass}; {remedy}, or accept that for each with --ignore-plugin-policy")
+            }));
         }
         if plan.placement == MemberPlacement::Sidecar {
             let conflict = match check_quotas(&connection.with_namespace(name), &members).await {
@@ -213,31 +215,35 @@ async fn warn_about_pull_secret(connection: &Connection, secret: &str) {
     }
 }
 
-/// Lists the `policies` that may select a pod of `namespace`, or returns `None`.
-pub async fn describe_plugin_policies(
+/// Finds the `policies` that may select a pod of `namespace`.
+pub async fn find_plugin_policies<'a>(
     connection: &Connection,
-    policies: &PluginPolicies,
+    policies: &'a PluginPolicies,
     namespace: &Namespace,
-) -> Result<Option<String>, ClusterError> {
-    if policies.policies.is_empty() {
-        return Ok(None);
-    }
+) -> Result<Selecting<'a>, ClusterError> {
     let name = &namespace.name_any();
-    let pods: Vec<Pod> = match connection
-        .with_namespace(name)
-        .list(None, "list pods")
-        .await
-    {
+    let listed = match policies.policies.is_empty() {
+        true => Ok(Vec::new()),
+        false => {
+            connection
+                .with_namespace(name)
+                .list(None, "list pods")
+                .await
+        }
+    };
+    let pods: Vec<Pod> = match listed {
         Err(error) if error.is_forbidden() => Vec::new(),
         listed => listed?,
     };
     let pods = pods
         .iter()
         .filter(|it| !is_finished(it) && !uses_host_network(it));
-    Ok(policies.describe_selecting(&NamespacePods {
+    Ok(policies.find_selecting(&NamespacePods {
         name,
         labels: Some(namespace.labels()),
         pods: pods.map(ResourceExt::labels).collect(),
+        // The operator checks the policies about the group's hosts.
+        peer_networks: Vec::new(),
     }))
 }
 

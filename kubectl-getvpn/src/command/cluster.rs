@@ -12,6 +12,7 @@ mod list;
 mod logs;
 mod migration;
 mod network_policies;
+mod opening;
 mod preflight;
 mod protect;
 mod report;
@@ -187,6 +188,9 @@ impl ClusterSession {
             }
             ClusterCommand::Diagnose => self.diagnose().await,
             ClusterCommand::NetworkPolicies => self.print_network_policies().await,
+            ClusterCommand::Opening { namespaces, group } => {
+                self.print_opening(group, &namespaces).await
+            }
             ClusterCommand::Sysdump { file } => self.write_support_bundle(&file).await,
             ClusterCommand::Logs(args) => self.show_logs(&args).await,
             ClusterCommand::Rsa(command) => self.run_signing_key_command(command).await,

@@ -7,6 +7,7 @@
 //! Each step is saved in the object's status before it is sent to members. This lets a newly
 //! elected operator leader resume the migration.
 
+pub mod announcements;
 pub mod networks;
 pub mod plugin_policies;
 pub mod pods;

@@ -49,7 +49,7 @@ pub const LEADER_LEASE_NAME: &str = "getvpn-operator";
 pub const SERVING_CERT_SECRET_NAME: &str = "getvpn-operator-serving";
 
 /// The API groups and resources of the network plugins' own policies.
-pub const PLUGIN_POLICY_RESOURCES: [(&str, &[&str]); 5] = [
+pub const PLUGIN_POLICY_RESOURCES: [(&str, &[&str]); 6] = [
     (
         "crd.projectcalico.org",
         &["globalnetworkpolicies", "networkpolicies"],
@@ -73,6 +73,10 @@ pub const PLUGIN_POLICY_RESOURCES: [(&str, &[&str]); 5] = [
             "baselineadminnetworkpolicies",
             "clusternetworkpolicies",
         ],
+    ),
+    (
+        "networking.k8s.aws",
+        &["applicationnetworkpolicies", "clusternetworkpolicies"],
     ),
 ];
 
@@ -178,6 +182,15 @@ pub const RULES: &[Rule] = &[
     list_plugin_policies(PLUGIN_POLICY_RESOURCES[2]),
     list_plugin_policies(PLUGIN_POLICY_RESOURCES[3]),
     list_plugin_policies(PLUGIN_POLICY_RESOURCES[4]),
+    list_plugin_policies(PLUGIN_POLICY_RESOURCES[5]),
+    Rule {
+        scope: Scope::Cluster,
+        group: "cilium.io",
+        resources: &["ciliumnodes"],
+        names: &[],
+        verbs: &["list"],
+        reason: "finds the address from which a node reaches the pods of other nodes",
+    },
     // Permissions for running key servers.
     Rule {
         scope: Scope::Groups,

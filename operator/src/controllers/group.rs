@@ -181,6 +181,11 @@ struct Reconciliation<'a> {
 impl Reconciliation<'_> {
     async fn run(mut self, group_state: &mut CachedGroupState) -> Result<Action, Error> {
         let cache = &self.state.context.cache;
+        let status = self.group.status.as_ref();
+        if status.is_none_or(|status| status.observed_generation < 0) {
+            // The first status records the network plugin.
+            cache.plugin_policies.refresh(FAST_POLL_INTERVAL).await?;
+        }
         let namespace = self.reader.read(|view| {
             // The steps below read the key servers' pods again, after they have changed them.
             view.pods(Selection::Role(self.namespace, labels::ROLE_KEY_SERVER));

@@ -67,6 +67,7 @@ async fn enrol(
     let issue = async {
         host.ensure_finalizer(&enrolment.context).await?;
         let configuration = member_config::build_for_host(&enrolment.context, &host)?;
+        member_config::check_announcement_support(&configuration, &headers)?;
         let mut response = sign_requests(
             &enrolment,
             configuration,

@@ -1,5 +1,6 @@
 //! Builds the configuration of a pod or a host, and waits for it to change.
 
+use crds::announcements::{AnnouncementStep, SUPPORTS_ANNOUNCEMENTS};
 use crds::enrolment::{MemberReport, WatchResponse};
 use crds::node_member::PodName;
 use operator_core::cluster::configuration::{self, Configuration, ConfigurationError};
@@ -18,6 +19,20 @@ impl From<ConfigurationError> for EnrolmentError {
             ConfigurationError::NotSelected(message) => Self::forbidden("NotSelected", message),
         }
     }
+}
+
+/// Refuses a member that would accept every flow which the network's opening lets through.
+pub(super) fn check_announcement_support(
+    configuration: &Configuration,
+    headers: &axum::http::HeaderMap,
+) -> Result<(), EnrolmentError> {
+    let feed = configuration.response.feed.as_ref();
+    let step = feed.and_then(|settings| Some(settings.announcements.as_ref()?.step));
+    if step > Some(AnnouncementStep::Listening) && !headers.contains_key(SUPPORTS_ANNOUNCEMENTS) {
+        let message = "this member is too old for the group's `flowAnnouncements`; upgrade it";
+        return Err(EnrolmentError::forbidden("MemberTooOld", message));
+    }
+    Ok(())
 }
 
 pub(super) fn record_report(

@@ -486,6 +486,25 @@ spec:
                 - fieldPath: .groupAddress
                   message: "`groupAddress` may be set only when `protocol` is 'GDOI'"
                   rule: self.protocol == 'GDOI' || !has(self.groupAddress)
+              flowAnnouncements:
+                description: |-
+                  Keeps the network's own policies in effect between members. If set, a member announces each
+                  TCP or UDP flow with an empty, unencrypted packet, and its peer accepts the flow only if the
+                  network has delivered that packet. This reveals the flows' ports.
+                properties:
+                  allowedProtocols:
+                    description: |-
+                      IP protocols that pass between all members, by name or by number as text. Only TCP and UDP
+                      can be announced, so members drop all other protocols, except ICMP errors about a flow.
+                    items:
+                      maxLength: 6
+                      pattern: >-
+                        ^(ICMP|ICMPv6|SCTP|ESP|AH|GRE|OSPF|PIM|IGMP|[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])$
+                      type: string
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: set
+                type: object
               groupID:
                 description: Group ID that members request when they register. It cannot be changed.
                 format: int32
@@ -505,6 +524,18 @@ spec:
                 - Hostname
                 - DistinguishedName
                 type: string
+              ignorePluginPolicies:
+                description: |-
+                  Like `ignorePluginPoliciesIn`, but for single policies. Each entry is
+                  `NAMESPACE/RESOURCE/NAME`: the namespace that encrypts, and the policy as the condition
+                  `PluginPolicies` names it.
+                items:
+                  maxLength: 640
+                  pattern: ^[^/]+/[^/]+/[^/]+$
+                  type: string
+                maxItems: 1000
+                type: array
+                x-kubernetes-list-type: set
               ignorePluginPoliciesIn:
                 description: |-
                   Namespaces that may begin to encrypt although a policy of the network plugin may select
@@ -516,6 +547,12 @@ spec:
                 maxItems: 1000
                 type: array
                 x-kubernetes-list-type: set
+              ipBlocks:
+                description: What the `ipBlock` of a NetworkPolicy matches when members enforce it.
+                enum:
+                - AllAddresses
+                - ExceptPods
+                type: string
               keyServers:
                 description: |-
                   The group's own set of key servers. Exactly one of `keyServers`, `keyServersFrom` and
@@ -1607,7 +1644,7 @@ spec:
                   Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
                   SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
                   MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped. Present only
-                  if `spec.migration` is set: Migrated.
+                  if `spec.migration` is set: Migrated. Present only with flow announcements: FlowsChecked.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1724,6 +1761,16 @@ spec:
                     minimum: 0
                     type: integer
                 type: object
+              flowAnnouncements:
+                description: >-
+                  A step in turning announcements on. Each starts when all members have taken the
+                  one before.
+                enum:
+                - Listening
+                - Announcing
+                - Checking
+                - Enforced
+                type: string
               interruptions:
                 description: >-
                   The latest times in which a namespace stopped enforcing encryption, oldest
@@ -1755,6 +1802,12 @@ spec:
                 maxItems: 100
                 type: array
                 x-kubernetes-list-type: atomic
+              ipBlocks:
+                description: What the `ipBlock` of a NetworkPolicy matches when members enforce it.
+                enum:
+                - AllAddresses
+                - ExceptPods
+                type: string
               keyServers:
                 description: Status of the key servers.
                 properties:

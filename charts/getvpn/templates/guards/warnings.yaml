@@ -68,3 +68,49 @@ spec:
   paramRef:
     selector: {}
     parameterNotFoundAction: Allow
+---
+# Warns about a new policy of the network plugin that may select encrypted pods.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-plugin-policies
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  failurePolicy: Ignore
+  paramKind:
+    apiVersion: v1
+    kind: Namespace
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [cilium.io, crd.antrea.io, crd.projectcalico.org, networking.k8s.aws, policy.networking.k8s.io, projectcalico.org]
+        apiVersions: ["*"]
+        operations: [CREATE]
+        resources:
+          - adminnetworkpolicies
+          - applicationnetworkpolicies
+          - baselineadminnetworkpolicies
+          - ciliumclusterwidenetworkpolicies
+          - ciliumnetworkpolicies
+          - clusternetworkpolicies
+          - globalnetworkpolicies
+          - networkpolicies
+  validations:
+    - expression: >-
+        'getvpn.dev/opening-of' in object.metadata.?annotations.orValue({})
+        || object.metadata.?namespace.orValue(params.metadata.name) != params.metadata.name
+      message: "getvpn encrypts pods that this policy may select; unless their group has `flowAnnouncements`, the policy sees only UDP 4500 between them, and can cut their traffic; check with `kubectl getvpn diagnose`"
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-plugin-policies
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  policyName: getvpn-plugin-policies
+  validationActions: [Warn]
+  paramRef:
+    selector:
+      matchExpressions:
+        - key: getvpn.dev/protected
+          operator: Exists
+    parameterNotFoundAction: Allow

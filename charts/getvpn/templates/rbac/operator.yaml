@@ -56,6 +56,21 @@ rules:
       - clusternetworkpolicies
     verbs:
       - list
+  # Finds policies that encryption would bypass.
+  - apiGroups:
+      - networking.k8s.aws
+    resources:
+      - applicationnetworkpolicies
+      - clusternetworkpolicies
+    verbs:
+      - list
+  # Finds the address from which a node reaches the pods of other nodes.
+  - apiGroups:
+      - cilium.io
+    resources:
+      - ciliumnodes
+    verbs:
+      - list
   # Sends members the node addresses for node ports and the source addresses of kubelet probes.
   - apiGroups:
       - ""

@@ -13,6 +13,8 @@ use super::super::condition::{
 };
 use super::super::enforcement::{Enforcement, Interruption};
 use super::super::migration::MigrationStatus;
+use super::network::IpBlockMatching;
+use crate::announcements::AnnouncementStep;
 
 /// State of a group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -25,7 +27,7 @@ pub struct GetVpnGroupStatus {
     /// Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
     /// SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
     /// MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped. Present only
-    /// if `spec.migration` is set: Migrated.
+    /// if `spec.migration` is set: Migrated. Present only with flow announcements: FlowsChecked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
@@ -45,6 +47,13 @@ pub struct GetVpnGroupStatus {
     /// rules, all members take each step together. Present only if `spec.migration` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration: Option<MigrationStatus>,
+    /// Progress of `spec.flowAnnouncements`: `Listening`, `Announcing`, `Checking`, and `Enforced`
+    /// when all members check. Only then is it safe to let the network pass ESP between members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow_announcements: Option<AnnouncementStep>,
+    /// The default of `spec.ipBlocks`. The operator detects it once, and never changes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ip_blocks: Option<IpBlockMatching>,
     /// State of the keys, without key material.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<KeysStatus>,

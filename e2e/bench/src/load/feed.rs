@@ -14,7 +14,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use e2e::cluster::{Cluster, NODES, OPERATOR_NAMESPACE, PodNetns, find_pod_pid, member_pod};
 use futures::{StreamExt, TryStreamExt, stream};
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
@@ -228,16 +228,7 @@ fn start_members(cluster: &Cluster, count: u32) -> Result<Vec<PodNetns>> {
 }
 
 fn find_member_pid(network: &PodNetns) -> Result<u32> {
-    let ids =
-        processes::run(std::process::Command::new("ip").args(["netns", "pids", &network.name]))?;
-    let is_member = |id: &&str| {
-        std::fs::read_link(format!("/proc/{id}/exe")).is_ok_and(|it| it.ends_with("gm-sidecar"))
-    };
-    Ok(ids
-        .lines()
-        .find(is_member)
-        .context("no gm-sidecar process found in the pod")?
-        .parse()?)
+    Ok(network.member_pid()?.cast_unsigned())
 }
 
 /// The times at which each address was added to or removed from a member's roster.

@@ -177,19 +177,8 @@ impl Pod {
         self.nft(&format!("list table inet {name}"))
     }
 
-    /// Finds the member by its network namespace, which needs no API server.
     pub(crate) fn member_pid(&self) -> i32 {
-        let mut list = std::process::Command::new("ip");
-        let pids =
-            processes::run(list.args(["netns", "pids", &self.network.name])).expect("listed");
-        let is_member = |pid: &&str| {
-            std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.ends_with(b"\0pod\0"))
-        };
-        pids.lines()
-            .find(is_member)
-            .expect("a member")
-            .parse()
-            .expect("a number")
+        self.network.member_pid().expect("a member")
     }
 }
 

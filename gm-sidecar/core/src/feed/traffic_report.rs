@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use crds::feed::{
     ExposureReason, Flow, FlowDirection, MigrationProblem, MigrationStep, TrafficReport,
 };
-use crds::member_config::network_policies::NetworkPolicies;
 use crds::pod::{HELLO_PORT, PROBE_PORT};
 
 use crate::ip::protocol::UDP;
@@ -100,7 +99,7 @@ impl ProbeTracker {
 pub fn report_unencrypted_flows(
     report: &mut TrafficReport,
     mut recorded: Vec<(Flow, u32)>,
-    policies: &NetworkPolicies,
+    is_allowed: impl Fn(&Flow) -> bool,
     step_for_peer: impl Fn(IpAddr) -> Option<MigrationStep>,
 ) {
     // The kernel records each plaintext flow together with the reason it was not encrypted. A flow
@@ -130,13 +129,12 @@ pub fn report_unencrypted_flows(
         },
     );
     recorded.sort_by_key(|(flow, idle)| (flow.reason, flow.direction, *idle));
-    report.has_network_policies = *policies != NetworkPolicies::default();
     let denied = recorded.iter().filter(|(flow, idle)| {
         flow.reason == ExposureReason::Migrating
             && *idle < DENIED_FLOW_WINDOW_SECS
             // The members' own probes are exempt from NetworkPolicies.
             && !matches!((flow.protocol, flow.port), (_, PROBE_PORT) | (UDP, HELLO_PORT))
-            && !policies.allows(flow.direction, flow.peer, flow.protocol, flow.port)
+            && !is_allowed(flow)
     });
     let denied = denied.map(|(flow, _)| *flow);
     report.denied_flows = denied.take(TrafficReport::MAX_SAMPLES).collect();
@@ -153,6 +151,7 @@ mod tests {
     use ExposureReason::{Exception, Migrating, Outsider};
     use MigrationStep::{Bidirectional, InboundOnly, InboundOptional};
     use crds::feed::{DroppedFlow, MAX_REQUEST_BYTES, Request, encode};
+    use crds::member_config::network_policies::NetworkPolicies;
 
     use super::*;
 
@@ -233,7 +232,9 @@ mod tests {
             (inbound, 9, Some(InboundOnly), false),
         ] {
             let mut report = TrafficReport::default();
-            report_unencrypted_flows(&mut report, vec![(flow, idle)], &policies, |_| step);
+            let is_allowed =
+                |flow: &Flow| policies.allows(flow.direction, flow.peer, flow.protocol, flow.port);
+            report_unencrypted_flows(&mut report, vec![(flow, idle)], is_allowed, |_| step);
             assert_eq!(
                 report.denied_flows,
                 Vec::from_iter(is_denied.then_some(flow))
@@ -255,12 +256,7 @@ mod tests {
             let flows = recorded
                 .iter()
                 .map(|(reason, idle)| (flow(*reason, 80), *idle));
-            report_unencrypted_flows(
-                &mut report,
-                flows.collect(),
-                &NetworkPolicies::default(),
-                |_| step,
-            );
+            report_unencrypted_flows(&mut report, flows.collect(), |_| true, |_| step);
             let reasons: Vec<_> = report.flows.iter().map(|(it, _)| it.reason).collect();
             assert_eq!(
                 (&reasons[..], report.problems.len()),
@@ -277,7 +273,7 @@ mod tests {
         report_unencrypted_flows(
             &mut report,
             flows.chain([(flow(Outsider, 80), 3000)]).collect(),
-            &NetworkPolicies::default(),
+            |_| true,
             |_| None,
         );
         assert_eq!(

@@ -21,6 +21,7 @@ use gm_core::ip::{checksum, protocol};
 use gm_core::sad::{Inbound, InstalledDataPlane, OuterHeader};
 use tokio::sync::mpsc;
 
+use super::announcements::HeldPackets;
 use super::busy_poll::BatchStats;
 use super::events::{IkeDatagram, UnknownSpi};
 use super::rx_fast_path::{self, FlowRateLimiter, RxFastPath};
@@ -28,7 +29,8 @@ use super::shared_state::DatapathState;
 use super::sockets::Sockets;
 use super::steering::RxSocket;
 use super::sys::{self, RecvMeta};
-use super::tun_writer::write_packets_to_tun;
+use super::tun_writer::{DeliveryStats, write_packets_to_tun};
+use crate::kernel::netfilter::layout::TableName;
 
 /// Number of bytes of non-TCP traffic to collect before writing it to the TUN device. Writing more
 /// at once would overflow the application's socket buffer. One full GRO batch already exceeds this
@@ -74,6 +76,9 @@ fn is_last_packet_tcp(rx_buffer: &ReceiveBuffer) -> bool {
 struct ReceiveBatch<'a> {
     installed: &'a InstalledDataPlane,
     inbound: &'a mut Inbound,
+    /// The table that remembers announcements, if the member checks them.
+    announced: Option<&'a TableName>,
+    held: &'a mut HeldPackets,
     now: Instant,
     /// Number of packets to collect before writing them to the TUN device. A GRO batch is never
     /// split, so the actual count can be higher.
@@ -106,6 +111,7 @@ fn has_valid_checksum(packet: &[u8]) -> bool {
 /// Mutable state of a [`Receiver`].
 pub(super) struct ReceiveState {
     pub(super) queue: DeliveryQueue,
+    pub(super) held: HeldPackets,
     inbound: Inbound,
     last_report: Option<Instant>,
     fast_path_limiter: FlowRateLimiter,
@@ -116,6 +122,7 @@ impl Receiver {
     pub(super) fn new_state(&self) -> ReceiveState {
         ReceiveState {
             queue: DeliveryQueue::default(),
+            held: HeldPackets::default(),
             inbound: Inbound::for_queue(Arc::clone(&self.shared.windows), self.queue),
             last_report: None,
             fast_path_limiter: FlowRateLimiter::default(),
@@ -143,7 +150,10 @@ impl Receiver {
         state
             .inbound
             .set_accept_multicast_over_unicast(self.shared.copies.load().accepts_copies);
+        let announcements = self.shared.announcements.load();
         let mut batch = ReceiveBatch {
+            announced: (announcements.table.as_ref()).filter(|_| !self.shared.is_stopping()),
+            held: &mut state.held,
             installed: &installed,
             inbound: &mut state.inbound,
             now,
@@ -193,6 +203,10 @@ impl Receiver {
             }
         }
         queue.pop(|buffer, ranges| self.write_to_tun(batch, buffer, ranges));
+        if !batch.held.is_empty() {
+            let delivered = batch.held.release(batch.announced, &self.tun, batch.now);
+            self.count_delivery(batch, delivered);
+        }
         if batch.packets > 0 {
             let totals = self.shared.traffic_counters(self.queue);
             totals.add_received(batch.packets, batch.bytes);
@@ -228,6 +242,10 @@ impl Receiver {
 
     fn write_to_tun(&self, batch: &mut ReceiveBatch<'_>, buffer: &[u8], ranges: &[Range<usize>]) {
         let delivered = write_packets_to_tun(&self.tun, self.offloads, buffer, ranges);
+        self.count_delivery(batch, delivered);
+    }
+
+    fn count_delivery(&self, batch: &mut ReceiveBatch<'_>, delivered: DeliveryStats) {
         batch.packets += delivered.packets;
         batch.bytes += delivered.bytes;
         if delivered.rejected > 0 {
@@ -405,7 +423,13 @@ impl Receiver {
             .inbound
             .process_packet(batch.installed, batch.now, outer, packet)
         {
-            Ok(inner) => Some(start + inner.start..start + inner.end),
+            Ok(inner) => {
+                let is_held = batch.announced.is_some_and(|table| {
+                    let decrypted = packet.get(inner.clone()).unwrap_or_default();
+                    batch.held.hold(table, decrypted, batch.now)
+                });
+                (!is_held).then(|| start + inner.start..start + inner.end)
+            }
             Err(rejection) => {
                 if let Some(offender) = rejection.offender {
                     self.shared

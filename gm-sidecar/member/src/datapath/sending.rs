@@ -4,8 +4,10 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use gm_core::announcements::Announcer;
 use gm_core::backlog::SendBacklog;
-use gm_core::sad::{GsoLimit, Outbound};
+use gm_core::ip::virtio;
+use gm_core::sad::{GsoLimit, Outbound, OutboundOutcome};
 use nix::errno::Errno;
 
 use super::busy_poll::BatchStats;
@@ -50,6 +52,7 @@ pub(super) enum SendMode {
 /// Mutable state of a [`Sender`]. It moves to a dedicated send thread while the load is high.
 pub(super) struct SendState<'a> {
     outbound: Outbound,
+    announcer: Announcer,
     wire: Transmitter<'a>,
     pub(super) backlog: SendBacklog,
     /// Whether encrypted segments are waiting for the next call of [`Sender::send`].
@@ -65,6 +68,7 @@ impl Sender {
             )
             .with_queue(self.queue)
             .with_gso_limit(self.gso_limit),
+            announcer: Announcer::default(),
             wire: Transmitter::new(
                 &self.shared,
                 &self.sockets,
@@ -82,6 +86,7 @@ impl Sender {
     pub(super) fn send(&self, state: &mut SendState<'_>, mode: SendMode) -> BatchStats {
         let SendState {
             outbound,
+            announcer,
             wire,
             backlog,
             is_corked,
@@ -97,6 +102,15 @@ impl Sender {
         for report in self.shared.take_pmtu_reports(self.queue) {
             outbound.learn_path_mtu(report.destination, report.mtu, now);
         }
+        let announcements = self.shared.announcements.load();
+        // The ESP waits in its batch, so the announcement leaves first.
+        let mut encrypt = |outbound: &mut Outbound, wire: &mut Transmitter<'_>, read: &mut [u8]| {
+            let outcome = outbound.process_packet(&installed, now, read, wire);
+            if let (Some(sockets), OutboundOutcome::Sealed(_)) = (&announcements.sockets, outcome) {
+                let packet = read.get(virtio::packet_offset(read)..).unwrap_or_default();
+                announcer.handle_packet(packet, now, |to, bytes| sockets.send(to, bytes));
+            }
+        };
         let mut reads = 0;
         let mut failed = false;
         loop {
@@ -110,7 +124,7 @@ impl Sender {
                     Ok(length) => {
                         reads += 1;
                         if let Some(packet) = backlog.enqueue(length) {
-                            outbound.process_packet(&installed, now, packet, wire);
+                            encrypt(outbound, wire, packet);
                             skipped_backlog = true;
                         } else {
                             ahead += 1;
@@ -129,7 +143,7 @@ impl Sender {
                 outbound.flush(now, wire);
             }
             let Some(packet) = backlog.pop() else { break };
-            outbound.process_packet(&installed, now, packet, wire);
+            encrypt(outbound, wire, packet);
             if reads >= max_reads {
                 break;
             }

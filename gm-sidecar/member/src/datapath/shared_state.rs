@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
+use crds::announcements::AnnouncementStep;
 use gm_core::drop_reason::DropCounters;
 use gm_core::drop_sources::{DropSource, DropSourceTable};
 use gm_core::ip::flow::Flow;
@@ -15,6 +16,9 @@ use gm_core::sad::{
 };
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use runtime::lock;
+
+use super::announcements::Announcements;
+use crate::kernel::nftables::Firewall;
 
 /// Maximum number of path MTU reports queued for a send thread.
 const MAX_PENDING_PMTU_REPORTS: usize = 64;
@@ -41,6 +45,7 @@ pub(super) struct DatapathState {
     pub(super) installed: ArcSwap<InstalledDataPlane>,
     pub(super) peers: ArcSwap<PeerTable>,
     pub(super) copies: ArcSwap<MulticastReplication>,
+    pub(super) announcements: ArcSwap<Announcements>,
     pub(super) drops: Arc<DropCounters>,
     pub(super) windows: Arc<ReplayWindows>,
     queues: Vec<Queue>,
@@ -100,6 +105,7 @@ impl DatapathState {
             installed: ArcSwap::from_pointee(installed),
             peers: ArcSwap::default(),
             copies: ArcSwap::default(),
+            announcements: ArcSwap::default(),
             drops: Arc::new(DropCounters::default()),
             windows: Arc::new(ReplayWindows::new(senders, queues)),
             queues: (0..queues.count())
@@ -226,6 +232,22 @@ impl PeerHandle {
         {
             shared.peers.store(Arc::new(peers.clone()));
         }
+    }
+
+    /// Fails if the member cannot send announcements.
+    pub(crate) fn set_announcement_step(
+        &self,
+        step: Option<AnnouncementStep>,
+        firewall: &Firewall,
+    ) -> std::io::Result<()> {
+        let (announcements, result) = match step {
+            Some(step) => Announcements::new(step, firewall),
+            None => (Announcements::default(), Ok(())),
+        };
+        if let Some(shared) = self.0.upgrade() {
+            shared.announcements.store(Arc::new(announcements));
+        }
+        result
     }
 
     pub(crate) fn requires_pair_keys(&self, flow: &Flow, peer: IpAddr) -> bool {

@@ -2,7 +2,7 @@
 //! them.
 
 use std::io::IoSlice;
-use std::ops::Range;
+use std::ops::{AddAssign, Range};
 use std::os::fd::OwnedFd;
 
 use gm_core::ip::coalesce::{self, GsoSupport, MAX_SEGMENTS};
@@ -16,6 +16,14 @@ pub(super) struct DeliveryStats {
     /// Total length of the delivered packets.
     pub(super) bytes: u64,
     pub(super) rejected: u64,
+}
+
+impl AddAssign for DeliveryStats {
+    fn add_assign(&mut self, other: Self) {
+        self.packets += other.packets;
+        self.bytes += other.bytes;
+        self.rejected += other.rejected;
+    }
 }
 
 /// Writes the packets at `ranges` in `buffer` to the TUN device, in order.
@@ -47,11 +55,7 @@ pub(super) fn write_packets_to_tun(
             }
             // The kernel rejected the GSO batch. Retry its packets individually.
             Err(Errno::EINVAL) if current.len() > 1 => {
-                let individually =
-                    write_packets_to_tun(tun, GsoSupport::default(), buffer, current);
-                delivered.packets += individually.packets;
-                delivered.bytes += individually.bytes;
-                delivered.rejected += individually.rejected;
+                delivered += write_packets_to_tun(tun, GsoSupport::default(), buffer, current);
             }
             Err(_) => delivered.rejected += current.len() as u64,
         }

@@ -25,6 +25,8 @@ const WAKE_EPOLL_TOKEN: u64 = 1 << 63;
 const BUFFER_IDLE_TIMEOUT_MS: u16 = 1000;
 /// Maximum time that the last segments of a large TCP packet wait for the next packet.
 const CORK_TIMEOUT_MS: u16 = 1;
+/// Interval at which packets that wait for their announcement are looked at.
+const HELD_PACKET_TIMEOUT_MS: u16 = 1;
 
 pub(super) struct Worker {
     receiver: Receiver,
@@ -111,11 +113,13 @@ impl Worker {
         let is_high_load = sending.is_none();
         let mut events = [EpollEvent::empty(); 8];
         // On shutdown, keep going until all decrypted packets have been delivered.
-        while !shared.is_stopping() || !receiving.queue.is_empty() {
+        while !shared.is_stopping() || !receiving.queue.is_empty() || !receiving.held.is_empty() {
             let has_unsent = sending.as_ref().is_some_and(|it| !it.backlog.is_empty());
             let has_work = has_unsent || !receiving.queue.is_empty();
+            let has_held = !receiving.held.is_empty();
             let timeout = match &sending {
                 _ if has_work => Some(0),
+                _ if has_held => Some(HELD_PACKET_TIMEOUT_MS),
                 Some(it) => (it.backlog.has_spare_buffers() || receiving.queue.has_spare_buffers())
                     .then_some(BUFFER_IDLE_TIMEOUT_MS),
                 None => Some(HIGH_LOAD_HOLD_TIME_MS),
@@ -133,7 +137,7 @@ impl Worker {
             }
             let (now, is_sparse) = (Instant::now(), busy_poll.is_traffic_sparse());
             let mut batch = BatchStats::default();
-            if ready != TUN_EPOLL_TOKEN || has_work {
+            if ready != TUN_EPOLL_TOKEN || has_work || has_held {
                 batch = self.receiver.receive(receiving, ready, is_sparse, now);
             }
             let arrivals = batch.reads;
@@ -146,7 +150,7 @@ impl Worker {
                         SendMode::Batch
                     };
                     batch += self.sender.send(sending, mode);
-                } else if ready == 0 && !has_work {
+                } else if ready == 0 && !has_work && !has_held {
                     sending.backlog.free_spare_buffers();
                     receiving.queue.free_spare_buffers();
                 }

@@ -13,7 +13,7 @@ use runtime::clock;
 
 use super::{Feed, Running, State};
 use crate::config::{Config, build_selectors};
-use crate::kernel::nftables::drops::Reason;
+use crate::kernel::nftables::drops::{NETWORK_POLICY_REASONS, Reason};
 
 /// Time after a migration or an outage in which every reading is sent, to fill a new period.
 const HURRY_TIME: Duration = Duration::from_secs(15);
@@ -170,7 +170,7 @@ fn count_drop(dropped: &DroppedPackets, now: Instant) -> Option<FlowCounter> {
     let (treatment, drop_reason) = match Reason::from_label(dropped.reason) {
         // The roster has counted these as flows of outsiders.
         Some(Reason::Outsider) => return None,
-        Some(Reason::NetworkPolicyIngress | Reason::NetworkPolicyEgress) => {
+        Some(reason) if NETWORK_POLICY_REASONS.contains(&reason.label()) => {
             (Treatment::NetworkPolicy, None)
         }
         Some(Reason::ClearInbound) => (Treatment::PlaintextRefused, None),

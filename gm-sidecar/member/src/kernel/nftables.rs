@@ -3,6 +3,7 @@
 //! [`Rules`] change rarely, and a change needs `nft`. [`Elements`] change with every pod, and only
 //! their differences are written. [`crate::kernel::netfilter::layout`] shows the order of the chains.
 
+pub(crate) mod announcements;
 pub(crate) mod chained_dnat;
 mod devices;
 pub(crate) mod drops;
@@ -21,6 +22,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use crds::announcements::AnnouncementSettings;
 use crds::feed::MigrationStep;
 use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::feed::{DnatEntry, Peer, ServiceFrontend, SharedMap};
@@ -64,6 +66,7 @@ pub(crate) struct PodRules {
     /// The addresses by which other members know this one.
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) denies_outsiders: bool,
+    pub(crate) announcements: Option<AnnouncementSettings>,
     /// The local bypass entries that are meant only for the kubelet.
     pub(crate) kubelet_probes: Vec<Selector>,
     /// Whether the previous process left a roster. It is kept until the policy is known.

@@ -40,7 +40,7 @@ impl Statistics {
                 continue;
             };
             let reason = Reason::from_label(&counter);
-            if reason == Some(Reason::Hello) {
+            if reason.is_some_and(Reason::is_consumed) {
                 continue;
             }
             let before = self.last_read.insert((table, counter.clone()), packets);

@@ -471,6 +471,7 @@ impl Enrolment {
             version: runtime::version::number().to_owned(),
             fail_closed_active: report.guard.closed,
             enforces_network_policies: true,
+            announcements: self.feed.announcement_step(),
             without_multicast: report.without_multicast,
             groups: groups.collect(),
             cut_off: self.rejection.clone().or(report.cut_off),

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
+use crds::announcements::AnnouncementSettings;
 use crds::feed::{
     FeedState, Frontend, PortMapping, Response, SubscribedGroup, SubscriptionSettings, Update,
 };
@@ -59,6 +60,7 @@ pub(crate) struct TestPod {
     inherited: Option<RoutingIdsInUse>,
     far: Namespace,
     items: FeedState,
+    announcements: Option<AnnouncementSettings>,
     reconciler: Option<ReconcilerHandle>,
     data_path: datapath::Handle,
     pub(crate) runtime: Runtime,
@@ -138,6 +140,7 @@ impl TestPod {
             inherited: None,
             far,
             items: FeedState::default(),
+            announcements: None,
             reconciler: None,
             data_path: datapath::start(Default::default()).expect("a TUN device"),
             runtime: runtime(),
@@ -179,7 +182,10 @@ impl TestPod {
         rules.firewall.operator = Some(([10, 96, 0, 9], 9443).into());
         rules.firewall.is_pod = true;
         (self.feed, self.kernel) = (Feed::default(), Kernel::new(rules.into()));
-        self.feed.set_settings(Some(settings()));
+        self.feed.set_settings(Some(SubscriptionSettings {
+            announcements: self.announcements.clone(),
+            ..settings()
+        }));
         self.feed
             .handle_response(GROUP, Response::Snapshot(self.items.clone()));
         let config = Config::parse(CONFIG, Path::new("gm.yaml")).expect("a configuration");
@@ -212,6 +218,15 @@ impl TestPod {
     pub(crate) fn deny_outsiders(&self) {
         self.feed.set_settings(Some(SubscriptionSettings {
             denies_outsiders: true,
+            ..settings()
+        }));
+        self.flush();
+    }
+
+    pub(crate) fn set_announcements(&mut self, announcements: Option<AnnouncementSettings>) {
+        self.announcements.clone_from(&announcements);
+        self.feed.set_settings(Some(SubscriptionSettings {
+            announcements,
             ..settings()
         }));
         self.flush();

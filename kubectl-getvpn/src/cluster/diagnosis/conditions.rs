@@ -6,7 +6,10 @@ use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
     CONDITION_SIGNING_KEY_READY, REASON_KEY_SERVER_MISMATCH,
 };
-use operator_core::migration::plugin_policies::{REASON_IGNORED, REASON_NOT_ENFORCED};
+use operator_core::migration::announcements::CONDITION_FLOWS_CHECKED;
+use operator_core::migration::plugin_policies::{
+    REASON_IGNORED, REASON_NOT_ENFORCED, REASON_UNKNOWN_RESOURCES,
+};
 use operator_core::migration::{REASON_HELD_BACK, REASON_MIGRATING, REASON_REHEARSAL_PASSED};
 use operator_core::objects::conditions::{
     CONDITION_MIGRATED, CONDITION_PAUSED, CONDITION_READY, CONDITION_RECONCILING,
@@ -52,6 +55,7 @@ const POSITIVE_POLARITY_CONDITIONS: &[&str] = &[
     CONDITION_POLICY_IN_SYNC,
     CONDITION_VERSION_CURRENT,
     CONDITION_MIGRATED,
+    CONDITION_FLOWS_CHECKED,
 ];
 /// Condition types that are reported as errors when unhealthy, rather than as warnings.
 const ERROR_CONDITION_TYPES: &[&str] = &[
@@ -229,7 +233,12 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
             CONDITION_PLAINTEXT_SENT,
         ]
         .contains(&type_)
-            || [REASON_IGNORED, REASON_REHEARSAL_PASSED].contains(&reason);
+            || [
+                REASON_IGNORED,
+                REASON_UNKNOWN_RESOURCES,
+                REASON_REHEARSAL_PASSED,
+            ]
+            .contains(&reason);
         if is_problem && may_be_intended {
             recorder.add(
                 Severity::Note,

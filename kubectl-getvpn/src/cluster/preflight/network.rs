@@ -4,6 +4,7 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 
 use super::report::Report;
 use super::state::ClusterState;
+use crate::cluster::diagnosis::Severity;
 
 /// Known CNI plugins, as pairs of display name and DaemonSet name substring.
 const CNI_PLUGINS: [(&str, &str); 11] = [
@@ -51,6 +52,14 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
             "set `cni.exclusive=false` in Cilium's chart, or use sidecars",
         );
     }
+    if translates_services_per_packet(state) {
+        report.finding_recorder("Cluster", "network").add(
+            Severity::Note,
+            "OpenConnections",
+            "Cilium translates Services outside of netfilter, so open connections to a Service cannot be encrypted",
+            "`protect` waits until they close; `protect --reset-connections` breaks them instead",
+        );
+    }
     check_cni_directories(state, &daemon_sets, report);
 
     let settings = [
@@ -69,6 +78,16 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
             .finding_recorder("Cluster", "network")
             .add_warning("SmallMTU", &message, &remedy);
     }
+}
+
+/// Returns whether this is Cilium without its socket load balancer in pods.
+fn translates_services_per_packet(state: &ClusterState) -> bool {
+    let is_set = |key| {
+        let value = state.config_map_value("cilium-config", key);
+        matches!(value, Some("true" | "strict"))
+    };
+    let in_sockets = is_set("kube-proxy-replacement") || is_set("bpf-lb-sock");
+    state.find_daemon_set("cilium").is_some() && (!in_sockets || is_set("bpf-lb-sock-hostns-only"))
 }
 
 fn detect_proxy_mode(state: &ClusterState) -> Option<String> {

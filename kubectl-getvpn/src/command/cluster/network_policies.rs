@@ -3,12 +3,12 @@
 
 use std::process::ExitCode;
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember, NetworkPolicyMode, SecurityAssociation};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt;
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::pods::network_policies::{
-    OperatorPods, VpnTrafficPolicyOptions, build_vpn_traffic_policy,
+    OperatorPods, VpnTrafficPolicyOptions, build_vpn_traffic_policy, filters_encrypted_flows,
 };
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::pod_selection::is_gateway;
@@ -64,7 +64,7 @@ impl ClusterSession {
             let mut options =
                 VpnTrafficPolicyOptions::new(operator, &members, &groups, &associations);
             options.add_hosts(&members, &hosts);
-            let note = exclude_members_that_do_not_enforce(&members, &mut options);
+            let note = exclude_members_that_do_not_enforce(&members, &groups, &mut options);
             let before = companions.len();
             companions.extend(
                 policies
@@ -99,11 +99,17 @@ fn unless_forbidden<T: Default>(result: Result<T, ClusterError>) -> Result<T, Cl
 /// Returns a warning if a GroupMember lacks `networkPolicies: Enforce`.
 fn exclude_members_that_do_not_enforce(
     members: &[&GroupMember],
+    groups: &[&GetVpnGroup],
     options: &mut VpnTrafficPolicyOptions,
 ) -> Option<String> {
-    let ignoring = members
-        .iter()
-        .filter(|member| member.spec.network_policies != NetworkPolicyMode::Enforce);
+    let ignoring = members.iter().filter(|member| {
+        let mut groups = groups.iter().copied();
+        let key = GroupKey::from_member(member);
+        !filters_encrypted_flows(
+            member,
+            groups.find(|group| GroupKey::from_group(group) == key),
+        )
+    });
     options.excluded_members = ignoring.map(|member| member.name_any()).collect();
     match options.excluded_members.len() {
         count if count == members.len() => {

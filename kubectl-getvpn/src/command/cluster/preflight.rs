@@ -14,7 +14,7 @@ use crate::cluster::connection::list_valid;
 use crate::cluster::error::{ClusterError, is_forbidden};
 use crate::cluster::installation::{Installation, scan_plugin_policies};
 use crate::cluster::preflight::{self, ClusterState, NETWORK_CONFIG_MAPS};
-use crate::cluster::protect_preflight::{describe_plugin_policies, get_namespace};
+use crate::cluster::protect_preflight::{find_plugin_policies, get_namespace};
 use crate::cluster::table::render_structured;
 use crate::command::{CommandError, exit_code_for_checks};
 
@@ -61,10 +61,13 @@ impl ClusterSession {
         }
         let mut policies = scan_plugin_policies(&self.connection).await?;
         forbidden.append(&mut policies.unreadable);
+        forbidden.append(&mut policies.unknown);
         let mut plugin_policies = Vec::new();
         for namespace in &namespaces {
-            let found = describe_plugin_policies(&self.connection, &policies, namespace).await?;
-            plugin_policies.extend(found.map(|it| (namespace.name_any(), it)));
+            let found = find_plugin_policies(&self.connection, &policies, namespace).await?;
+            plugin_policies.extend(
+                (found.describe_bypass(false)).map(|bypass| (namespace.name_any(), bypass)),
+            );
         }
         let mut state = ClusterState {
             plugin_policies,

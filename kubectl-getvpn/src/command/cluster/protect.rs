@@ -2,6 +2,7 @@
 //! Both are safe to rerun after a failure or a timeout.
 
 mod all;
+mod announcements;
 mod dry_run;
 mod multicast;
 mod nodes;
@@ -19,7 +20,8 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use crds::v1alpha1::{
-    GetVpnGroup, GroupMember, MemberDirection, MemberPlacement, Rehearsal, SecurityAssociation,
+    GetVpnGroup, GetVpnGroupSpec, GroupMember, MemberDirection, MemberPlacement, OpenConnections,
+    Rehearsal, SecurityAssociation,
 };
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{Patch, PatchParams};
@@ -29,15 +31,15 @@ use operator_core::pods::namespace_protection::{DEFAULT_GROUP_MEMBER_NAME, Names
 use operator_core::resources::deletion::UNPROTECT_ANNOTATION;
 use operator_core::resources::group_member::pods::runs_member;
 use runtime::clock;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
 use super::ClusterSession;
 use crate::cli::ProtectArgs;
 use crate::cluster::connection::{Connection, NamespacedResource, merge_patch};
 use crate::cluster::error::ClusterError;
 use crate::cluster::keying;
-use crate::cluster::protect_preflight::{self, ProtectRequest};
-use crate::cluster::table::array_items;
+use crate::cluster::protect_preflight::{self, PolicyMode, ProtectRequest};
 use crate::command::{CommandError, exit_code_for_checks};
 use nodes::UnreadyNodes;
 use progress::{
@@ -56,11 +58,12 @@ impl ClusterSession {
                 all::choose_namespaces(&self.connection, &arguments).await?;
         }
         let (connection, targets) = (&self.connection, &arguments.targets);
+        let apply_flags = |spec: &mut GetVpnGroupSpec| apply_group_flags(spec, &arguments);
         let request = ProtectRequest {
             namespaces: &targets.namespaces,
             group: arguments.group.clone(),
             placement: arguments.placement,
-            ignores_plugin_policies: arguments.ignore_plugin_policies,
+            apply_flags: &apply_flags,
             is_rehearsal: arguments.rehearse,
             is_dry_run: arguments.dry_run,
         };
@@ -78,10 +81,11 @@ impl ClusterSession {
         if let Some(existing) = &plan.existing {
             group = json!(existing);
         }
-        apply_group_flags(&mut group["spec"], &arguments);
+        merge_group_flags(&mut group["spec"], &arguments);
         let build_member = |plan: &NamespaceProtection, namespace: &str| {
             let mut member = plan.build_group_member_manifest(namespace);
-            if let Some(mode) = arguments.network_policies {
+            let default = arguments.announce_flows.then_some(PolicyMode::Ignore);
+            if let Some(mode) = arguments.network_policies.or(default) {
                 member["spec"]["networkPolicies"] = json!(mode);
             }
             if arguments.rehearse {
@@ -121,15 +125,24 @@ impl ClusterSession {
             create_if_missing::<SecurityAssociation>(connection, &association).await?;
             create_if_missing::<GetVpnGroup>(connection, &group).await?;
         }
-        patch_group(&group_connection, name, |group| {
-            let (before, mut spec) = (json!(group.spec), json!(group.spec));
-            apply_group_flags(&mut spec, &arguments);
-            spec.as_object_mut()?
-                .retain(|key, value| before[key] != *value);
+        let changed = patch_group(&group_connection, name, |group| {
+            let spec = build_spec_patch(&group.spec, &arguments);
             let version = json!({ "resourceVersion": group.metadata.resource_version });
-            (spec != json!({})).then(|| json!({ "metadata": version, "spec": spec }))
+            (!spec.is_empty()).then(|| json!({ "metadata": version, "spec": spec }))
         })
         .await?;
+        // An older CRD silently drops new fields.
+        let missing = (changed.iter()).flat_map(|group| build_spec_patch(&group.spec, &arguments));
+        if let Some((field, _)) = missing.last() {
+            let message = format!("the group's `{field}` needs a newer operator; upgrade getvpn");
+            return Err(ClusterError::Usage(message).into());
+        }
+        if changed.is_some_and(|group| group.spec.flow_announcements.is_some())
+            && !announcements::prepare(connection, &plan.group, &targets.namespaces, deadline)
+                .await?
+        {
+            return Ok(exit_code_for_checks(false));
+        }
         patch_group(&group_connection, name, |group| {
             plan.existing = Some(group.clone());
             plan.build_allow_namespaces_patch(&namespaces)
@@ -246,14 +259,54 @@ async fn add_sidecars(
     Ok(true)
 }
 
-fn apply_group_flags(spec: &mut Value, arguments: &ProtectArgs) {
-    if let Some(seconds) = arguments.hold_seconds {
-        spec["migration"]["holdSeconds"] = json!(seconds);
+fn apply_group_flags(spec: &mut GetVpnGroupSpec, arguments: &ProtectArgs) {
+    fn add(list: &mut Vec<String>, entries: impl IntoIterator<Item = String>) {
+        for entry in entries {
+            if !list.contains(&entry) {
+                list.push(entry);
+            }
+        }
     }
-    if arguments.ignore_plugin_policies {
-        let listed = array_items(&spec["ignorePluginPoliciesIn"]).filter_map(Value::as_str);
-        let all = listed.chain(arguments.targets.namespaces.iter().map(String::as_str));
-        spec["ignorePluginPoliciesIn"] = json!(BTreeSet::from_iter(all));
+    if let Some(seconds) = arguments.hold_seconds {
+        spec.migration.get_or_insert_default().hold_seconds = seconds.into();
+    }
+    if arguments.reset_connections {
+        spec.migration.get_or_insert_default().open_connections = OpenConnections::Reset;
+    }
+    if arguments.announce_flows {
+        let announcements = spec.flow_announcements.get_or_insert_default();
+        add(
+            &mut announcements.allowed_protocols,
+            arguments.allow_protocol.clone(),
+        );
+    }
+    for namespace in &arguments.targets.namespaces {
+        let all = arguments.ignore_plugin_policies.then(|| namespace.clone());
+        add(&mut spec.ignore_plugin_policies_in, all);
+        let named = arguments.ignore_plugin_policy.iter();
+        add(
+            &mut spec.ignore_plugin_policies,
+            named.map(|policy| format!("{namespace}/{policy}")),
+        );
+    }
+}
+
+/// Returns the fields of `spec` that the flags change.
+fn build_spec_patch(spec: &GetVpnGroupSpec, arguments: &ProtectArgs) -> Map<String, Value> {
+    let mut changed = spec.clone();
+    apply_group_flags(&mut changed, arguments);
+    let before = json!(spec);
+    let mut patch = json!(changed).as_object().cloned().unwrap_or_default();
+    patch.retain(|key, value| before[key] != *value);
+    patch
+}
+
+/// Applies the flags to the spec of a manifest, and leaves its other fields as they are written.
+fn merge_group_flags(manifest: &mut Value, arguments: &ProtectArgs) {
+    if let Ok(spec) = GetVpnGroupSpec::deserialize(&*manifest) {
+        for (key, value) in build_spec_patch(&spec, arguments) {
+            manifest[key] = value;
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crds::v1alpha1::{GroupMember, NetworkPolicyMode, PodSelector};
+use crds::v1alpha1::{GroupMember, PodSelector};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
@@ -13,7 +13,9 @@ use crate::objects::labels;
 use crate::pods::namespace_protection::{
     build_vpn_traffic_policy_with_owner_ref, is_created_by_namespace_protection,
 };
-use crate::pods::network_policies::{OperatorPods, VpnTrafficPolicyOptions};
+use crate::pods::network_policies::{
+    OperatorPods, VpnTrafficPolicyOptions, filters_encrypted_flows,
+};
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::pod_selection::is_gateway;
 
@@ -45,7 +47,7 @@ pub fn plan_companions(
         .find(|member| is_created_by_namespace_protection(&member.metadata))
     {
         // The network cannot see inside ESP, so allow it only where members enforce the policies.
-        Some(member) if is_enforcing(member) => {
+        Some(member) if is_enforcing(view, member) => {
             // Without its group, the member's peers are unknown. The companions stay as they are.
             let Some(options) = build_options(view, operator, member, &members) else {
                 return plan;
@@ -74,8 +76,8 @@ pub fn plan_companions(
     plan
 }
 
-fn is_enforcing(member: &GroupMember) -> bool {
-    member.spec.network_policies == NetworkPolicyMode::Enforce
+fn is_enforcing(view: &View<'_>, member: &GroupMember) -> bool {
+    filters_encrypted_flows(member, view.group(GroupKey::from_member(member)))
 }
 
 fn build_options(
@@ -113,7 +115,7 @@ fn build_options(
     );
     // A pod enforces the policies if any of its GroupMembers says so.
     if !(protecting.spec.pod_selector.as_ref()).is_some_and(PodSelector::is_empty) {
-        let ignoring = members.iter().filter(|it| !is_enforcing(it));
+        let ignoring = members.iter().filter(|member| !is_enforcing(view, member));
         options.excluded_members = ignoring.map(|it| it.name_any()).collect();
     }
     Some(options)

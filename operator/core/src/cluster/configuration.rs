@@ -19,6 +19,7 @@ use kube::ResourceExt;
 use super::groups;
 use super::index::View;
 use super::services::{list_dnat_candidates, networks_matched_by_rules};
+use crate::migration::announcements;
 use crate::migration::pods::denies_non_members;
 use crate::objects::fingerprint;
 use crate::pods::bypass_pods::MAX_NETWORKS_PER_FLOW;
@@ -199,6 +200,9 @@ pub fn build_for_pod(
             }),
             denies_outsiders: members.iter().any(|member| denies_non_members(member)),
             host: None,
+            announcements: (joined.iter())
+                .filter_map(|(_, group)| announcements::build_settings(group))
+                .max_by_key(|settings| settings.step),
         };
         add_feed_settings(&mut response, settings);
     }

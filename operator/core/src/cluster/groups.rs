@@ -1,5 +1,6 @@
 //! Finds the namespaces, GroupMembers, pods and hosts of a group.
 
+mod network;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use crate::resources::group_member::pods::{MemberPod, is_orphaned};
 use crate::resources::group_sharing::{self, GroupKey};
 use crate::workload::{Identity, Kind};
 
+pub use network::{default_ip_blocks, has_address_rules};
 pub use status::{build_status, current_migration_status};
 
 /// The members that the key servers list, by lowercase host name.

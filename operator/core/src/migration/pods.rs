@@ -228,7 +228,9 @@ impl MemberMigrationInputs<'_> {
         let reports = own.states.iter().filter_map(|it| it.report);
         let observed = reports.map(|(it, _)| i64::from(it.observed_seconds)).max();
         let is_short = observed.is_some_and(|it| it.min(self.seconds_in_step()) < duration.into());
-        let watching = (is_short && (findings.has_network_policies || self.is_rehearsal))
+        let may_drop =
+            findings.has_network_policies || self.group.spec.flow_announcements.is_some();
+        let watching = (is_short && (may_drop || self.is_rehearsal))
             .then(|| format!("watching the unencrypted traffic for {duration} s"));
         let plugin_policies = self.plugin_policies.map(str::to_owned);
         let breakage = self.describe_breakage(&findings.own, InboundOnly);

@@ -245,11 +245,13 @@ impl NamespaceProtection {
 
     /// Builds the manifest of a GroupMember that selects all pods in a namespace.
     pub fn build_group_member_manifest(&self, namespace: &str) -> Value {
+        // The network may allow more than the NetworkPolicies do, so members leave them to it.
+        let announces = (self.existing.iter()).any(|group| group.spec.flow_announcements.is_some());
         let spec = json!({
             "groupRef": { "name": self.group.name, "namespace": self.group.namespace },
             "podSelector": {},
             "placement": self.placement,
-            "networkPolicies": "Enforce",
+            "networkPolicies": if announces { "Ignore" } else { "Enforce" },
         });
         build_manifest("GroupMember", namespace, DEFAULT_GROUP_MEMBER_NAME, &spec)
     }
@@ -301,11 +303,15 @@ pub fn build_disallow_namespace_patch(group: &GetVpnGroup, namespace: &str) -> O
     let mut patch = build_allowed_namespaces_patch(group, &allowed);
     // A later namespace with the same name must not inherit the exceptions either.
     let without = |list: &[String]| {
-        let rest = Vec::from_iter(list.iter().filter(|it| *it != namespace));
+        let is_other = |entry: &&String| entry.split('/').next() != Some(namespace);
+        let rest = Vec::from_iter(list.iter().filter(is_other));
         (rest.len() < list.len()).then(|| json!(rest))
     };
     if let Some(rest) = without(&group.spec.ignore_plugin_policies_in) {
         patch["spec"]["ignorePluginPoliciesIn"] = rest;
+    }
+    if let Some(rest) = without(&group.spec.ignore_plugin_policies) {
+        patch["spec"]["ignorePluginPolicies"] = rest;
     }
     if let Some(rest) = group
         .spec

@@ -30,7 +30,9 @@ use crate::pods::services::parse_protocol;
 use crate::workload::Identity;
 
 pub use crate::objects::labels::Labels;
-pub use transport::{OperatorPods, VpnTrafficPolicyOptions, build_vpn_traffic_policy};
+pub use transport::{
+    OperatorPods, VpnTrafficPolicyOptions, build_vpn_traffic_policy, filters_encrypted_flows,
+};
 
 /// Maximum number of combinations of a peer and a port in the policies that select one pod.
 pub const MAX_RULE_COMBINATIONS: usize = 20_000;

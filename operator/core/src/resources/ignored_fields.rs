@@ -17,7 +17,7 @@ const FOR_PODS: [&str; 6] = [
 /// The fields of a GroupMember that need a connection to the operator.
 const FOR_FEED: [&str; 3] = ["host", "outsiders", "rehearsal"];
 /// The fields of a GetVpnGroup that the operator carries out.
-const FOR_OPERATOR: [&str; 20] = [
+const FOR_OPERATOR: [&str; 23] = [
     "allowedNamespaces",
     "authentication.certificate.caSecretRef",
     "authentication.certificate.durationSeconds",
@@ -27,7 +27,10 @@ const FOR_OPERATOR: [&str; 20] = [
     "authentication.certificate.renewBeforeSeconds",
     "authentication.certificate.secretRef",
     "authentication.preSharedKeySecretRef",
+    "flowAnnouncements",
+    "ignorePluginPolicies",
     "ignorePluginPoliciesIn",
+    "ipBlocks",
     "keyServers",
     "keyServersFrom",
     "migration",

@@ -8,11 +8,13 @@ use crds::feed::FORMER_MEMBER_TIMEOUT;
 use crds::node_member::{ANNOTATION, PodName};
 use crds::v1alpha1::{GroupMemberStatus, MigrationStep};
 use operator_core::cluster::configuration::{Caller, build_for_pod};
+use operator_core::cluster::groups::default_ip_blocks;
 use operator_core::cluster::member::{MemberInputs, plan_member};
 use operator_core::cluster::node_agents::{
     compare_members, confirm_joining, count_nodes_without_agent, has_left,
 };
 use operator_core::cluster::{Index, Now, Object, ObjectKind, Options, Reads, Selection, View};
+use operator_core::resources::group_sharing::GroupKey;
 use operator_core::traffic::edges::Owner;
 use operator_core::traffic::ledgers::Ledgers;
 use serde::de::DeserializeOwned;
@@ -115,6 +117,10 @@ fn to_key_server(pod: &mut Value) {
 }
 
 fn build_configuration(view: &View<'_>) {
+    render_configuration(view);
+}
+
+fn render_configuration(view: &View<'_>) -> String {
     let caller = Caller {
         pod: view.pod("shop", "web-3").expect("a pod").clone(),
         is_via_agent: true,
@@ -123,7 +129,8 @@ fn build_configuration(view: &View<'_>) {
         follows_feed: true,
         supports_pair_keys: true,
     };
-    build_for_pod(view, &caller, &[]).expect("a configuration");
+    let built = build_for_pod(view, &caller, &[]).expect("a configuration");
+    built.response.configuration.to_string()
 }
 
 fn build_status(view: &View<'_>) {
@@ -348,4 +355,50 @@ fn a_new_group_member_starts_with_plaintext_only_for_a_pod_without_a_member() {
         (MigrationStep::InboundOnly, true)
     );
     assert_eq!(first_step(|_| ()), (MigrationStep::Bidirectional, true));
+}
+
+#[test]
+fn what_an_ip_block_matches_is_detected_once_and_an_upgrade_keeps_it() {
+    let (tetragon, cilium) = ("tracingpolicies.cilium.io", "ciliumendpoints.cilium.io");
+    let of_older_operator = json!({ "observedGeneration": 1 });
+    let recorded = json!({ "observedGeneration": 1, "ipBlocks": "AllAddresses" });
+    for (resource, status, expected) in [
+        (tetragon, Value::Null, "AllAddresses"),
+        (cilium, Value::Null, "ExceptPods"),
+        (tetragon, of_older_operator.clone(), "ExceptPods"),
+        ("others.example.com", of_older_operator, "AllAddresses"),
+        (cilium, recorded, "AllAddresses"),
+    ] {
+        let mut cluster = Cluster::new();
+        (cluster.index).set_plugin_policies(crate::plugin_policies::scan(resource, None));
+        let metadata = json!({ "namespace": "shop", "name": "wan" });
+        let group = json!({ "metadata": metadata, "spec": { "groupID": 7 }, "status": status });
+        cluster.apply(Object::Group(parse(group)));
+        let view = cluster.view();
+        let group = view.group(GroupKey::parse("shop/wan").expect("a key"));
+        let found = default_ip_blocks(&view, group.expect("a group"));
+        assert_eq!(json!(found), expected, "{resource} {status}");
+    }
+}
+
+#[test]
+fn an_exception_for_a_node_includes_the_address_in_its_cilium_node() {
+    let mut cluster = Cluster::new();
+    let address = json!({ "type": "CiliumInternalIP", "ip": "10.1.0.243" });
+    let node = json!({ "metadata": { "name": "node-1" }, "spec": { "addresses": [address] } });
+    let found = crate::plugin_policies::scan("ciliumnodes.cilium.io", Some(&[node]));
+    cluster.apply(Object::Member(parse(group_member(|member| {
+        let ingress = json!({ "matchLabels": { "app": "ingress" } });
+        member["spec"]["bypassPods"] = json!([{ "name": "ingress", "podSelector": ingress }]);
+    }))));
+    cluster.apply(Object::Pod(parse(pod(4, |pod| {
+        pod["metadata"]["labels"]["app"] = json!("ingress");
+        pod["metadata"]["annotations"] = Value::Null;
+        pod["spec"]["hostNetwork"] = json!(true);
+    }))));
+    let is_exempt =
+        |cluster: &Cluster| render_configuration(&cluster.view()).contains("10.1.0.243");
+    assert!(!is_exempt(&cluster));
+    cluster.index.set_plugin_policies(found);
+    assert!(is_exempt(&cluster));
 }

@@ -1,6 +1,7 @@
 //! Tests the conversion of custom resources into policies, Kubernetes objects, sidecars and
 //! statuses.
 
+mod announcements;
 mod bulk;
 mod bypass_pods;
 mod edges;

@@ -3,53 +3,64 @@
 use std::collections::BTreeSet;
 
 use kube::core::Status;
-use operator_core::migration::plugin_policies::{NamespacePods, PluginPolicies, Scan};
+use operator_core::migration::plugin_policies::{
+    Dialect, NamespacePods, Opening, PluginPolicies, Scan,
+};
 use operator_core::objects::labels::Labels;
+use operator_core::pods::network_policies::OperatorPods;
 use serde_json::{Value, json};
+
+use crate::index::parse;
 
 /// Scans a cluster that serves `resource` only in the second version of its API group. Each object
 /// is on a page of its own.
-fn scan(resource: &str, objects: Option<&[Value]>) -> PluginPolicies {
+pub(crate) fn scan(resource: &str, objects: Option<&[Value]>) -> PluginPolicies {
     let (plural, group) = resource.split_once('.').expect("a resource");
-    let error = |code| {
-        Err(kube::Error::Api(Box::new(Status {
-            code,
-            ..Status::default()
-        })))
-    };
     let mut scan = Scan::default();
     while let Some(request) = scan.next_request() {
         let uri = request.uri();
         let response = if uri.path() == "/apis" {
-            Ok(
-                json!({ "groups": [{ "name": group, "versions": [{ "version": "v2" }, { "version": "v1" }] }] }),
-            )
-        } else if uri.path() != format!("/apis/{group}/v1/{plural}") {
-            error(404)
+            let served = json!({ "version": "v1", "resources": [{ "resource": plural }] });
+            let versions = json!([{ "version": "v2", "resources": [] }, served]);
+            Ok(json!({ "items": [{ "metadata": { "name": group }, "versions": versions }] }))
         } else if let Some(objects) = objects {
-            let page = uri
-                .to_string()
-                .rsplit('=')
-                .next()
-                .and_then(|it| it.parse().ok())
-                .unwrap_or(0);
+            assert_eq!(uri.path(), format!("/apis/{group}/v1/{plural}"));
+            let token = uri.to_string();
+            let token = token.rsplit('=').next();
+            let page = token.and_then(|token| token.parse().ok()).unwrap_or(0);
             let next = (page + 1 < objects.len()).then(|| (page + 1).to_string());
             Ok(json!({ "metadata": { "continue": next }, "items": [objects[page]] }))
         } else {
-            error(403)
+            Err(kube::Error::Api(Box::new(Status {
+                code: 403,
+                ..Status::default()
+            })))
         };
         scan.handle_response(response).expect("handled");
     }
     scan.finish()
 }
 
-fn describe(policies: &PluginPolicies, has_pod: bool) -> Option<String> {
+/// Returns the reason and the message of the condition in `shop`. The group has `spec`.
+fn evaluate(policies: &PluginPolicies, has_pod: bool, mut spec: Value) -> (&'static str, String) {
+    spec["groupID"] = json!(7);
+    let status = json!({ "flowAnnouncements": "Enforced" });
+    let group = parse(json!({ "metadata": {}, "spec": spec, "status": status }));
     let pod = Labels::from([("app".to_owned(), "web".to_owned())]);
-    policies.describe_selecting(&NamespacePods {
+    let pods = NamespacePods {
         name: "shop",
         labels: Some(&Labels::from([("team".to_owned(), "a".to_owned())])),
         pods: BTreeSet::from_iter(has_pod.then_some(&pod)),
-    })
+        peer_networks: vec!["10.7.0.0/16".parse().expect("a network")],
+    };
+    let condition = policies.build_condition(&group, &pods);
+    condition.map_or_else(Default::default, |found| (found.reason, found.message))
+}
+
+/// Returns the policies that the condition names.
+fn describe(policies: &PluginPolicies, has_pod: bool) -> Option<String> {
+    let (_, message) = evaluate(policies, has_pod, json!({}));
+    Some(message.split_once(": ")?.1.split_once(';')?.0.to_owned())
 }
 
 #[test]
@@ -88,6 +99,16 @@ fn a_policy_is_found_if_it_may_select_a_pod() {
             json!({ "subject": { "pods": { "namespaceSelector": team, "podSelector": web } } }),
             json!({ "subject": { "namespaces": { "matchExpressions": [{ "key": "team", "operator": "DoesNotExist" }] } } }),
         ),
+        (
+            "clusternetworkpolicies.networking.k8s.aws",
+            json!({ "subject": { "namespaces": team }, "ingress": [{ "action": "Deny" }] }),
+            json!({ "subject": { "namespaces": other_team }, "ingress": [{ "action": "Deny" }] }),
+        ),
+        (
+            "applicationnetworkpolicies.networking.k8s.aws",
+            json!({ "podSelector": web }),
+            json!({ "podSelector": db }),
+        ),
     ] {
         let objects = [
             json!({ "metadata": { "name": "other" }, "spec": other }),
@@ -99,7 +120,6 @@ fn a_policy_is_found_if_it_may_select_a_pod() {
             describe(&found, true),
             Some(format!("`{resource}/selecting`"))
         );
-        assert_eq!(found.has_cilium, resource.ends_with("cilium.io"));
     }
 }
 
@@ -113,4 +133,143 @@ fn what_is_unknown_counts_as_selecting() {
     assert!(describe(&found, true).is_none() && describe(&found, false).is_some());
     let forbidden = describe(&scan(resource, None), true);
     assert_eq!(forbidden, Some(format!("`{resource}` (cannot be listed)")));
+}
+
+#[test]
+fn a_resource_of_an_unknown_plugin_is_named() {
+    let (resource, objects) = ("fqdnnetworkpolicies.example.com", [policy(json!({}))]);
+    let listed = describe(&scan(resource, Some(&objects)), true);
+    assert_eq!(listed, Some(format!("`{resource}/rule`")));
+    let (reason, message) = evaluate(&scan(resource, None), true, json!({}));
+    assert!(reason == "UnknownResources" && message.contains(resource));
+    for harmless in [
+        "networkpolicies.networking.k8s.io",
+        "stagednetworkpolicies.crd.projectcalico.org",
+    ] {
+        assert_eq!(describe(&scan(harmless, Some(&objects)), true), None);
+    }
+}
+
+fn policy(spec: Value) -> Value {
+    json!({ "metadata": { "name": "rule" }, "spec": spec })
+}
+
+#[test]
+fn a_policy_counts_only_if_it_can_affect_traffic_between_members() {
+    const CILIUM: &str = "ciliumclusterwidenetworkpolicies.cilium.io";
+    const ADMIN: &str = "adminnetworkpolicies.policy.networking.k8s.io";
+    let cilium = |isolates: bool, rule: Value| json!({ "endpointSelector": {}, "enableDefaultDeny": { "egress": isolates }, "egressDeny": [rule] });
+    let admin = |network: &str| json!({ "subject": { "namespaces": {} }, "egress": [{ "to": [{ "networks": [network] }] }] });
+    for (resource, spec, counts) in [
+        (
+            CILIUM,
+            cilium(false, json!({ "toCIDR": ["192.0.2.1/32"] })),
+            false,
+        ),
+        (
+            CILIUM,
+            cilium(true, json!({ "toCIDR": ["192.0.2.1/32"] })),
+            true,
+        ),
+        (
+            CILIUM,
+            cilium(false, json!({ "toCIDR": ["10.0.0.0/8"] })),
+            true,
+        ),
+        (
+            CILIUM,
+            cilium(false, json!({ "toEntities": ["cluster"] })),
+            true,
+        ),
+        (CILIUM, cilium(false, json!({ "toPorts": [{}] })), true),
+        (
+            CILIUM,
+            cilium(
+                false,
+                json!({ "toCIDR": ["192.0.2.1/32"], "toServices": [{}] }),
+            ),
+            true,
+        ),
+        (ADMIN, admin("169.254.169.254/32"), false),
+        (ADMIN, admin("192.0.2.0/24"), true),
+    ] {
+        let found = scan(resource, Some(&[policy(spec.clone())]));
+        assert_eq!(describe(&found, true).is_some(), counts, "{spec}");
+    }
+}
+
+#[test]
+fn announcements_keep_all_but_layer_7_rules_and_a_policy_is_accepted_by_name() {
+    let resource = "ciliumnetworkpolicies.cilium.io";
+    let announced = json!({ "flowAnnouncements": {} });
+    let ignoring = |entry: &str| json!({ "ignorePluginPolicies": [entry.replace('*', resource)] });
+    for (rules, group, expected) in [
+        (json!({ "dns": [{}] }), &announced, ""),
+        (json!({ "http": [{}] }), &announced, "NotEnforced"),
+        (json!({}), &ignoring("shop/*/rule"), "Ignored"),
+        (json!({}), &ignoring("shop/*/other"), "NotEnforced"),
+        (json!({}), &ignoring("bank/*/rule"), "NotEnforced"),
+    ] {
+        let spec =
+            json!({ "endpointSelector": {}, "ingress": [{ "toPorts": [{ "rules": rules }] }] });
+        let found = scan(resource, Some(&[policy(spec)]));
+        assert_eq!(
+            evaluate(&found, true, group.clone()).0,
+            expected,
+            "{rules} {group}"
+        );
+    }
+}
+
+/// `GETVPN_BLESS=1` rewrites the file.
+#[test]
+fn the_opening_is_of_the_plugins_own_kind_and_is_not_reported_itself() {
+    let spec = json!({ "groupID": 7, "keyServers": {} });
+    let group = parse(json!({ "metadata": { "namespace": "keys", "name": "wan" }, "spec": spec }));
+    let token = json!({ "sha256": "", "expiryTime": "2030-01-01T00:00:00Z" });
+    let spec = json!({ "addresses": ["10.7.0.5"], "podNetworks": [], "token": token });
+    let host = parse(json!({
+        "metadata": { "namespace": "keys", "name": "db" },
+        "spec": { "groupRef": { "name": "wan" }, "host": spec },
+        "status": { "host": { "addresses": ["10.7.0.5"], "podNetworks": [] } },
+    }));
+    let operator = OperatorPods {
+        namespace: "getvpn-system",
+        port: 10251,
+    };
+    let opening = Opening::new(&group, &group, &[host], &["shop".to_owned()], operator);
+    let mut text = String::new();
+    for (dialect, resource) in [
+        (
+            Dialect::Calico,
+            "globalnetworkpolicies.crd.projectcalico.org",
+        ),
+        (
+            Dialect::Cilium,
+            "ciliumclusterwidenetworkpolicies.cilium.io",
+        ),
+        (Dialect::Antrea, "clusternetworkpolicies.crd.antrea.io"),
+        (
+            Dialect::Admin,
+            "adminnetworkpolicies.policy.networking.k8s.io",
+        ),
+        (
+            Dialect::Admin,
+            "clusternetworkpolicies.policy.networking.k8s.io",
+        ),
+        (Dialect::Eks, "clusternetworkpolicies.networking.k8s.aws"),
+    ] {
+        let mut manifests = scan(resource, Some(&[policy(json!({}))])).build_opening(&opening);
+        text.extend(manifests.iter().map(|manifest| format!("{manifest}\n")));
+        manifests.retain(|manifest| manifest["kind"] != "Tier");
+        let applied = scan(resource, Some(&manifests));
+        assert_eq!(describe(&applied, true), None);
+        let has = |namespace| applied.has_opening(dialect, "keys/wan", namespace);
+        assert!(has("shop") && !has("bank"), "{resource}");
+    }
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/openings.jsonl");
+    if std::env::var_os("GETVPN_BLESS").is_some() {
+        std::fs::write(path, &text).expect("written");
+    }
+    assert_eq!(text, std::fs::read_to_string(path).expect(path));
 }

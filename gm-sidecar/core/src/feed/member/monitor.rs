@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{DroppedFlow, Flow, MigrationProblem, MigrationStep, TrafficReport};
+use crds::feed::{
+    DroppedFlow, Flow, FlowDirection, MigrationProblem, MigrationStep, TrafficReport,
+};
 use crds::member_config::network_policies::NetworkPolicies;
 
 use super::MemberFeed;
@@ -142,7 +144,16 @@ impl MemberFeed {
         if self.step == MigrationStep::InboundOnly && !seen.is_ready {
             report.probe_rounds = 0;
         }
-        report_unencrypted_flows(&mut report, seen.flows, &seen.network_policies, |peer| {
+        let policies = &seen.network_policies;
+        let announcements =
+            (self.settings.as_ref()).and_then(|settings| settings.announcements.as_ref());
+        let is_allowed = |flow: &Flow| {
+            let is_refused = flow.direction == FlowDirection::Inbound
+                && announcements.is_some_and(|settings| settings.refuses_protocol(flow.protocol));
+            !is_refused && policies.allows(flow.direction, flow.peer, flow.protocol, flow.port)
+        };
+        report.has_network_policies = *policies != NetworkPolicies::default();
+        report_unencrypted_flows(&mut report, seen.flows, is_allowed, |peer| {
             self.step_with(peer)
         });
         let mut reported_peers = BTreeSet::new();

@@ -11,7 +11,7 @@ pub(crate) enum TableId {
     Firewall,
     /// Keeps conntrack and NAT enabled for a pod's open connections.
     Connections,
-    /// Marks packets between members, which routes them into the TUN device.
+    /// Marks packets between members, which routes them into the TUN device. Checks announcements.
     Roster,
     /// Tags protected packets that are about to leave on the interface.
     Redirect,
@@ -136,6 +136,7 @@ impl Hook {
     // Arriving packets, encrypted or decrypted.
     pub(crate) const TAG_DECRYPTED: Self = Self("filter", "ingress", -500);
     pub(crate) const FAST_PATH: Self = Self("filter", "ingress", 0);
+    pub(crate) const ANNOUNCEMENTS_IN: Self = Self("filter", "prerouting", -310);
     pub(crate) const BEFORE_CONNTRACK_IN: Self = Self("filter", "prerouting", -300);
     pub(crate) const CHAINED_RESPONSES: Self = Self("filter", "prerouting", -210);
     // -200: conntrack
@@ -349,3 +350,6 @@ pub(crate) const RELAYED_FLOW: u32 = 0x8000;
 pub(crate) const CHAINED_FLOW: u32 = 0x100_0000;
 /// Bit of a pod's conntrack mark: the flow's SYN had the tag [`NOT_KUBELET`].
 pub(crate) const NOT_KUBELET_FLOW: u32 = 0x200_0000;
+/// Bit of a pod's conntrack mark: the member opened the UDP flow, and has yet to get an announced
+/// response.
+pub(crate) const UNANSWERED_FLOW: u32 = 0x400_0000;

@@ -25,8 +25,8 @@ use crate::kernel::netlink;
 /// nfnetlink subsystem ID of nftables. Used in the messages that begin and end a batch.
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
 
-/// Size of the longest key: an IPv6 address, a protocol, a port and an index.
-const MAX_KEY_BYTES: usize = 28;
+/// Size of the longest key: two IPv6 addresses, a protocol and two ports.
+const MAX_KEY_BYTES: usize = 44;
 
 /// Maximum number of set elements in one netlink message. The list of elements is a netlink
 /// attribute, which is limited to 64 KiB.
@@ -308,22 +308,49 @@ impl SetElementClient {
         Some(address.port_number())
     }
 
+    /// Returns `None` if the element, its set or the table does not exist.
+    pub(crate) fn find_element(
+        &mut self,
+        table: &TableName,
+        set: String,
+        key: &[ElementField],
+    ) -> io::Result<Option<ListedElement>> {
+        let key = SetElementAttribute::Key(DataAttribute::Value(encode_fields(key)));
+        let elements = vec![ListAttribute::Element(vec![key])];
+        Ok(self.get_elements(table, set, Some(elements))?.pop())
+    }
+
     pub(crate) fn list_elements(
         &mut self,
         table: &TableName,
         set: String,
     ) -> io::Result<Vec<ListedElement>> {
+        self.get_elements(table, set, None)
+    }
+
+    fn get_elements(
+        &mut self,
+        table: &TableName,
+        set: String,
+        only: Option<Vec<ListAttribute<SetElementAttribute>>>,
+    ) -> io::Result<Vec<ListedElement>> {
         let socket = self.0.take().map_or_else(super::connect, Ok)?;
-        let attributes = vec![
+        let is_lookup = only.is_some();
+        let mut attributes = vec![
             SetElementList::Table(table.name.clone()),
             SetElementList::Set(set),
         ];
+        attributes.extend(only.map(SetElementList::Elements));
         let request = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
-        super::send(&socket, table.family.into(), request, NLM_F_DUMP)?;
+        let flags = if is_lookup { NLM_F_ACK } else { NLM_F_DUMP };
+        super::send(&socket, table.family.into(), request, flags)?;
         let mut found = Vec::new();
-        netlink::receive(&socket, |response: Message| {
+        match netlink::receive(&socket, |response: Message| {
             found.extend(response.elements())
-        })?;
+        }) {
+            Err(error) if is_lookup && error.kind() == io::ErrorKind::NotFound => {}
+            result => result?,
+        }
         self.0 = Some(socket);
         Ok(found)
     }

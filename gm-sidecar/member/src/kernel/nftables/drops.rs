@@ -59,6 +59,8 @@ reasons! {
     UndeclaredSource = ("undeclared_source", Outbound),
     NetworkPolicyIngress = ("network_policy_ingress", Inbound),
     NetworkPolicyEgress = ("network_policy_egress", Outbound),
+    NotAnnounced = ("not_announced", Inbound),
+    ProtocolNotAllowed = ("protocol_not_allowed", Inbound),
     Outsider = ("outsider", Inbound),
     ReservedPortOutbound = ("reserved_port_outbound", Outbound),
     ReservedPortInbound = ("reserved_port_inbound", Inbound),
@@ -72,10 +74,14 @@ reasons! {
     ConnectionPaused = ("connection_paused", Outbound),
     /// Not a loss: a hello has done its job once the kernel has seen it.
     Hello = ("hello", Inbound),
+    /// Not a loss either.
+    Announcement = ("announcement", Inbound),
 }
 
 /// The labels that status and metrics list together with those of the data path.
-pub(crate) const NETWORK_POLICY_REASONS: [&str; 2] = [
+pub(crate) const NETWORK_POLICY_REASONS: [&str; 4] = [
+    Reason::NotAnnounced.label(),
+    Reason::ProtocolNotAllowed.label(),
     Reason::NetworkPolicyIngress.label(),
     Reason::NetworkPolicyEgress.label(),
 ];
@@ -84,6 +90,11 @@ impl Reason {
     pub(crate) fn from_label(label: &str) -> Option<Self> {
         let mut all = Self::ALL.iter().copied();
         all.find(|reason| reason.label() == label)
+    }
+
+    /// Returns whether the packets were meant for the kernel, so that nothing is lost.
+    pub(crate) fn is_consumed(self) -> bool {
+        matches!(self, Self::Hello | Self::Announcement)
     }
 
     /// Returns the verdict that drops a packet silently.
@@ -134,10 +145,14 @@ pub(crate) fn add_chains(body: &str) -> String {
     for (name, action, reason) in BTreeSet::from_iter(chains) {
         let label = reason.label();
         let sets = [SET_PREFIX, name].concat();
-        declarations.insert(render_sets(&sets, MAX_FLOWS, TIMEOUT));
         if !body.contains(&format!("counter {label} {{")) {
             declarations.insert(format!("counter {label} {{ }}\n"));
         }
+        if reason.is_consumed() {
+            let _ = writeln!(text, "chain drop_{name} {{\ncounter name {label} drop\n}}");
+            continue;
+        }
+        declarations.insert(render_sets(&sets, MAX_FLOWS, TIMEOUT));
         let mut verdict = "drop";
         if action == "reject" {
             verdict = "goto refuse";

@@ -119,7 +119,10 @@ pub(super) fn render(rules: &Rules, table: TableId) -> String {
     });
     let hosts = &rules.pod.hosts;
     let (mut members, mut inbound) = (
-        only_if(!is_roster, hosts.skip_outsiders("saddr")),
+        match is_roster {
+            true => rules.mark_unanswered_flows().unwrap_or_default(),
+            false => hosts.skip_outsiders("saddr"),
+        },
         hosts.skip_outsiders("daddr"),
     );
     // Migrations do not wait for a host without a feed, so a member may encrypt by now.

@@ -16,7 +16,7 @@ use gm_core::ip::Family;
 
 use super::drops::Reason;
 use super::match_expressions::{FAMILIES, family_keywords, format_selector_match};
-use super::{Elements, Rules, masqueraded_connections, peers};
+use super::{Elements, Rules, announcements, masqueraded_connections, peers};
 use crate::kernel::netfilter::layout::{
     ENCRYPTED_FLOW, Hook, Mark, NEW_OWNER_FLOW, RELAYED_FLOW, TableId,
 };
@@ -60,6 +60,7 @@ pub(super) fn render(rules: &Rules) -> String {
         rules.pod.hosts.mark_transit_esp(),
         rules.skip_unprotected("iif"),
     );
+    text.extend(announcements::render(rules));
     text.extend(render_forwarding_chains(rules));
     text.extend(render_relay_chain(rules));
     text.extend(masqueraded_connections::render(rules));
@@ -113,12 +114,13 @@ fn render_decrypted_chains(rules: &Rules) -> String {
             let _ = writeln!(skip, "{} accept", format_selector_match(selector));
         }
     }
+    let check = rules.check_announcements().unwrap_or_default();
     // An ICMP error shares the conntrack entry of the flow that it quotes, which may be with
     // another host.
     format!(
         "chain hello {{\n{hellos}{consume}\n}}\n\
          chain remember_flow {{\nct mark & {:#x} != 0 accept\nct state related accept\n{remember}}}\n\
-         chain decrypted {{\nudp dport {HELLO_PORT} goto hello\n{members}{skip}{learn}goto remember_flow\n}}\n",
+         chain decrypted {{\nudp dport {HELLO_PORT} goto hello\n{check}{members}{skip}{learn}goto remember_flow\n}}\n",
         ENCRYPTED_FLOW | RELAYED_FLOW
     )
 }

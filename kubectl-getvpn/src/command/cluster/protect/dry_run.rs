@@ -53,6 +53,11 @@ impl ClusterSession {
                 "note: the namespaces also need the label `getvpn.dev/injection=enabled`, and should have `getvpn.dev/protected`; the YAML output includes both"
             );
         }
+        if !group["spec"]["flowAnnouncements"].is_null() {
+            runtime::print_error!(
+                "note: once the group has the condition `FlowsChecked`, also commit the output of `kubectl getvpn opening`"
+            );
+        }
         let mut shared = match plan.existing {
             None => vec![group, association],
             Some(_) => {

@@ -5,6 +5,7 @@ use crds::host::{HostName, HostSettings};
 
 use super::{Configuration, NotReady, add_feed_settings, membership};
 use crate::cluster::index::View;
+use crate::migration::announcements;
 use crate::migration::pods::denies_non_members;
 use crate::pods::member_configuration::{PodIdentity, build_joined_host_config};
 use crate::resources::group_sharing::GroupKey;
@@ -47,6 +48,7 @@ pub fn build_for_host(view: &View<'_>, name: &HostName) -> Result<Configuration,
             pod_networks: host::parse_networks(&spec.pod_networks),
             certificate_seconds: spec.certificate_seconds,
         }),
+        announcements: announcements::build_settings(group),
         ..SubscriptionSettings::default()
     };
     add_feed_settings(&mut response, settings);

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crds::member_config::network_policies::NetworkPolicies;
+use crds::v1alpha1::IpBlockMatching;
 
 use super::NotReady;
+use crate::cluster::groups::default_ip_blocks;
 use crate::cluster::index::{Selection, View};
 use crate::pods::network_policies::{
     IpBlocks, NetworkPolicyPodInfo, PoliciesTooLarge, compute_allowed_traffic,
@@ -31,10 +33,15 @@ pub(super) fn resolve_policies(
     if policies.is_empty() {
         return Ok(Ok(NetworkPolicies::default()));
     }
-    let excludes_pods = policies.iter().any(|policy| has_ip_block(policy))
-        && view.plugin_policies().map(|found| found.has_cilium).ok_or_else(|| {
-            NotReady::new("cannot evaluate NetworkPolicies: the operator has not identified the network plugin yet; the member will retry")
-        })?;
+    let mut excludes_pods = false;
+    if policies.iter().any(|policy| has_ip_block(policy)) {
+        for group in groups.iter().filter_map(|key| view.group(*key)) {
+            let matching = (group.spec.ip_blocks).or_else(|| default_ip_blocks(view, group));
+            excludes_pods |= IpBlockMatching::ExceptPods == matching.ok_or_else(|| {
+                NotReady::new("cannot evaluate NetworkPolicies: the operator has not identified the network plugin yet; the member will retry")
+            })?;
+        }
+    }
     let needs_all_pods = excludes_pods && has_hosts();
 
     let own_labels = view.known_labels(&pod.namespace);

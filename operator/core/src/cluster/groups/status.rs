@@ -4,6 +4,7 @@ use crds::policy::GroupPolicy;
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use super::network::{default_ip_blocks, observe_announcements};
 use super::{RegisteredMembers, describe_waiting_deletion, list_members};
 use crate::cluster::index::View;
 use crate::feed::MembershipTopic;
@@ -77,6 +78,9 @@ pub fn build_status(
             message,
         ));
     }
+    let announcements = observe_announcements(view, group).map(|observed| observed.advance());
+    let (flow_announcements, flows_checked) = announcements.unwrap_or_default();
+    conditions.extend(flows_checked);
     let is_allowed = |name: &str| {
         let exists =
             !view.options().watch_namespaces.is_empty() || view.namespace_labels(name).is_some();
@@ -84,6 +88,8 @@ pub fn build_status(
     };
     let mut status = GetVpnGroupStatus {
         migration,
+        flow_announcements,
+        ip_blocks: default_ip_blocks(view, group),
         encrypted_namespaces: next_encrypted_namespaces(group, members, is_allowed),
         ..compute_status_with_conditions(inputs, conditions)
     };

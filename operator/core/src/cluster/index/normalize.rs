@@ -19,7 +19,9 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
         // is what makes GroupMembers update their own.
         (status.conditions).retain(|condition| condition.type_ == CONDITION_PLAINTEXT_DROPPED);
         GetVpnGroupStatus {
-            observed_generation: 0,
+            observed_generation: status.observed_generation.min(0),
+            flow_announcements: status.flow_announcements,
+            ip_blocks: status.ip_blocks,
             conditions: status.conditions,
             key_servers: (status.key_servers)
                 .filter(|servers| servers.formations_lost > 0)

@@ -14,6 +14,7 @@ use kube::ResourceExt;
 use crate::cluster::groups;
 use crate::cluster::index::{Selection, View};
 use crate::cluster::node_agents::has_node_placement;
+use crate::cluster::services::networks_matched_by_rules;
 use crate::feed::{MembershipTopic, PodState, is_node_ready};
 use crate::migration::plugin_policies::{NamespacePods, REASON_NOT_ENFORCED};
 use crate::migration::{self, MigrationPlanner, pods};
@@ -103,7 +104,7 @@ impl AcceptedMember<'_> {
     /// Returns the condition that names the plugin policies that encryption bypasses.
     pub(super) fn check_plugin_policies(&self) -> Option<ConditionUpdate> {
         let policies = self.view.plugin_policies().filter(|_| self.is_for_pods())?;
-        let pods = NamespacePods {
+        let mut pods = NamespacePods {
             name: self.namespace(),
             labels: self.view.namespace_labels(self.namespace()),
             pods: self
@@ -112,7 +113,13 @@ impl AcceptedMember<'_> {
                 .chain(self.unjoined)
                 .map(|pod| &*pod.labels)
                 .collect(),
+            peer_networks: match groups::has_address_rules(self.view, self.group) {
+                true => networks_matched_by_rules(self.view.settings(self.namespace())),
+                false => Vec::new(),
+            },
         };
+        let hosts = self.view.hosts(GroupKey::from_group(self.group).namespace);
+        (pods.peer_networks).extend(hosts.flat_map(|(member, _)| host::networks(member)));
         policies.build_condition(self.group, &pods)
     }
 

@@ -1,16 +1,21 @@
 //! Decides which requests find the policies, and reads the responses.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 
 use http::Request;
+use http::header::ACCEPT;
 use serde_json::Value;
 
-use super::subject::{self, items};
-use super::{PluginPolicies, PluginPolicy};
-use crate::rbac::PLUGIN_POLICY_RESOURCES;
+use super::dialect::{CILIUM, Dialect, items};
+use super::opening::{self, AppliedOpening};
+use super::{PluginPolicies, PluginPolicy, rules, subject};
 
-const DISCOVERY_PATH: &str = "/apis";
+/// Requests the resources of all API groups in one response.
+const AGGREGATED_DISCOVERY: &str =
+    "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const PAGE_SIZE: usize = 200;
+const CILIUM_NODES: &str = "ciliumnodes";
 
 /// A search of the cluster. The caller sends each [`Self::next_request`] to the API server.
 #[derive(Debug, Default)]
@@ -22,106 +27,155 @@ pub struct Scan {
 
 #[derive(Debug)]
 struct List {
-    group: &'static str,
-    plural: &'static str,
-    /// The versions of the API group that are left to try. Each serves only some resources.
-    versions: VecDeque<String>,
+    group: String,
+    version: String,
+    plural: String,
     continue_token: String,
+}
+
+impl List {
+    fn resource(&self) -> String {
+        format!("{}.{}", self.plural, self.group)
+    }
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+/// Returns whether a resource may filter the traffic between pods, and is not Kubernetes's own.
+fn is_policy(group: &str, plural: &str) -> bool {
+    plural.ends_with("networkpolicies")
+        && !matches!(
+            group,
+            // Antrea's copies of other policies, and the policies for Multus's extra interfaces.
+            "networking.k8s.io" | "controlplane.antrea.io" | "k8s.cni.cncf.io"
+        )
+        // Calico only logs what a staged policy would do.
+        && !plural.starts_with("staged")
 }
 
 impl Scan {
     /// Returns `None` once the scan is complete.
     pub fn next_request(&self) -> Option<Request<Vec<u8>>> {
-        Request::get(self.next_path()?).body(Vec::new()).ok()
-    }
-
-    fn next_path(&self) -> Option<String> {
-        let Some(lists) = &self.lists else {
-            return Some(DISCOVERY_PATH.to_owned());
+        let request = match &self.lists {
+            None => Request::get("/apis").header(ACCEPT, AGGREGATED_DISCOVERY),
+            Some(lists) => {
+                let list = lists.front()?;
+                Request::get(format!(
+                    "/apis/{}/{}/{}?limit={PAGE_SIZE}&continue={}",
+                    list.group, list.version, list.plural, list.continue_token
+                ))
+            }
         };
-        let list = lists.front()?;
-        Some(format!(
-            "/apis/{}/{}/{}?limit={PAGE_SIZE}&continue={}",
-            list.group,
-            list.versions.front()?,
-            list.plural,
-            list.continue_token
-        ))
+        request.body(Vec::new()).ok()
     }
 
     /// Handles the response to [`Self::next_request`]. Fails if the API server is unavailable.
     pub fn handle_response(&mut self, response: kube::Result<Value>) -> kube::Result<()> {
         let response = match response {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(Value::Null),
             Err(kube::Error::Api(status)) => Err(status),
             other => Ok(other?),
         };
         let Some(lists) = &mut self.lists else {
-            let groups = response.or_else(|it| match it.code {
-                404 => Ok(Value::Null),
-                _ => Err(kube::Error::Api(it)),
-            })?;
-            self.handle_discovery(&groups);
+            self.handle_discovery(&response.map_err(kube::Error::Api)?);
             return Ok(());
         };
         let Some(mut list) = lists.pop_front() else {
             return Ok(());
         };
-        let resource = format!("{}.{}", list.plural, list.group);
-        let has_more = match response {
-            Ok(page) => {
-                let text = |it: &Value| it.as_str().map(str::to_owned);
-                let policies = items(&page["items"]).map(|it| PluginPolicy {
-                    resource: resource.clone(),
-                    namespace: text(&it["metadata"]["namespace"]),
-                    name: text(&it["metadata"]["name"]).unwrap_or_default(),
-                    subjects: subject::parse(list.group, it),
-                });
-                self.found.policies.extend(policies);
-                list.continue_token = text(&page["metadata"]["continue"]).unwrap_or_default();
-                !list.continue_token.is_empty()
-            }
-            Err(status) if status.code == 404 => {
-                list.versions.pop_front();
-                !list.versions.is_empty()
-            }
-            Err(_) => {
-                self.found.unreadable.push(resource);
-                false
-            }
+        let Ok(page) = response else {
+            self.found.add_unreadable(&list);
+            return Ok(());
         };
-        if has_more {
+        for object in items(&page["items"]) {
+            self.found.add_object(&list, object);
+        }
+        list.continue_token = text(&page["metadata"]["continue"]);
+        if !list.continue_token.is_empty() {
             lists.push_front(list);
         }
         Ok(())
     }
 
     fn handle_discovery(&mut self, response: &Value) {
-        let find = |name: &str| items(&response["groups"]).find(|it| it["name"] == name);
-        self.found.has_cilium = find(subject::CILIUM).is_some();
+        let groups = items(&response["items"]);
         let mut lists = VecDeque::new();
-        for (group, plurals) in PLUGIN_POLICY_RESOURCES {
-            let versions = find(group)
-                .into_iter()
-                .flat_map(|it| items(&it["versions"]));
-            let versions = versions.filter_map(|it| Some(it["version"].as_str()?.to_owned()));
-            let versions = VecDeque::from_iter(versions);
+        for entry in groups.clone() {
+            let group = text(&entry["metadata"]["name"]);
             // Calico's API server only shows the objects of its CRDs again.
-            if versions.is_empty() || find(&format!("crd.{group}")).is_some() {
-                continue;
+            let crds = format!("crd.{group}");
+            let is_view = (groups.clone()).any(|other| other["metadata"]["name"] == crds);
+            // The preferred version comes first.
+            for version in items(&entry["versions"]) {
+                if version["freshness"] == "Stale" && Dialect::find(&group).is_some() && !is_view {
+                    self.found.unreadable.push(group.clone());
+                }
+                for resource in items(&version["resources"]) {
+                    let list = List {
+                        group: group.clone(),
+                        version: text(&version["version"]),
+                        plural: text(&resource["resource"]),
+                        continue_token: String::new(),
+                    };
+                    let is_wanted = is_policy(&group, &list.plural) && !is_view
+                        || (group == CILIUM && list.plural == CILIUM_NODES);
+                    let served = &mut self.found.served;
+                    if (is_wanted || Dialect::find(&group).is_some())
+                        && !served.contains_key(&list.resource())
+                    {
+                        served.insert(list.resource(), list.version.clone());
+                        lists.extend(is_wanted.then_some(list));
+                    }
+                }
             }
-            lists.extend(plurals.iter().map(|plural| List {
-                group,
-                plural,
-                versions: versions.clone(),
-                continue_token: String::new(),
-            }));
         }
         self.lists = Some(lists);
     }
 
     pub fn finish(mut self) -> PluginPolicies {
-        let unfinished = self.lists.iter().flatten();
-        (self.found.unreadable).extend(unfinished.map(|it| format!("{}.{}", it.plural, it.group)));
+        for list in self.lists.iter().flatten() {
+            self.found.add_unreadable(list);
+        }
         self.found
+    }
+}
+
+impl PluginPolicies {
+    fn add_unreadable(&mut self, list: &List) {
+        match Dialect::find(&list.group) {
+            _ if list.plural == CILIUM_NODES => {}
+            Some(_) => self.unreadable.push(list.resource()),
+            None => self.unknown.push(list.resource()),
+        }
+    }
+
+    fn add_object(&mut self, list: &List, object: &Value) {
+        let name = text(&object["metadata"]["name"]);
+        let dialect = Dialect::find(&list.group);
+        if list.plural == CILIUM_NODES {
+            let addresses = items(&object["spec"]["addresses"])
+                .filter(|address| address["type"] == "CiliumInternalIP")
+                .filter_map(|address| address["ip"].as_str()?.parse::<IpAddr>().ok());
+            self.node_addresses.insert(name, addresses.collect());
+        } else if let Some(applied) = dialect.zip(opening::parse_annotations(object)) {
+            let (dialect, (group, namespaces)) = applied;
+            self.openings.push(AppliedOpening {
+                dialect,
+                group,
+                namespaces,
+            });
+        } else {
+            self.policies.push(PluginPolicy {
+                resource: list.resource(),
+                namespace: object["metadata"]["namespace"].as_str().map(str::to_owned),
+                name,
+                dialect,
+                subjects: subject::parse(dialect, object),
+                is_layer_7: rules::has_layer_7_rules(dialect, object),
+                only_networks: rules::find_only_networks(dialect, object),
+            });
+        }
     }
 }

@@ -2,11 +2,10 @@
 
 use serde_json::Value;
 
+use super::dialect::{Dialect, items, specs};
 use super::label::Label;
 use super::{NamespacePods, calico};
 use crate::objects::labels::{Labels, NAMESPACE_NAME_LABEL};
-
-pub(super) const CILIUM: &str = "cilium.io";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
@@ -16,12 +15,8 @@ pub(super) enum Subject {
     Labels { pods: Value, namespaces: Value },
 }
 
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> + Clone {
-    list.as_array().into_iter().flatten()
-}
-
-/// Returns the subjects of a policy in the API group `group`. Policies for nodes have none.
-pub(super) fn parse(group: &str, policy: &Value) -> Vec<Subject> {
+/// Returns the subjects of a policy. Policies for nodes have none.
+pub(super) fn parse(dialect: Option<Dialect>, policy: &Value) -> Vec<Subject> {
     let spec = &policy["spec"];
     let labels = |pods: &Value, namespaces: &Value| Subject::Labels {
         pods: pods.clone(),
@@ -29,20 +24,23 @@ pub(super) fn parse(group: &str, policy: &Value) -> Vec<Subject> {
     };
     let peer = |it: &Value| labels(&it["podSelector"], &it["namespaceSelector"]);
     let is_for_pods = |it: &&Value| it.is_object() && it["nodeSelector"].is_null();
-    match group {
-        CILIUM => (items(&policy["specs"]).chain([spec]).filter(is_for_pods))
+    match dialect {
+        None => vec![labels(&Value::Null, &Value::Null)],
+        Some(Dialect::Cilium) => (specs(policy).filter(is_for_pods))
             .map(|it| labels(&it["endpointSelector"], &Value::Null))
             .collect(),
-        "crd.antrea.io" => (items(&spec["ingress"]).chain(items(&spec["egress"])))
+        Some(Dialect::Antrea) => (items(&spec["ingress"]).chain(items(&spec["egress"])))
             .chain([spec])
             .flat_map(|it| items(&it["appliedTo"]).filter(is_for_pods))
             .map(peer)
             .collect(),
-        "policy.networking.k8s.io" => vec![match &spec["subject"]["pods"] {
+        // An ApplicationNetworkPolicy selects pods like a NetworkPolicy.
+        Some(Dialect::Eks) if spec["subject"].is_null() => vec![peer(spec)],
+        Some(Dialect::Admin | Dialect::Eks) => vec![match &spec["subject"]["pods"] {
             Value::Null => labels(&Value::Null, &spec["subject"]["namespaces"]),
             pods => peer(pods),
         }],
-        _ => {
+        Some(Dialect::Calico) => {
             let text = |key: &str| spec[key].as_str().unwrap_or_default().to_owned();
             vec![Subject::Calico {
                 pods: text("selector"),

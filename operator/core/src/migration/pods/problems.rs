@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crds::feed::{Flow, FlowDirection, MigrationProblem};
+use crds::member_config::Protocol;
 use crds::v1alpha1::MigrationStep::{self, InboundOnly};
 use crds::v1alpha1::OpenConnections;
 
 use super::{MemberMigrationInputs, OwnPods};
 use crate::feed::PodState;
-use crate::migration::format_problem_and_affected_objects;
+use crate::migration::{announcements, format_problem_and_affected_objects};
 use crate::objects::list_utils::join_truncated;
 use crate::pods::network_policies;
 use crate::resources::opt_out;
@@ -27,6 +28,8 @@ enum Problem {
     Reported(MigrationProblem),
     /// A member would drop a connection that the network delivers.
     Denied,
+    /// The same, because the connection's protocol cannot be announced.
+    NotAnnounced,
     /// A member drops its pod's packets.
     Dropping,
     /// A member has not acknowledged the step.
@@ -92,8 +95,10 @@ impl MemberMigrationInputs<'_> {
         } else {
             let text = "NetworkPolicies would drop connections that the network delivers; allow them, or set `networkPolicies: Ignore`";
             found.push(problems.describe(text, |it| *it == Problem::Denied));
+            let text = "members would drop protocols that cannot be announced; add them to the group's `flowAnnouncements.allowedProtocols`";
+            found.push(problems.describe(text, |problem| *problem == Problem::NotAnnounced));
             if self.controller.spec.open_connections == OpenConnections::Wait {
-                let text = "open connections would break; close them, or set `migration.openConnections: Reset`";
+                let text = "open connections would break; close them, or set `migration.openConnections: Reset` (`protect --reset-connections`)";
                 found.push(problems.describe(text, |it| {
                     matches!(it, Problem::Reported(NotAdopted { .. }))
                 }));
@@ -188,11 +193,14 @@ impl MemberMigrationInputs<'_> {
                 if let Some((peer, namespace)) = find_pair(&flow.peer)
                     && was_delivered(flow, pod, peer)
                 {
-                    record(
-                        namespace,
-                        self.describe_denied_flow(flow, pod, peer),
-                        Problem::Denied,
-                    );
+                    let settings = announcements::build_settings(self.group);
+                    if settings.is_some_and(|settings| settings.refuses_protocol(flow.protocol)) {
+                        let flow = self.describe_flow(flow, pod, peer);
+                        record(namespace, flow, Problem::NotAnnounced);
+                    } else {
+                        let flow = self.describe_denied_flow(flow, pod, peer);
+                        record(namespace, flow, Problem::Denied);
+                    }
                 }
             }
         }
@@ -245,9 +253,9 @@ impl MemberMigrationInputs<'_> {
 
     /// Describes a flow that `pod` would drop. Names policies only in the GroupMember's namespace.
     fn describe_denied_flow(&self, flow: &Flow, pod: &PodState<'_>, peer: &PodState<'_>) -> String {
-        let (client, server, side) = match flow.direction {
-            FlowDirection::Inbound => (peer, pod, "ingress"),
-            FlowDirection::Outbound => (pod, peer, "egress"),
+        let side = match flow.direction {
+            FlowDirection::Inbound => "ingress",
+            FlowDirection::Outbound => "egress",
         };
         let object = self.pods.iter().find(|it| it.uid == pod.uid);
         let isolating = self.network_policies.iter().filter(|policy| {
@@ -257,14 +265,22 @@ impl MemberMigrationInputs<'_> {
         let names = isolating.filter_map(|it| Some(format!("`{}`", it.metadata.name.as_ref()?)));
         let names =
             join_truncated(names).unwrap_or_else(|| format!("namespace `{}`", pod.namespace));
-        let service = match flow.protocol {
-            6 => format!("TCP {}", flow.port),
-            17 => format!("UDP {}", flow.port),
-            132 => format!("SCTP {}", flow.port),
-            other => format!("protocol {other}"),
+        let flow = self.describe_flow(flow, pod, peer);
+        format!("{flow} ({side} rules of {names})")
+    }
+
+    fn describe_flow(&self, flow: &Flow, pod: &PodState<'_>, peer: &PodState<'_>) -> String {
+        let (client, server) = match flow.direction {
+            FlowDirection::Inbound => (peer, pod),
+            FlowDirection::Outbound => (pod, peer),
+        };
+        let service = match (Protocol::name_of(flow.protocol), flow.port) {
+            (None, _) => format!("protocol {}", flow.protocol),
+            (Some(name), 0) => name.to_owned(),
+            (Some(name), port) => format!("{name} {port}"),
         };
         let [client, server] = [client, server].map(|it| self.display_name(it));
-        format!("{client} to {server} {service} ({side} rules of {names})")
+        format!("{client} to {server} {service}")
     }
 }
 

@@ -318,9 +318,9 @@ pub(super) fn build_container(
 
 /// Returns the Linux capabilities that the sidecar needs.
 ///
-/// Raw ESP (without UDP encapsulation) requires `NET_RAW`. The operator does not know whether
-/// external key servers will select raw ESP, so their members always get `NET_RAW`. Those members
-/// also get `NET_BIND_SERVICE`, to bind a port below 1024.
+/// Raw ESP (without UDP encapsulation) and flow announcements require `NET_RAW`. The operator does
+/// not know whether external key servers will select raw ESP, so their members always get
+/// `NET_RAW`. Those members also get `NET_BIND_SERVICE`, to bind a port below 1024.
 fn required_capabilities(
     members: &[&GroupMember],
     catalog: &ResourceIndex<'_>,
@@ -330,12 +330,14 @@ fn required_capabilities(
         .filter_map(|member| catalog.find_referenced_group(member));
     let mut associations = catalog.associations.iter();
     let is_joined = |group| members.iter().any(|it| GroupKey::from_member(it) == group);
-    if groups.any(|group| group.spec.external_key_servers.is_some()) {
+    if (groups.clone()).any(|group| group.spec.external_key_servers.is_some()) {
         &["NET_ADMIN", "NET_BIND_SERVICE", "NET_RAW"]
-    } else if associations.any(|it| {
-        it.spec.transform.encapsulation == Encapsulation::Esp
-            && is_joined(GroupKey::from_association(it))
-    }) {
+    } else if groups.any(|group| group.spec.flow_announcements.is_some())
+        || associations.any(|it| {
+            it.spec.transform.encapsulation == Encapsulation::Esp
+                && is_joined(GroupKey::from_association(it))
+        })
+    {
         &["NET_ADMIN", "NET_RAW"]
     } else {
         &["NET_ADMIN"]

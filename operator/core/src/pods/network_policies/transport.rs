@@ -3,8 +3,11 @@
 
 use std::net::SocketAddr;
 
+use crds::announcements::AnnouncementStep;
 use crds::pod::{IKE_PORT, STANDARD_IKE_PORT};
-use crds::v1alpha1::{GetVpnGroup, GroupMember, NamespacesFrom, SecurityAssociation};
+use crds::v1alpha1::{
+    GetVpnGroup, GroupMember, NamespacesFrom, NetworkPolicyMode, SecurityAssociation,
+};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
@@ -25,7 +28,11 @@ const GENERATED_POLICY_NAME_PREFIX: &str = "getvpn-";
 /// The label that marks all getvpn objects.
 const GETVPN_APP_NAME_LABEL: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
 /// The NAT-T port, which carries UDP-encapsulated ESP (RFC 3948) and rekeys.
-const NAT_T_PORT: u16 = 4500;
+pub(crate) const NAT_T_PORT: u16 = 4500;
+pub(crate) const OPERATOR_POD_LABELS: [(&str, &str); 2] = [
+    GETVPN_APP_NAME_LABEL,
+    ("app.kubernetes.io/component", "operator"),
+];
 
 /// Where the operator serves enrolment.
 #[derive(Clone, Copy, Debug)]
@@ -56,13 +63,9 @@ impl VpnTrafficPolicyOptions {
         groups: &[&GetVpnGroup],
         associations: &[&SecurityAssociation],
     ) -> Self {
-        let pods = [
-            GETVPN_APP_NAME_LABEL,
-            ("app.kubernetes.io/component", "operator"),
-        ];
         let peer = select_pods(
             select_namespace(operator.namespace),
-            labels::from_pairs(&pods),
+            labels::from_pairs(&OPERATOR_POD_LABELS),
         );
         let mut options = Self {
             excluded_members: Vec::new(),
@@ -138,6 +141,14 @@ impl VpnTrafficPolicyOptions {
             );
         }
     }
+}
+
+/// Returns whether policies still decide about the flows inside a GroupMember's ESP. The network
+/// must not pass that ESP otherwise.
+pub fn filters_encrypted_flows(member: &GroupMember, group: Option<&GetVpnGroup>) -> bool {
+    member.spec.network_policies == NetworkPolicyMode::Enforce
+        || group.and_then(|group| group.status.as_ref()?.flow_announcements)
+            == Some(AnnouncementStep::Enforced)
 }
 
 fn extend_unique<T: PartialEq>(list: &mut Vec<T>, items: impl IntoIterator<Item = T>) {

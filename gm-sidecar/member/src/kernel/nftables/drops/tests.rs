@@ -102,9 +102,7 @@ fn no_rule_drops_a_packet_without_counting_it() {
 
 #[test]
 fn diagnose_explains_every_reason() {
-    let of_rules = Reason::ALL
-        .iter()
-        .filter(|reason| **reason != Reason::Hello);
+    let of_rules = Reason::ALL.iter().filter(|reason| !reason.is_consumed());
     let of_data_path = DropReason::ALL.iter().filter(|reason| !reason.is_routine());
     let labels = of_rules.map(|reason| reason.label());
     let labels = labels.chain(of_data_path.map(|reason| reason.label()));

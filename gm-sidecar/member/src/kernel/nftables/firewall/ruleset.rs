@@ -80,22 +80,25 @@ pub(in crate::kernel::nftables) fn render(rules: &Rules) -> String {
             .map(redirect::render_arrival),
     );
     let migrating = rules.accept_migrating_senders();
+    let announcements = Vec::from_iter(rules.accept_own_announcements());
+    let exemptions = [&announcements[..], &migrating];
     text + &rules
         .firewall
-        .render_policy(&rules.enforced_plan(), outbound, inbound, &migrating)
+        .render_policy(&rules.enforced_plan(), outbound, inbound, exemptions)
 }
 
 impl Firewall {
     /// Renders the chains for `plan`. The policy chains start with `outbound` and `inbound`. The
-    /// `exemptions` apply to inbound packets before and after NAT.
+    /// exemptions of each direction apply before and after NAT.
     fn render_policy(
         &self,
         plan: &TrafficPlan,
         outbound: Vec<String>,
         mut inbound: Vec<String>,
-        exemptions: &[String],
+        [outbound_exemptions, inbound_exemptions]: [&[String]; 2],
     ) -> String {
-        inbound.extend(exemptions.iter().filter(|_| !plan.closed).cloned());
+        let outbound = [outbound_exemptions, &outbound].concat();
+        inbound.extend(inbound_exemptions.iter().filter(|_| !plan.closed).cloned());
         let (protected, unprotected) = self.interface_match_expressions();
         let mut text = format!(
             "\tcounter closed_outbound {{ }}\n\tcounter closed_inbound {{ }}\n\
@@ -164,8 +167,12 @@ impl Firewall {
                 add_chain(chain_name, &rules);
             }
             for (chain_name, direction, first) in [
-                ("outbound_before_nat", Direction::Outbound, &[][..]),
-                ("inbound_before_nat", Direction::Inbound, exemptions),
+                (
+                    "outbound_before_nat",
+                    Direction::Outbound,
+                    outbound_exemptions,
+                ),
+                ("inbound_before_nat", Direction::Inbound, inbound_exemptions),
             ] {
                 let rules = build_policy_rules(plan, direction, PolicyCheckStage::BeforeNat);
                 add_chain(chain_name, &[first, &rules].concat());

@@ -1,0 +1,102 @@
+//! Tests the steps in which a group turns flow announcements on and off.
+
+use crds::announcements::AnnouncementStep::{self, Announcing, Checking, Enforced, Listening};
+use crds::enrolment::MemberReport;
+use crds::v1alpha1::GetVpnGroup;
+use operator_core::migration::announcements::{AnnouncementInputs, Member, build_settings};
+use serde_json::json;
+
+use crate::index::parse;
+
+type Step = Option<AnnouncementStep>;
+
+fn group(is_on: bool, step: Step) -> GetVpnGroup {
+    let announcements = is_on.then(|| json!({ "allowedProtocols": ["ICMP", "47"] }));
+    parse(json!({
+        "metadata": { "name": "wan" },
+        "spec": { "groupID": 7, "flowAnnouncements": announcements },
+        "status": { "flowAnnouncements": step },
+    }))
+}
+
+/// Returns the next step and the condition's reason for one member. `None` has not reported.
+fn advance(
+    group: &GetVpnGroup,
+    reported: Option<Step>,
+    change: fn(&mut AnnouncementInputs<'_>),
+) -> (Step, &'static str) {
+    let report = reported.map(|announcements| MemberReport {
+        announcements,
+        ..MemberReport::default()
+    });
+    let member = Member {
+        name: "shop/web".to_owned(),
+        report: report.as_ref(),
+        has_other_groups: false,
+    };
+    let mut inputs = AnnouncementInputs {
+        group,
+        members: vec![member],
+        has_address_rules: false,
+    };
+    change(&mut inputs);
+    let (step, condition) = inputs.advance();
+    (step, condition.map_or("", |condition| condition.reason))
+}
+
+#[test]
+fn a_step_starts_only_when_every_member_has_taken_the_one_before() {
+    let [listening, announcing, checking, enforced] =
+        [Listening, Announcing, Checking, Enforced].map(Some);
+    for (is_on, step, reported, expected) in [
+        (true, None, Some(None), (listening, "Starting")),
+        // A released member never reports a step.
+        (true, listening, Some(None), (listening, "MembersBehind")),
+        (true, listening, None, (listening, "MembersBehind")),
+        (true, listening, Some(listening), (announcing, "Starting")),
+        (
+            true,
+            announcing,
+            Some(listening),
+            (announcing, "MembersBehind"),
+        ),
+        (true, announcing, Some(announcing), (checking, "Starting")),
+        (
+            true,
+            checking,
+            Some(announcing),
+            (checking, "MembersBehind"),
+        ),
+        (true, checking, Some(checking), (enforced, "Enforced")),
+        (true, enforced, None, (enforced, "Enforced")),
+        (true, enforced, Some(None), (enforced, "MembersBehind")),
+        (false, enforced, Some(checking), (announcing, "")),
+        (false, announcing, Some(checking), (announcing, "")),
+        (false, announcing, None, (announcing, "")),
+        (false, announcing, Some(announcing), (listening, "")),
+        (false, listening, Some(announcing), (listening, "")),
+        (false, listening, Some(listening), (None, "")),
+    ] {
+        let found = advance(&group(is_on, step), reported, |_| ());
+        assert_eq!(found, expected, "{is_on} {step:?} {reported:?}");
+    }
+}
+
+#[test]
+fn peers_that_could_not_announce_keep_the_mode_off() {
+    let group = group(true, None);
+    let by_address = advance(&group, Some(None), |inputs| inputs.has_address_rules = true);
+    let in_two_groups = advance(&group, Some(None), |inputs| {
+        inputs.members[0].has_other_groups = true;
+    });
+    assert_eq!(by_address, (None, "AddressRules"));
+    assert_eq!(in_two_groups, (None, "SeveralGroups"));
+}
+
+#[test]
+fn members_never_check_without_the_list_of_allowed_protocols() {
+    let describe = |is_on| json!(build_settings(&group(is_on, Some(Enforced))));
+    let checking = json!({ "step": "Checking", "allowedProtocols": [1, 47] });
+    assert_eq!(describe(true), checking);
+    assert_eq!(describe(false), json!({ "step": "Announcing" }));
+}
