@@ -15,9 +15,12 @@ pub(crate) struct Arguments {
     /// Measure between pods on two nodes of a new cluster, beside mutual TLS proxies
     #[arg(long, conflicts_with_all = ["requests", "peers", "chosen"])]
     pods: bool,
-    /// With --pods, compare only pair keys with group keys, on idle nodes
-    #[arg(long, requires = "pods")]
-    keying: bool,
+    /// With --pods, measure only these paths
+    #[arg(long, requires = "pods", value_delimiter = ',')]
+    paths: Vec<String>,
+    /// With --pods, apply only these loads, such as idleHttp64
+    #[arg(long, requires = "pods", value_delimiter = ',')]
+    loads: Vec<String>,
     /// Measure HTTP and Redis requests beside mutual TLS proxies, instead of streams and datagrams
     #[arg(long)]
     requests: bool,
@@ -48,8 +51,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     }
     programs::require(REQUIRED_TOOLS, "xtask/setup --tests")?;
     let directory = workspace::build_with_tool("release", "getvpn-bench")?;
-    // A quick run must not overwrite the published results.
-    let output = if arguments.quick {
+    // A quick or partial run must not overwrite the published results.
+    let output = if arguments.quick || !arguments.paths.is_empty() || !arguments.loads.is_empty() {
         target_directory().join("benchmarks")
     } else {
         root().join("docs/benchmarks")
@@ -75,7 +78,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         command.arg("--quick");
     }
     if arguments.pods {
-        command.args(arguments.keying.then_some("--keying"));
+        command.args(arguments.paths.iter().map(|path| format!("--paths={path}")));
+        command.args(arguments.loads.iter().map(|load| format!("--loads={load}")));
         return run_on_cluster(command.arg("--pods"));
     }
     Err(command.exec()).context("cannot start getvpn-bench")

@@ -37,7 +37,7 @@ mod tunnel;
 mod wireguard;
 
 pub use self::install::ThirdPartyVpn;
-pub use self::tunnel::DataPath;
+pub use self::tunnel::{DataPath, PodPath};
 
 use std::net::Ipv4Addr;
 

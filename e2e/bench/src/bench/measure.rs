@@ -1,5 +1,6 @@
 //! Definitions of the benchmark's loads, metrics and samples.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 /// UDP payload sizes of the small and large test datagrams, in bytes. The large size fits every
@@ -17,6 +18,10 @@ const MEMORY_UNIT: &str = "MiB";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BenchMetric {
     InPods(PodLoad),
+    /// CPU time of both nodes for each request or Gbit.
+    CpuInPods(PodLoad),
+    /// The conntrack entries that new connections leave on the client's node.
+    NodeConntrackEntries,
     RequestRate(RequestLoad),
     /// Median latency at 1,000 requests a second.
     RequestLatency,
@@ -64,7 +69,8 @@ impl BenchMetric {
     /// Returns all metrics, in the order of the results table.
     pub fn all() -> impl Iterator<Item = Self> {
         let in_pods = PodLoad::ALL.into_iter().map(Self::InPods);
-        in_pods.chain(Self::BETWEEN_NAMESPACES)
+        let cpu = PodLoad::ALL.into_iter().map(Self::CpuInPods);
+        (in_pods.chain(cpu).chain([Self::NodeConntrackEntries])).chain(Self::BETWEEN_NAMESPACES)
     }
 
     const BETWEEN_NAMESPACES: [Self; 26] = [
@@ -97,9 +103,11 @@ impl BenchMetric {
     ];
 
     /// Returns the metric's key in the JSON report.
-    pub fn name(self) -> &'static str {
-        match self {
+    pub fn name(self) -> Cow<'static, str> {
+        Cow::Borrowed(match self {
             Self::InPods(load) => load.name,
+            Self::CpuInPods(load) => return format!("{}Cpu", load.name).into(),
+            Self::NodeConntrackEntries => "nodeConntrackEntries",
             Self::RequestRate(load) => load.name_and_title().0,
             Self::RequestLatency => "requestLatency",
             Self::RequestDaemonCpu => "requestDaemonCpu",
@@ -121,13 +129,14 @@ impl BenchMetric {
             Self::LoadedRttP99 => "roundTripUnderLoad99Of100",
             Self::Memory => "memory",
             Self::TimeToFirstPacket => "startToFirstPacket",
-        }
+        })
     }
 
     /// Returns the metric's human-readable title.
     pub fn title(self) -> &'static str {
         match self {
-            Self::InPods(load) => load.title,
+            Self::InPods(load) | Self::CpuInPods(load) => load.title,
+            Self::NodeConntrackEntries => "a node's conntrack entries",
             Self::RequestRate(load) => load.name_and_title().1,
             Self::RequestLatency => "median latency at 1,000 requests/s",
             Self::RequestDaemonCpu => "CPU of both daemons for each of them",
@@ -165,6 +174,9 @@ impl BenchMetric {
             Self::LoadedRttMedian | Self::LoadedRttP99 => "µs",
             Self::Memory | Self::LoadedMemory => MEMORY_UNIT,
             Self::InPods(load) if load.traffic == PodTraffic::Stream => THROUGHPUT_UNIT,
+            Self::CpuInPods(load) if load.traffic == PodTraffic::Stream => CPU_UNIT,
+            Self::CpuInPods(_) => "µs of CPU per request",
+            Self::NodeConntrackEntries => "per 1,000 connections",
             Self::InPods(_) | Self::RequestRate(_) => REQUEST_RATE_UNIT,
             Self::RequestLatency | Self::RequestDaemonCpu | Self::RequestMachineCpu => "µs",
             Self::TimeToFirstPacket => "ms",
@@ -260,7 +272,11 @@ pub struct PodLoad {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PodTraffic {
-    Http { connections: u8 },
+    Http {
+        connections: u8,
+    },
+    /// A connection for each request.
+    NewConnections,
     Stream,
     Pgbench,
 }
@@ -275,13 +291,14 @@ pub(super) enum Neighbours {
 
 impl PodLoad {
     /// All loads, in the order in which they are applied.
-    pub(super) const ALL: [Self; 9] = {
+    pub const ALL: [Self; 10] = {
         use Neighbours::{Busy, Flooding, Idle};
-        use PodTraffic::{Http, Pgbench, Stream};
+        use PodTraffic::{Http, NewConnections, Pgbench, Stream};
         let (one, many) = (Http { connections: 1 }, Http { connections: 64 });
         [
             Self::new("idleHttp1", "idle, 1 connection", one, Idle),
             Self::new("idleHttp64", "idle, 64 connections", many, Idle),
+            Self::new("idleConnect", "idle, new connections", NewConnections, Idle),
             Self::new("idleStream", "idle, one stream", Stream, Idle),
             Self::new("idlePgbench", "idle, pgbench", Pgbench, Idle),
             Self::new("busyHttp1", "busy, 1 connection", one, Busy),
@@ -291,6 +308,12 @@ impl PodLoad {
             Self::new("floodHttp1", "beside a flood, 1 connection", one, Flooding),
         ]
     };
+
+    /// Finds a load by its key in the JSON report.
+    pub fn parse(name: &str) -> Result<Self, String> {
+        let found = Self::ALL.into_iter().find(|load| load.name == name);
+        found.ok_or_else(|| format!("use one of {}", Self::ALL.map(|load| load.name).join(", ")))
+    }
 
     const fn new(
         name: &'static str,

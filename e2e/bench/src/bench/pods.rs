@@ -1,6 +1,6 @@
 //! The benchmark in real pods: clients on one node call a Service whose pod is on another.
 //!
-//! Each round starts new pods for each path, so that no result depends on one set of processes.
+//! All rounds use the same pods, because new ones differ by more than most changes to getvpn.
 
 mod manifests;
 mod traffic;
@@ -10,100 +10,90 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use e2e::cluster::{Cluster, NODES, Namespace, PodNetns, pod_processes};
+use e2e::cluster::{Cluster, NODES, Namespace, OPERATOR_NAMESPACE, PodNetns, pod_processes};
 use nix::sys::signal::Signal;
 use processes::ProcessRecord;
 use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
 
 use super::child::check_interrupted;
-use super::measure::{BenchMetric, Neighbours, PodLoad, Sample, SampleSettings};
+use super::measure::{BenchMetric, Neighbours, PodLoad, PodTraffic, Sample};
 use super::quiet::BackgroundLoad;
-use super::rounds::{self, Rounds};
+use super::rounds::{self, BenchPlan, Round, Rounds};
 use super::tunnel::{DataPath, PodPath};
 use manifests::Role;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Runs all rounds on the running cluster. `bin_dir` holds `kubectl-getvpn`. With `only_keying`, it
-/// compares only pair keys with group keys, on idle nodes.
+/// Runs all rounds on the running cluster. `bin_dir` holds `kubectl-getvpn`.
 pub fn run(
-    only_keying: bool,
-    rounds: u32,
-    settings: &SampleSettings,
-    bin_dir: &Path,
+    paths: &[PodPath],
+    loads: &[PodLoad],
+    plan: &BenchPlan,
     shutdown: &Shutdown,
 ) -> Result<Rounds> {
     let cluster = Cluster::connect()?;
-    let create = |name| Namespace::new(&cluster, &format!("bench-{name}"));
-    let [plain, node, sidecar] = [create("plain")?, create("node")?, create("sidecar")?];
-    let pairs = create("pairs")?;
-    plain.kubectl(&["label", "namespace", &plain.name, "getvpn.dev/injection-"])?;
-    plain.apply(&manifests::proxy_files()?)?;
-    // A group that `protect` has created for node agents would refuse sidecars.
-    for (namespace, flags) in [
-        (&sidecar, "--placement=sidecar"),
-        (&node, "--placement=node"),
-        (
-            &pairs,
-            "--placement=node --keying=pairs --group=getvpn-system/pairs",
-        ),
-    ] {
-        let mut protect = Command::new(bin_dir.join("kubectl-getvpn"));
-        protect.env("KUBECONFIG", cluster.paths.kubeconfig());
-        protect.args(["protect", "namespace", &namespace.name]);
-        super::child::run(protect.args(flags.split(' ')), TIMEOUT, shutdown)?;
+    let create = |path| create_namespace(&cluster, path, &plan.bin_dir, shutdown);
+    let namespaces = paths.iter().copied().map(create);
+    let namespaces = namespaces.collect::<Result<Vec<_>>>()?;
+    let has_flood = (loads.iter()).any(|load| load.neighbours == Neighbours::Flooding);
+    let mut pairs = Vec::new();
+    for (namespace, &path) in namespaces.iter().zip(paths) {
+        let flood = has_flood.then(|| Pair::start(namespace, path, Role::Flooding));
+        pairs.push((
+            Pair::start(namespace, path, Role::Measured)?,
+            flood.transpose()?,
+        ));
     }
-    let busy_loops = BusyLoops::start(&plain)?;
+    let neighbours = create_plain_namespace(&cluster, "bench-neighbours")?;
+    let busy_loops = BusyLoops::start(&neighbours)?;
     let nodes = NODES.iter().map(|node| cluster.find_process("init", node));
     let nodes = nodes.map(|init| Ok(init?.pid.cast_unsigned()));
     let background = BackgroundLoad::excluding(&nodes.collect::<Result<Vec<_>>>()?);
 
-    let chosen: &[_] = if only_keying {
-        &[PodPath::NodeAgent, PodPath::PairKeys]
-    } else {
-        &PodPath::ALL
-    };
-    let paths = Vec::from_iter(chosen.iter().copied().map(DataPath::Pods));
+    let paths = Vec::from_iter(paths.iter().copied().map(DataPath::Pods));
     let progress = &mut Progress::with_stderr_output();
-    rounds::alternate(
-        &paths,
-        rounds,
-        progress,
-        shutdown,
-        |index, round, progress| {
-            let path = chosen[index];
-            let namespace = match path {
-                PodPath::NodeAgent => &node,
-                PodPath::PairKeys => &pairs,
-                PodPath::Sidecar => &sidecar,
-                PodPath::Plain | PodPath::Proxies | PodPath::SmallProxies => &plain,
-            };
-            let measured = Pair::start(namespace, path, Role::Measured)?;
-            for load in PodLoad::ALL
-                .into_iter()
-                .filter(|it| !only_keying || it.neighbours == Neighbours::Idle)
-            {
-                check_interrupted(shutdown)?;
-                progress.update_step_text(&format!("({})", load.title));
-                busy_loops.set_running(load.neighbours == Neighbours::Busy)?;
-                let flood = (load.neighbours == Neighbours::Flooding)
-                    .then(|| Pair::start(namespace, path, Role::Flooding))
-                    .transpose()?;
-                flood.as_ref().map(traffic::start_flood).transpose()?;
-                let snapshot = background.snapshot();
-                let value = traffic::measure(&measured, load.traffic, settings.stream_seconds)?;
-                round.samples.push(Sample {
-                    title: load.title.to_owned(),
-                    values: vec![(BenchMetric::InPods(load), value)],
-                    background_cpu: background.cpu_share_since(&snapshot),
-                    retried: false,
-                });
-                flood.as_ref().map(traffic::check_flood).transpose()?;
-            }
-            Ok(())
-        },
-    )
+    let measure = |index: usize, round: &mut Round, progress: &Progress| {
+        let (measured, flood) = &pairs[index];
+        for &load in loads {
+            check_interrupted(shutdown)?;
+            progress.update_step_text(&format!("({})", load.title));
+            busy_loops.set_running(load.neighbours == Neighbours::Busy)?;
+            let flood = (flood.as_ref()).filter(|_| load.neighbours == Neighbours::Flooding);
+            flood.map(traffic::start_flood).transpose()?;
+            let seconds = plan.settings.stream_seconds;
+            (round.samples).push(measured.take_sample(load, seconds, &background)?);
+            flood.map(traffic::stop_flood).transpose()?;
+        }
+        Ok(())
+    };
+    rounds::alternate(&paths, plan.rounds, progress, shutdown, measure)
+}
+
+fn create_plain_namespace<'a>(cluster: &'a Cluster, name: &str) -> Result<Namespace<'a>> {
+    let namespace = Namespace::new(cluster, name)?;
+    namespace.kubectl(&["label", "namespace", name, "getvpn.dev/injection-"])?;
+    Ok(namespace)
+}
+
+/// Each path has its own namespace and group.
+fn create_namespace<'a>(
+    cluster: &'a Cluster,
+    path: PodPath,
+    bin_dir: &Path,
+    shutdown: &Shutdown,
+) -> Result<Namespace<'a>> {
+    let name = format!("bench-{path:?}").to_lowercase();
+    let namespace = create_plain_namespace(cluster, &name)?;
+    namespace.apply(&manifests::proxy_files()?)?;
+    if let Some(flags) = path.protect_flags() {
+        let mut protect = Command::new(bin_dir.join("kubectl-getvpn"));
+        protect.env("KUBECONFIG", cluster.paths.kubeconfig());
+        protect.args(["protect", "namespace", &name, "--hold-seconds=1"]);
+        protect.arg(format!("--group={OPERATOR_NAMESPACE}/{name}"));
+        super::child::run(protect.args(flags.split(' ')), TIMEOUT, shutdown)?;
+    }
+    Ok(namespace)
 }
 
 /// A client pod and a server pod with a Service, which are deleted on drop.
@@ -141,6 +131,53 @@ impl<'a> Pair<'a> {
             pair.run_in_client(&request).map(Some)
         })?;
         Ok(pair)
+    }
+
+    fn take_sample(
+        &self,
+        load: PodLoad,
+        seconds: u8,
+        background: &BackgroundLoad,
+    ) -> Result<Sample> {
+        let counts_entries = load.traffic == PodTraffic::NewConnections;
+        if counts_entries {
+            // This fails if there is no entry.
+            let _ = self.run_conntrack("--delete");
+        }
+        let measured = traffic::measure(self, load.traffic, seconds, background)?;
+        let mut values = vec![(BenchMetric::InPods(load), measured.rate)];
+        if load.neighbours == Neighbours::Idle {
+            let scale = if load.traffic == PodTraffic::Stream {
+                1.0
+            } else {
+                1e6
+            };
+            values.push((
+                BenchMetric::CpuInPods(load),
+                scale * measured.cpus / measured.rate,
+            ));
+        }
+        if counts_entries {
+            let entries = self.run_conntrack("--dump")?.lines().count() as f64;
+            values.push((
+                BenchMetric::NodeConntrackEntries,
+                1e3 * entries / measured.requests,
+            ));
+        }
+        Ok(Sample {
+            title: load.title.to_owned(),
+            values,
+            background_cpu: measured.background_cpu,
+            retried: false,
+        })
+    }
+
+    /// Applies `action` to the entries of the client's flows on its node.
+    fn run_conntrack(&self, action: &str) -> Result<String> {
+        let client = (self.namespace).wait_for_pod_ready(&self.role.client(), TIMEOUT)?;
+        let mut conntrack = (self.namespace.cluster).command_on_machine(NODES[0], "conntrack");
+        conntrack.args([action, "--orig-src", &client.to_string()]);
+        Ok(processes::run(&mut conntrack)?)
     }
 
     fn run_in_client(&self, script: &str) -> Result<String> {

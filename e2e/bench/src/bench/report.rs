@@ -50,7 +50,7 @@ fn medians(rounds: &Rounds) -> Value {
         let mut metrics = json!({});
         for metric in BenchMetric::all() {
             if let Some(spread) = rounds.summary(path, metric) {
-                metrics[metric.name()] = json!({
+                metrics[&*metric.name()] = json!({
                     "unit": metric.unit(),
                     "median": spread.median,
                     "least": spread.min,
@@ -77,7 +77,7 @@ fn sample_to_json(sample: &Sample) -> Value {
     let values: Map<String, Value> = sample
         .values
         .iter()
-        .map(|(metric, value)| (metric.name().to_owned(), json!(value)))
+        .map(|(metric, value)| (metric.name().into_owned(), json!(value)))
         .collect();
     json!({
         "load": sample.title,

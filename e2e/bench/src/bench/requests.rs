@@ -240,15 +240,16 @@ impl<'a> Servers<'a> {
             daemons +=
                 Duration::from(ClockId::pid_cpu_clock_id(Pid::from_raw(pid.cast_signed()))?.now()?);
         }
-        // The kernel measures idle time exactly, but only samples busy time.
-        let idle =
-            (read_field("/proc/stat", "cpu", 3)? + read_field("/proc/stat", "cpu", 4)?) / 100.0;
-        let cpus = fs::read_to_string("/proc/stat")?.matches("\ncpu").count();
-        Ok([
-            daemons.as_secs_f64(),
-            origin.elapsed().as_secs_f64() * cpus as f64 - idle,
-        ])
+        Ok([daemons.as_secs_f64(), read_machine_cpu_seconds(origin)?])
     }
+}
+
+/// Returns the time for which the machine's CPUs were busy. Only differences are meaningful.
+pub(super) fn read_machine_cpu_seconds(origin: Instant) -> Result<f64> {
+    // The kernel measures idle time exactly, but only samples busy time.
+    let idle = (read_field("/proc/stat", "cpu", 3)? + read_field("/proc/stat", "cpu", 4)?) / 100.0;
+    let cpus = fs::read_to_string("/proc/stat")?.matches("\ncpu").count();
+    Ok(origin.elapsed().as_secs_f64() * cpus as f64 - idle)
 }
 
 /// Selects Reno, which is allowed in every namespace, and does not pace packets as BBR does.

@@ -87,7 +87,8 @@ fn render_ratios(rounds: &Rounds, baseline: DataPath) -> Option<String> {
         DataPath::Getvpn,
         DataPath::GetvpnRaw,
         DataPath::Pods(PodPath::NodeAgent),
-        DataPath::Pods(PodPath::PairKeys),
+        DataPath::Pods(PodPath::GroupKey),
+        DataPath::Pods(PodPath::Announced),
         DataPath::Pods(PodPath::Sidecar),
     ]
     .into_iter()

@@ -39,34 +39,40 @@ pub enum DataPath {
 }
 
 /// A path between pods of a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum PodPath {
     Plain,
+    /// Node agents with pair keys
     NodeAgent,
-    /// Node agents with `keying: Pairs`.
-    PairKeys,
-    Sidecar,
-    /// A proxy container in each pod, which requests as much CPU as a node agent.
+    /// Node agents with the group key
+    GroupKey,
+    /// Node agents with pair keys and flow announcements
+    Announced,
+    /// A proxy container in each pod, which requests as much CPU as a node agent
     Proxies,
-    /// The same with the request of a sidecar.
+    /// Sidecars with pair keys
+    Sidecar,
+    /// Proxies with the request of a sidecar
     SmallProxies,
 }
 
 impl PodPath {
-    pub(super) const ALL: [Self; 6] = [
-        Self::Plain,
-        Self::NodeAgent,
-        Self::PairKeys,
-        Self::Proxies,
-        Self::Sidecar,
-        Self::SmallProxies,
-    ];
-
     pub(super) fn proxy_cpu(self) -> Option<&'static str> {
         match self {
-            Self::Plain | Self::NodeAgent | Self::PairKeys | Self::Sidecar => None,
             Self::Proxies => Some("200m"),
             Self::SmallProxies => Some("50m"),
+            _ => None,
+        }
+    }
+
+    /// Returns the arguments of `protect`, if getvpn encrypts this path.
+    pub(super) fn protect_flags(self) -> Option<&'static str> {
+        match self {
+            Self::NodeAgent => Some("--placement=node --keying=pairs"),
+            Self::GroupKey => Some("--placement=node --keying=group"),
+            Self::Announced => Some("--placement=node --keying=pairs --announce-flows"),
+            Self::Sidecar => Some("--placement=sidecar --keying=pairs"),
+            Self::Plain | Self::Proxies | Self::SmallProxies => None,
         }
     }
 }
@@ -95,7 +101,8 @@ impl DataPath {
             Self::ThirdParty(peer) => peer.name(),
             Self::Pods(PodPath::Plain) => "unencrypted",
             Self::Pods(PodPath::NodeAgent) => "node agents",
-            Self::Pods(PodPath::PairKeys) => "pair keys",
+            Self::Pods(PodPath::GroupKey) => "group key",
+            Self::Pods(PodPath::Announced) => "announced",
             Self::Pods(PodPath::Sidecar) => "sidecars",
             Self::Pods(PodPath::Proxies) => "proxies at 200m",
             Self::Pods(PodPath::SmallProxies) => "proxies at 50m",

@@ -14,10 +14,10 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail, ensure};
 use benchmarks::bench::install::InstalledVpn;
 use benchmarks::bench::machine::Machine;
-use benchmarks::bench::measure::{Load, RequestLoad, SampleSettings};
+use benchmarks::bench::measure::{Load, PodLoad, RequestLoad, SampleSettings};
 use benchmarks::bench::rounds::{self, BenchPlan};
 use benchmarks::bench::table::{self, SkippedPath};
-use benchmarks::bench::{DataPath, ThirdPartyVpn, install, plot, pods, report, requests};
+use benchmarks::bench::{DataPath, PodPath, ThirdPartyVpn, install, plot, pods, report, requests};
 use clap::{Parser, ValueEnum as _};
 use e2e::program;
 use runtime::shutdown::Shutdown;
@@ -33,9 +33,12 @@ struct Arguments {
     /// Measure between pods of the running cluster, beside mutual TLS proxies
     #[arg(long, conflicts_with_all = ["requests", "peers", "chosen"])]
     pods: bool,
-    /// With --pods, compare only pair keys with group keys, on idle nodes
-    #[arg(long, requires = "pods")]
-    keying: bool,
+    /// With --pods, measure only these paths
+    #[arg(long, requires = "pods", value_delimiter = ',')]
+    paths: Vec<PodPath>,
+    /// With --pods, apply only these loads, such as idleHttp64
+    #[arg(long, requires = "pods", value_delimiter = ',', value_parser = PodLoad::parse)]
+    loads: Vec<PodLoad>,
     /// Measure HTTP and Redis requests beside mutual TLS proxies, instead of streams and datagrams
     #[arg(long)]
     requests: bool,
@@ -110,13 +113,9 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     };
     let machine = Machine::detect(shutdown)?;
     let rounds = if arguments.pods {
-        pods::run(
-            arguments.keying,
-            plan.rounds,
-            &plan.settings,
-            &plan.bin_dir,
-            shutdown,
-        )?
+        let paths = chosen_or_all(&arguments.paths, PodPath::value_variants());
+        let loads = chosen_or_all(&arguments.loads, &PodLoad::ALL);
+        pods::run(paths, loads, &plan, shutdown)?
     } else {
         rounds::run(&plan, &mut Progress::with_stderr_output(), shutdown)?
     };
@@ -130,12 +129,7 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
         let json = serde_json::to_string_pretty(&report)?;
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         if arguments.pods {
-            let name = if arguments.keying {
-                "keying.json"
-            } else {
-                "pods.json"
-            };
-            write(directory, name, &format!("{json}\n"))?;
+            write(directory, "pods.json", &format!("{json}\n"))?;
         } else if arguments.requests {
             write(directory, "requests.json", &format!("{json}\n"))?;
         } else {
@@ -148,6 +142,10 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
         }
     }
     Ok(all_installed && rounds.all.iter().all(|round| round.failure.is_none()))
+}
+
+fn chosen_or_all<'a, T>(chosen: &'a [T], all: &'a [T]) -> &'a [T] {
+    if chosen.is_empty() { all } else { chosen }
 }
 
 /// The data paths to measure, each with its installation if any, and the VPNs that could not be
