@@ -50,7 +50,8 @@ pub(crate) fn serve_name(network: &PodNetns) {
 
 /// Keeps a UDP flow to [`serve_name`] alive until the receiver of its responses is dropped.
 pub(crate) fn start_udp_flow(from: &PodNetns, to: SocketAddr) -> mpsc::Receiver<String> {
-    let socket = run_in(&from.name, || Ok(UdpSocket::bind(("0.0.0.0", 0))));
+    let any = if to.is_ipv4() { "0.0.0.0" } else { "::" };
+    let socket = run_in(&from.name, || Ok(UdpSocket::bind((any, 0))));
     let socket = socket.expect("the pod's network").expect("a socket");
     socket
         .set_read_timeout(Some(REQUEST_INTERVAL))

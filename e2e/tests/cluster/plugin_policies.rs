@@ -349,4 +349,38 @@ mod alone {
             .to_string();
         assert!(!conditions.contains("PluginPolicies"), "{conditions}");
     }
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn announcements_wait_for_a_sidecar_that_cannot_send_them() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let namespace = &Namespace::new(&cluster, "e2e-raw").expect("a namespace");
+        let group = SharedGroup::new(&cluster, "e2e-raw-keys", &[namespace]);
+        group.patch(&json!({ "allowedNamespaces": { "placement": "Sidecar" } }));
+        let flags = ["--placement=sidecar"];
+        group.expect("protect", &[namespace], &flags, (0, ""));
+        let _earlier = EchoPod::start([(namespace, "earlier", 0)]);
+        let wait_for =
+            |text| wait_for_condition(&group.home, "getvpngroup/g", "FlowsChecked", text);
+
+        group.patch(&json!({ "flowAnnouncements": {} }));
+        wait_for("e2e-raw/earlier");
+        let [client, server] = EchoPod::start([(namespace, "client", 0), (namespace, "server", 1)]);
+        let status = group.home.json(&["getvpngroup/g"]).expect("a group")["status"].take();
+        assert_eq!(status["flowAnnouncements"], "Listening");
+        let delete = ["delete", "pod", "earlier"];
+        namespace.kubectl(&delete).expect("deleted");
+        wait_for("Enforced");
+
+        load::serve_name(&server.network);
+        let responses = load::start_udp_flow(&client.network, server.server());
+        responses.recv_timeout(TIMEOUT).expect("a response");
+        assert!(client.reaches(server.server()));
+        let _network = NodeFilter::new(
+            &cluster,
+            "e2e_raw",
+            &format!("tcp dport {} drop", load::PORT),
+        );
+        assert!(!client.reaches(server.server()));
+    }
 }

@@ -227,11 +227,11 @@ fn the_opening_is_of_the_plugins_own_kind_and_is_not_reported_itself() {
     let spec = json!({ "groupID": 7, "keyServers": {} });
     let group = parse(json!({ "metadata": { "namespace": "keys", "name": "wan" }, "spec": spec }));
     let token = json!({ "sha256": "", "expiryTime": "2030-01-01T00:00:00Z" });
-    let spec = json!({ "addresses": ["10.7.0.5"], "podNetworks": [], "token": token });
+    let spec = json!({ "addresses": ["10.7.0.5/32"], "podNetworks": [], "token": token });
     let host = parse(json!({
         "metadata": { "namespace": "keys", "name": "db" },
         "spec": { "groupRef": { "name": "wan" }, "host": spec },
-        "status": { "host": { "addresses": ["10.7.0.5"], "podNetworks": [] } },
+        "status": { "host": { "addresses": ["10.7.0.5/32"] } },
     }));
     let operator = OperatorPods {
         namespace: "getvpn-system",
