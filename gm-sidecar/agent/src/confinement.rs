@@ -19,8 +19,11 @@ use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use crate::error::NodeError;
 
 /// What the member and `nft` read of the agent's container.
-const READABLE_PATHS: [&str; 9] = [
+const READABLE_PATHS: [&str; 11] = [
     "/bin",
+    // In a static program, the crate `getrandom` reads these instead of using the system call.
+    "/dev/random",
+    "/dev/urandom",
     "/etc",
     "/lib",
     "/lib64",
@@ -110,6 +113,18 @@ fn restrict_paths() -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_confined_member_can_read_random_bytes_from_the_devices() {
+        let confined = std::thread::spawn(|| {
+            restrict_paths()?;
+            for device in ["/dev/random", "/dev/urandom"] {
+                io::Read::read_exact(&mut fs::File::open(device)?, &mut [0; 8])?;
+            }
+            io::Result::Ok(())
+        });
+        confined.join().expect("no panic").expect("readable");
+    }
 
     #[test]
     fn namespaces_get_different_users_that_the_node_has() {
