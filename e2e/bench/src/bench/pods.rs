@@ -1,6 +1,7 @@
 //! The benchmark in real pods: clients on one node call a Service whose pod is on another.
 //!
-//! All rounds use the same pods, because new ones differ by more than most changes to getvpn.
+//! On idle nodes, all rounds use the same pods, because new ones differ by more than most changes to
+//! getvpn. Beside busy neighbours, a node with two CPUs has room for the pods of only one path.
 
 mod manifests;
 mod traffic;
@@ -36,17 +37,16 @@ pub fn run(
     let create = |path| create_namespace(&cluster, path, &plan.bin_dir, shutdown);
     let namespaces = paths.iter().copied().map(create);
     let namespaces = namespaces.collect::<Result<Vec<_>>>()?;
-    let has_flood = (loads.iter()).any(|load| load.neighbours == Neighbours::Flooding);
-    let mut pairs = Vec::new();
-    for (namespace, &path) in namespaces.iter().zip(paths) {
-        let flood = has_flood.then(|| Pair::start(namespace, path, Role::Flooding));
-        pairs.push((
-            Pair::start(namespace, path, Role::Measured)?,
-            flood.transpose()?,
-        ));
-    }
+    let is_idle = (loads.iter()).all(|load| load.neighbours == Neighbours::Idle);
+    let start = |index: usize, role| Pair::start(&namespaces[index], paths[index], role);
+    let kept = (0..paths.len()).filter(|_| is_idle);
+    let kept = kept.map(|index| start(index, Role::Measured));
+    let kept = kept.collect::<Result<Vec<_>>>()?;
     let neighbours = create_plain_namespace(&cluster, "bench-neighbours")?;
-    let busy_loops = BusyLoops::start(&neighbours)?;
+    let busy_loops = match is_idle {
+        true => BusyLoops(Vec::new()),
+        false => BusyLoops::start(&neighbours)?,
+    };
     let nodes = NODES.iter().map(|node| cluster.find_process("init", node));
     let nodes = nodes.map(|init| Ok(init?.pid.cast_unsigned()));
     let background = BackgroundLoad::excluding(&nodes.collect::<Result<Vec<_>>>()?);
@@ -54,16 +54,21 @@ pub fn run(
     let paths = Vec::from_iter(paths.iter().copied().map(DataPath::Pods));
     let progress = &mut Progress::with_stderr_output();
     let measure = |index: usize, round: &mut Round, progress: &Progress| {
-        let (measured, flood) = &pairs[index];
+        let measured = match kept.get(index) {
+            Some(pair) => pair,
+            None => &start(index, Role::Measured)?,
+        };
         for &load in loads {
             check_interrupted(shutdown)?;
             progress.update_step_text(&format!("({})", load.title));
             busy_loops.set_running(load.neighbours == Neighbours::Busy)?;
-            let flood = (flood.as_ref()).filter(|_| load.neighbours == Neighbours::Flooding);
-            flood.map(traffic::start_flood).transpose()?;
+            let is_flooded = load.neighbours == Neighbours::Flooding;
+            let flood = is_flooded.then(|| start(index, Role::Flooding));
+            let flood = flood.transpose()?;
+            flood.as_ref().map(traffic::start_flood).transpose()?;
             let seconds = plan.settings.stream_seconds;
             (round.samples).push(measured.take_sample(load, seconds, &background)?);
-            flood.map(traffic::stop_flood).transpose()?;
+            flood.as_ref().map(traffic::stop_flood).transpose()?;
         }
         Ok(())
     };
