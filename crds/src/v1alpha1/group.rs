@@ -196,11 +196,8 @@ pub struct GetVpnGroupSpec {
     /// `NAMESPACE/RESOURCE/NAME`: the namespace that encrypts, and the policy as the condition
     /// `PluginPolicies` names it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(
-        length(max = 1000),
-        inner(length(max = 640), regex(pattern = "^[^/]+/[^/]+/[^/]+$"))
-    )]
-    #[x_kube(merge_strategy = ListMerge::Set)]
+    #[schemars(length(max = 1000), inner(length(max = 640)))]
+    #[x_kube(merge_strategy = ListMerge::Set, validation = POLICY_NAMES_RULE)]
     pub ignore_plugin_policies: Vec<String>,
     /// Keeps the network's own policies in effect between members. If set, a member announces each
     /// TCP or UDP flow with an empty, unencrypted packet, and its peer accepts the flow only if the

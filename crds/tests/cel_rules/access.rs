@@ -340,3 +340,32 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
         ),
     ]);
 }
+
+#[test]
+fn protocols_and_ignored_policies_are_well_formed() {
+    let protocols = |names: Value| {
+        (
+            "/spec/flowAnnouncements",
+            json!({ "allowedProtocols": names }),
+        )
+    };
+    let ignored = |name: &str| ("/spec/ignorePluginPolicies", json!([name]));
+    run(vec![
+        case(
+            "a protocol has a name or one byte",
+            &group(),
+            &[protocols(json!(["ICMPv6", "255"]))],
+            &[protocols(json!(["ICMPv6", "256"]))],
+            &[
+                "spec.flowAnnouncements.allowedProtocols: must be ICMP, ICMPv6, SCTP, ESP, AH, GRE, OSPF, PIM, IGMP or a number from '1' to '255'",
+            ],
+        ),
+        case(
+            "an ignored policy names the namespace that encrypts",
+            &group(),
+            &[ignored("shop/ciliumnetworkpolicies.cilium.io/web")],
+            &[ignored("ciliumnetworkpolicies.cilium.io/web")],
+            &["spec.ignorePluginPolicies: must have the form NAMESPACE/RESOURCE/NAME"],
+        ),
+    ]);
+}

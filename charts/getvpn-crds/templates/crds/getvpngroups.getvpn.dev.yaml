@@ -497,12 +497,17 @@ spec:
                       can be announced, so members drop all other protocols, except ICMP errors about a flow.
                     items:
                       maxLength: 6
-                      pattern: >-
-                        ^(ICMP|ICMPv6|SCTP|ESP|AH|GRE|OSPF|PIM|IGMP|[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])$
                       type: string
                     maxItems: 32
                     type: array
                     x-kubernetes-list-type: set
+                    x-kubernetes-validations:
+                    - message: >-
+                        must be ICMP, ICMPv6, SCTP, ESP, AH, GRE, OSPF, PIM, IGMP or a number from '1'
+                        to '255'
+                      rule: >-
+                        self.all(protocol,
+                        protocol.matches('^(ICMP|ICMPv6|SCTP|ESP|AH|GRE|OSPF|PIM|IGMP|[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])$'))
                 type: object
               groupID:
                 description: Group ID that members request when they register. It cannot be changed.
@@ -530,11 +535,13 @@ spec:
                   `PluginPolicies` names it.
                 items:
                   maxLength: 640
-                  pattern: ^[^/]+/[^/]+/[^/]+$
                   type: string
                 maxItems: 1000
                 type: array
                 x-kubernetes-list-type: set
+                x-kubernetes-validations:
+                - message: must have the form NAMESPACE/RESOURCE/NAME
+                  rule: self.all(policy, policy.matches('^[^/]+/[^/]+/[^/]+$'))
               ignorePluginPoliciesIn:
                 description: |-
                   Namespaces that may begin to encrypt although a policy of the network plugin may select

@@ -4,6 +4,16 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub(super) const POLICY_NAMES_RULE: (&str, &str) = (
+    "self.all(policy, policy.matches('^[^/]+/[^/]+/[^/]+$'))",
+    "must have the form NAMESPACE/RESOURCE/NAME",
+);
+
+const PROTOCOLS_RULE: (&str, &str) = (
+    "self.all(protocol, protocol.matches('^(ICMP|ICMPv6|SCTP|ESP|AH|GRE|OSPF|PIM|IGMP|[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])$'))",
+    "must be ICMP, ICMPv6, SCTP, ESP, AH, GRE, OSPF, PIM, IGMP or a number from '1' to '255'",
+);
+
 /// Settings for flow announcements.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
@@ -12,16 +22,8 @@ pub struct FlowAnnouncements {
     /// IP protocols that pass between all members, by name or by number as text. Only TCP and UDP
     /// can be announced, so members drop all other protocols, except ICMP errors about a flow.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(
-        length(max = 32),
-        inner(
-            length(max = 6),
-            regex(
-                pattern = "^(ICMP|ICMPv6|SCTP|ESP|AH|GRE|OSPF|PIM|IGMP|[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])$"
-            )
-        )
-    )]
-    #[x_kube(merge_strategy = ListMerge::Set)]
+    #[schemars(length(max = 32), inner(length(max = 6)))]
+    #[x_kube(merge_strategy = ListMerge::Set, validation = PROTOCOLS_RULE)]
     pub allowed_protocols: Vec<String>,
 }
 

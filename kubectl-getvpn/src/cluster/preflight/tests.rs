@@ -100,7 +100,7 @@ fn restricted_namespaces_need_node_agents_that_the_plugin_allows() {
     state.daemon_sets.push(daemon_set("cilium", "/opt/cni/bin"));
     expect(
         &state,
-        &["Warning PodSecurityForbids"],
+        &["Warning PodSecurityForbids", "Note OpenConnections"],
         &json!({ "nodeAgent.enabled": "true" }),
     );
     let data = json!({ "cni-exclusive": "true", "mtu": "1280", "kube-proxy-replacement": "true" });

@@ -149,7 +149,7 @@ pub(crate) fn add_chains(body: &str) -> String {
             declarations.insert(format!("counter {label} {{ }}\n"));
         }
         if reason.is_consumed() {
-            let _ = writeln!(text, "chain drop_{name} {{\ncounter name {label} drop\n}}");
+            let _ = writeln!(text, "chain drop_{name} {{\ncounter name {label}\ndrop\n}}");
             continue;
         }
         declarations.insert(render_sets(&sets, MAX_FLOWS, TIMEOUT));

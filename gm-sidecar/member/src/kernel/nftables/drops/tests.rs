@@ -1,5 +1,6 @@
 use std::net::UdpSocket;
 
+use crds::announcements::{AnnouncementSettings, AnnouncementStep};
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly, InboundOptional};
 use crds::services::ServiceProtocol::Udp;
 use gm_core::DropReason;
@@ -50,6 +51,7 @@ fn all_rules() -> Vec<Rules> {
 fn enable_optional_parts(rules: &mut Rules) {
     let policies = r#"{"ingress": [], "egress": []}"#;
     rules.network_policies = serde_json::from_str(policies).expect("policies");
+    rules.pod.announcements = Some(AnnouncementSettings::new(AnnouncementStep::Enforced));
     (
         rules.host_has_snat,
         rules.is_forwarding,
