@@ -44,7 +44,7 @@ pub struct AnnouncedFlow {
 #[derive(Clone, Copy)]
 struct Packet {
     flow: AnnouncedFlow,
-    hash: u64,
+    key: Flow,
     traffic_class: u8,
     hop_limit: u8,
     /// The sequence number, if this is the first packet of a TCP connection.
@@ -78,7 +78,7 @@ impl Packet {
                 protocol: header.protocol,
                 sockets,
             },
-            hash: Flow::from_header(&header).hash(),
+            key: Flow::from_header(&header),
             traffic_class: header.traffic_class,
             hop_limit: header.hop_limit,
             syn,
@@ -207,6 +207,10 @@ impl Announcer {
         let Some(packet) = Packet::parse(packet) else {
             return;
         };
+        if !packet.is_udp() && packet.syn.is_none() && self.handshakes.is_empty() {
+            return;
+        }
+        let hash = packet.key.hash();
         let mut send = |about: &Packet, bytes: Vec<u8>| {
             send(about.flow.sockets.destination.ip(), &bytes);
         };
@@ -222,18 +226,18 @@ impl Announcer {
             });
         }
         if packet.is_udp() {
-            if !self.datagram_flows.contains(packet.hash, now) {
-                self.datagram_flows.insert(packet.hash, now);
+            if !self.datagram_flows.contains(hash, now) {
+                self.datagram_flows.insert(hash, now);
                 send(&packet, packet.build_announcement());
             }
         } else if packet.syn.is_some() {
             send(&packet, packet.build_announcement());
             if self.handshakes.len() < MAX_FLOWS {
-                self.handshakes.insert(packet.hash, (packet, now));
+                self.handshakes.insert(hash, (packet, now));
             } else {
                 send(&packet, packet.build_reset());
             }
-        } else if let Some((syn, _)) = self.handshakes.remove(&packet.hash) {
+        } else if let Some((syn, _)) = self.handshakes.remove(&hash) {
             send(&syn, syn.build_reset());
         }
     }

@@ -9,7 +9,7 @@ pub mod flow;
 pub mod fragment;
 pub mod header;
 pub mod icmp;
-pub mod membership_report;
+pub mod link_control;
 pub mod mss;
 pub mod segmentation;
 pub mod virtio;

@@ -60,15 +60,15 @@ impl HoldQueue {
     ) -> bool {
         let needs_announcement = |packet: &Packet| match packet.is_udp() {
             true => {
-                !self.announced.contains(packet.hash, now)
-                    && !self.exempt.contains(packet.hash, now)
+                let hash = packet.key.hash();
+                !self.announced.contains(hash, now) && !self.exempt.contains(hash, now)
             }
             false => packet.syn.is_some(),
         };
         let Some(packet) = Packet::parse(bytes).filter(needs_announcement) else {
             return false;
         };
-        if let Some(held) = (self.held.iter_mut()).find(|held| held.first.hash == packet.hash) {
+        if let Some(held) = (self.held.iter_mut()).find(|held| held.first.key == packet.key) {
             held.packets.push(bytes.to_vec());
         } else if look_up(packet.flow) < MIN_TIME_LEFT {
             self.held.push_back(HeldFlow {
@@ -79,7 +79,7 @@ impl HoldQueue {
             });
         } else {
             if packet.is_udp() {
-                self.announced.insert(packet.hash, now);
+                self.announced.insert(packet.key.hash(), now);
             }
             return false;
         }
@@ -110,7 +110,7 @@ impl HoldQueue {
                 return true;
             };
             if held.first.is_udp() {
-                next.insert(held.first.hash, now);
+                next.insert(held.first.key.hash(), now);
             }
             for packet in &held.packets {
                 self.held_bytes -= packet.len();

@@ -116,6 +116,9 @@ impl Inbound {
         self.windows.retain(self.queue, |id| {
             installed.contains_sa(id) || self.removed_keys.iter().any(|(_, it)| *it == id)
         });
+        if obsolete.is_empty() {
+            return;
+        }
         // All queues share these, and another queue may already use a newer SA.
         for contact in self.ciphers.peers().contacts() {
             contact.lock_windows().retain(|id| !obsolete.contains(&id));

@@ -24,8 +24,8 @@ use crate::esp::seal::Sealer;
 use crate::ip::Family;
 use crate::ip::flow::Flow;
 use crate::ip::fragment::Fragments;
-use crate::ip::header::{FragmentKind, Header};
-use crate::ip::membership_report::is_membership_report;
+use crate::ip::header::Header;
+use crate::ip::link_control::is_link_control;
 use crate::ip::segmentation::{Segments, complete_checksum};
 use crate::ip::virtio::{self, GsoType, VirtioHeader};
 use crate::ip::{mss, protocol};
@@ -92,7 +92,7 @@ impl SealContext<'_> {
 
 impl Outbound {
     /// Creates the outbound packet processor. Dropped packets are counted in `drops`.
-    /// `source_ports` is the number of UDP source ports used for load balancing.
+    /// `source_ports` is the number of UDP source ports that the queues are spread over.
     pub fn new(drops: Arc<DropCounters>, source_ports: u32) -> Self {
         Self {
             batches: GsoBatchPool::new(),
@@ -109,7 +109,7 @@ impl Outbound {
     }
 
     /// Sets the number of the send queue, which defaults to 0. The queue determines the Sender-ID
-    /// of outgoing packets.
+    /// and the source port of outgoing packets.
     pub fn with_queue(self, queue: usize) -> Self {
         Self { queue, ..self }
     }
@@ -150,7 +150,7 @@ impl Outbound {
     ) -> OutboundOutcome {
         match self.seal_tun_packet(installed, now, read, sink) {
             Ok(packets) => OutboundOutcome::Sealed(packets),
-            Err(DropReason::NoPolicy) if is_igmp_or_mld(read) => OutboundOutcome::Ignored,
+            Err(DropReason::NoPolicy) if contains_link_control(read) => OutboundOutcome::Ignored,
             Err(reason) => {
                 self.stats
                     .drops
@@ -284,7 +284,7 @@ impl Outbound {
         header: &Header,
         pair: &'a mut Option<Arc<PairCipher>>,
     ) -> Result<SealContext<'a>, DropReason> {
-        let mut flow = Flow::from_header(header);
+        let flow = Flow::from_header(header);
         let peers = self.ciphers.peers();
         let pair_rules = || installed.pair_rules(&flow, header.destination, peers);
         let search = || {
@@ -341,16 +341,11 @@ impl Outbound {
             ),
             None => None,
         };
-        if header.fragment != FragmentKind::Whole {
-            // Ignore the ports when hashing fragments. Only the first fragment has ports, but all
-            // should take the same path.
-            flow.ports = (0, 0);
-        }
-        let hash = flow.hash();
-        // The sender of a probe chooses its outer source port with the hop limit.
+        // A queue sends all flows from one outer source port, so that they can share a GSO batch.
+        // The sender of a probe chooses the port with the hop limit.
         let port_choice = match is_member_probe(&flow) {
             true => header.hop_limit.into(),
-            false => (hash >> 32) as u32,
+            false => self.queue as u32,
         };
         let link = installed.link_mtu();
         let path = self.stats.paths.get(flow.destination, now);
@@ -386,7 +381,7 @@ impl Outbound {
                 fragment_outer: false,
             },
             aead,
-            flow: hash,
+            flow: flow.hash(),
             outer_mtu,
             is_redirected: false,
             counter,
@@ -541,11 +536,11 @@ fn describe_drop(reason: DropReason, read: &[u8], now: Instant) -> DroppedPacket
     }
 }
 
-/// Returns whether a read from the TUN device contains an IGMP or MLD message.
+/// Returns whether a read from the TUN device contains a message that the kernel sends to its link.
 #[cold]
-fn is_igmp_or_mld(read: &[u8]) -> bool {
+fn contains_link_control(read: &[u8]) -> bool {
     read.get(virtio::packet_offset(read)..)
         .is_some_and(|packet| {
-            Header::parse(packet).is_ok_and(|header| is_membership_report(packet, &header))
+            Header::parse(packet).is_ok_and(|header| is_link_control(packet, &header))
         })
 }

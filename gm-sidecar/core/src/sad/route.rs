@@ -26,8 +26,7 @@ pub struct Route {
     pub traffic_class: u8,
     /// Time to live or hop limit, copied from the inner packet.
     pub hop_limit: u8,
-    /// Index into the member's pool of UDP source ports. All packets of an inner flow use the same
-    /// port.
+    /// Index into the member's pool of UDP source ports.
     pub source_port_index: u32,
     /// The outer DF flag. For IPv4 it is copied from the inner packet (RFC 4301 §8.1) and also set
     /// on path MTU probes. Always true for IPv6.

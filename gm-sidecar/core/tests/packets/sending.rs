@@ -9,7 +9,7 @@ use gm_core::data_plane::{AntiReplaySettings, Direction};
 use gm_core::esp::Encapsulation;
 use gm_core::ip::Family;
 use gm_core::ip::virtio::VirtioHeader;
-use gm_core::sad::{MAX_GSO_SEGMENTS, OutboundOutcome};
+use gm_core::sad::{MAX_GSO_SEGMENTS, Outbound, OutboundOutcome};
 use gm_core::spd::{Action, Rule};
 
 use super::packet::{PacketSpec, V4};
@@ -46,6 +46,27 @@ pub(crate) fn decrypt_sent(from: &Member) -> Vec<Vec<u8>> {
                 .expect("the packet is accepted")
         })
         .collect()
+}
+
+#[test]
+fn connections_to_one_peer_share_a_burst_and_queues_use_different_ports() {
+    for queue in 0..4 {
+        let mut member = member();
+        member.outbound = Outbound::new(Arc::clone(&member.drops), 4).with_queue(queue);
+        for client_port in 40_000..40_032 {
+            let request = PacketSpec {
+                tcp: true,
+                ports: (client_port, 5432),
+                ..PacketSpec::default()
+            };
+            member.enqueue(VirtioHeader::NO_OFFLOAD, &request.build());
+        }
+        member.outbound.flush(member.now, &mut member.wire);
+        let bursts = member.wire.bursts.iter();
+        let ports = Vec::from_iter(bursts.map(|(route, ..)| route.source_port_index as usize));
+        assert_eq!(ports, [queue]);
+        assert_eq!(decrypt_sent(&member).len(), 32);
+    }
 }
 
 #[test]

@@ -7,8 +7,8 @@ use gm_core::esp::aead::ICV_LEN;
 use gm_core::esp::{AeadProvider, CipherFactory, KeyFingerprint, PacketAead};
 use gm_core::esp::{Algorithm, KeyMaterial};
 
-/// Total duration of the startup benchmark.
-const BENCHMARK_DURATION: Duration = Duration::from_millis(4);
+/// Number of rounds of the startup benchmark, which takes about half a millisecond.
+const BENCHMARK_ROUNDS: usize = 32;
 /// Number of packets that a backend seals and opens in one benchmark round.
 const PACKETS_PER_BENCHMARK_ROUND: u64 = 8;
 /// Length of a benchmark packet in bytes, about a full-size packet on Ethernet.
@@ -42,8 +42,7 @@ impl Backend {
             Self::AwsLc.expand_key(&material),
         );
         let (mut ring_best, mut aws_lc_best) = (Duration::MAX, Duration::MAX);
-        let start = Instant::now();
-        while start.elapsed() < BENCHMARK_DURATION {
+        for _ in 0..BENCHMARK_ROUNDS {
             ring_best = ring_best.min(benchmark_round(ring.as_ref()));
             aws_lc_best = aws_lc_best.min(benchmark_round(aws_lc.as_ref()));
         }
@@ -54,11 +53,15 @@ impl Backend {
         }
     }
 
-    fn expand_key(self, key: &KeyMaterial) -> Box<dyn PacketAead> {
+    fn cipher_factory(self) -> CipherFactory {
         match self {
-            Self::Ring => with_ring::key(key),
-            Self::AwsLc => with_aws_lc::key(key),
+            Self::Ring => with_ring::key,
+            Self::AwsLc => with_aws_lc::key,
         }
+    }
+
+    fn expand_key(self, key: &KeyMaterial) -> Box<dyn PacketAead> {
+        self.cipher_factory()(key)
     }
 }
 
@@ -106,7 +109,7 @@ impl AeadProvider for CipherProvider {
     }
 
     fn pair_cipher_factory(&self) -> CipherFactory {
-        with_aws_lc::key
+        self.backend.cipher_factory()
     }
 
     fn fingerprint(&self, key: &KeyMaterial) -> KeyFingerprint {

@@ -23,8 +23,8 @@ pub struct Config {
     /// Whether to try to open raw ESP (protocol 50) sockets. The process might lack permission, so
     /// check [`super::Handle::supports_encapsulation`] after startup.
     pub raw: bool,
-    /// Number of additional UDP source ports for load-balancing flows. If 0, all packets are sent
-    /// from `udp_port`.
+    /// Number of additional UDP source ports for further queues and for probes. If 0, all packets
+    /// are sent from `udp_port`.
     pub extra_source_ports: u8,
     /// Interface index for outgoing multicast, or 0 to use the routing table.
     pub multicast_interface: u32,

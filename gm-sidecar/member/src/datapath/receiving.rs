@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crds::feed::FlowDirection;
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use gm_core::DropReason;
 use gm_core::delivery_queue::{DeliveryQueue, MAX_PACKETS_PER_BUFFER, ReceiveBuffer};
 use gm_core::esp::Encapsulation;
@@ -47,8 +48,6 @@ const MAX_BATCHES_PER_SOCKET: usize = 32;
 const MAX_READ_AHEAD_BUFFERS: usize = 4;
 /// Minimum interval between unknown-SPI reports, which spoofed packets can trigger.
 const UNKNOWN_SPI_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The UDP port for NAT traversal, which carries both ESP and IKE (RFC 3948).
-const NAT_T_PORT: u16 = 4500;
 /// Prefix that distinguishes IKE messages from ESP packets on the NAT-T port (RFC 3948 §2.2).
 const NON_ESP_MARKER: [u8; 4] = [0; 4];
 
@@ -470,7 +469,7 @@ impl Receiver {
     fn forward_ike(&self, outer: &OuterHeader, source: SocketAddr, message: &[u8], now: Instant) {
         let datagram = IkeDatagram {
             source,
-            destination: SocketAddr::new(outer.destination, NAT_T_PORT),
+            destination: SocketAddr::new(outer.destination, NAT_TRAVERSAL_PORT),
             message: message.to_vec(),
         };
         if self.ike.try_send(datagram).is_err() {

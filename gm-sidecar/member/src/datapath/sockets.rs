@@ -141,7 +141,7 @@ impl Sockets {
         Ok(sockets)
     }
 
-    /// Returns the number of UDP source ports that flows are spread over.
+    /// Returns the number of UDP source ports that queues are spread over.
     pub(super) fn source_port_count(&self) -> u32 {
         let count = self.udp.iter().map(Vec::len).max().unwrap_or(0);
         u32::try_from(count).unwrap_or(u32::MAX)

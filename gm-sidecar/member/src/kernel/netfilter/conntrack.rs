@@ -3,6 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use netlink_packet_core::{DefaultNla, Emitable, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, Nla};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
@@ -38,12 +39,9 @@ pub(crate) struct ConntrackEntry {
 const CTA_MARK_MASK: u16 = 21;
 const CTA_ZONE: u16 = 18;
 
-/// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
-const ESP_IN_UDP_PORT: u16 = 4500;
-
 impl ConntrackEntry {
     pub(crate) fn is_masqueraded_esp(&self) -> bool {
-        self.original.destination_port == Some(ESP_IN_UDP_PORT)
+        self.original.destination_port == Some(NAT_TRAVERSAL_PORT)
             && self.original.source != self.reply.destination
     }
 }
@@ -146,6 +144,11 @@ pub(crate) fn clear_mark(
 }
 
 pub(crate) fn for_each(visit: impl FnMut(ConntrackEntry)) -> io::Result<()> {
+    // A dump walks the hash table of the whole node, even for a namespace without entries.
+    let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
+    if count.is_ok_and(|count| count.trim() == "0") {
+        return Ok(());
+    }
     for_each_in(&connect()?, visit)
 }
 

@@ -88,6 +88,8 @@ impl FlowSet {
         let tcp_port = match (self.treatment, self.direction) {
             (Migrating | Encrypted, Inbound) => Some("ct original proto-dst"),
             (Unclassified, Inbound) => Some("ct reply proto-src"),
+            // This spares most packets the lookup of their protocol in a set.
+            (Encrypted, Outbound) => Some(port),
             _ => None,
         };
         let tcp = tcp_port.map(|port| ("meta l4proto tcp", format!("meta l4proto . {port}")));
@@ -125,11 +127,13 @@ pub(super) fn render_sets(name: &str, capacity: usize, timeout: Duration) -> Str
 }
 
 /// Returns the conditions and keys that record a packet's protocol, and `port` if it has one.
-pub(super) fn port_keys(port: &str) -> [(&'static str, String); 3] {
+///
+/// A pod has about 30 such chains, and each rule and anonymous set in them delays its start.
+pub(super) fn port_keys(port: &str) -> [(&'static str, String); 2] {
+    let others = "meta l4proto != tcp meta l4proto != udp meta l4proto != sctp";
     [
-        ("meta l4proto tcp", port),
-        ("meta l4proto { udp, sctp }", port),
-        ("meta l4proto != { tcp, udp, sctp }", "th dport & 0"),
+        ("meta l4proto { tcp, udp, sctp }", port),
+        (others, "th dport & 0"),
     ]
     .map(|(condition, port)| (condition, format!("meta l4proto . {port}")))
 }

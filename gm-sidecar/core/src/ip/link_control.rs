@@ -6,7 +6,7 @@ use crate::ip::Family;
 
 /// Returns whether the packet is an IGMP (RFC 9776) or MLD (RFC 9777) message, or a router
 /// solicitation.
-pub fn is_membership_report(packet: &[u8], header: &Header) -> bool {
+pub fn is_link_control(packet: &[u8], header: &Header) -> bool {
     const IGMP: u8 = 2;
     const MLD_TYPES: [u8; 4] = [130, 131, 132, 143];
     const ROUTER_SOLICITATION: u8 = 133;
