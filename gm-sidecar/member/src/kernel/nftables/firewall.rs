@@ -11,6 +11,7 @@ mod host_rules;
 mod icmp_errors;
 mod nat_forwarding;
 mod operator_connections;
+mod probes;
 mod rule_order;
 mod ruleset;
 pub(super) mod service_guard;

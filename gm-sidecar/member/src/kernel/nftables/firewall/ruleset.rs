@@ -23,7 +23,7 @@ use super::rule_order::{Direction, access_list_in_match_order};
 use super::{
     BYPASS_COUNTER_PREFIX, FAIL_OPEN_COUNTER_PREFIX, Firewall, INBOUND_ONLY_CHAIN,
     UNMATCHED_SOURCE_NAME_PREFIX, fragments, host_rules, icmp_errors, nat_forwarding,
-    operator_connections, service_guard,
+    operator_connections, probes, service_guard,
 };
 use crate::kernel::netfilter::layout::{Hook, Mark, TableId, Tag};
 use crate::kernel::nftables::drops::Reason;
@@ -143,13 +143,12 @@ impl Firewall {
             &icmp_errors::build_quoted_packet_rules(plan),
         );
         // The firewall of a host may drop packets that conntrack has not seen.
-        if let Some(operator) = self.operator.filter(|_| self.is_pod) {
-            for (chain_name, rules) in
-                operator_connections::build_notrack_chains(operator, self.mark)
-            {
-                add_chain(chain_name, &rules);
+        if self.is_pod {
+            for direction in [Direction::Outbound, Direction::Inbound] {
+                let chain_name = format!("notrack_{}", direction.name());
+                add_chain(&chain_name, &self.build_notrack_rules(direction));
             }
-        } else if !self.is_pod {
+        } else {
             let errors = icmp_errors::build_source_chains(plan, &protected, &self.uplinks);
             for (chain_name, rules) in host_rules::build_chains(plan, &protected, self.mark)
                 .into_iter()
@@ -348,6 +347,19 @@ impl Firewall {
             own.extend(matches.map(|conditions| conditions + " "));
         }
         own
+    }
+
+    fn build_notrack_rules(&self, direction: Direction) -> Vec<String> {
+        let hook = match direction {
+            Direction::Outbound => Hook::BEFORE_CONNTRACK_OUT,
+            Direction::Inbound => Hook::BEFORE_CONNTRACK_IN,
+        };
+        let mut rules = vec![hook.to_string()];
+        rules.extend(self.operator.map(|operator| {
+            operator_connections::build_notrack_rule(operator, direction, self.mark)
+        }));
+        rules.extend(probes::build_notrack_rules(direction));
+        rules
     }
 
     fn build_input_rules(&self, hook: Hook, unprotected: &str, policy: &str) -> Vec<String> {

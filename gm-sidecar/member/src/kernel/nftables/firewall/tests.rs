@@ -292,3 +292,19 @@ fn parses_the_samples_of_unmatched_sources() {
         [pair("192.0.2.2", "10.1.0.2"), pair("192.0.2.9", "10.1.0.3")]
     );
 }
+
+/// NetworkPolicies and the check for announcements accept only untracked probes.
+#[test]
+fn probes_are_untracked_for_a_member_on_a_node() {
+    let on_node = Firewall {
+        operator: None,
+        ..test_firewall()
+    };
+    let text = on_node.build_ruleset(&open_plan());
+    let probes = (text.lines()).filter(|line| line.contains("tcp sport 61009 tcp dport 61009"));
+    let (untracked, others): (Vec<_>, Vec<_>) =
+        probes.partition(|line| line.ends_with("notrack accept"));
+    assert_eq!(untracked.len(), 2, "{text}");
+    assert_eq!(others.len(), 2, "{text}");
+    assert!(others.iter().all(|line| line.contains("drop_reserved")));
+}
