@@ -81,7 +81,10 @@ impl Cluster {
     }
 
     pub fn connect_without_operator() -> Result<Self> {
-        let paths = ClusterPaths::from_environment()?;
+        Self::open(ClusterPaths::from_environment()?)
+    }
+
+    pub fn open(paths: ClusterPaths) -> Result<Self> {
         let api = ApiClient::new(&paths)?;
         Ok(Self { paths, api })
     }

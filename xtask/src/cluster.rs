@@ -93,6 +93,9 @@ pub(crate) struct ClusterArgs {
     /// most CNI plugins, arbitrary with Cilium); varies by node if omitted
     #[arg(long, requires = "pod_network", value_parser = clap::value_parser!(u8).range(1..=254))]
     pod_gateway: Option<u8>,
+    /// Number of the first node, which determines its name and address
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9))]
+    first_node: u8,
     /// IP versions of nodes, pods and Services: `ipv4`, `dual` or `ipv6`; defaults to the running
     /// cluster's, or `ipv4`
     #[arg(long, value_name = "FAMILIES")]
@@ -237,6 +240,7 @@ pub(crate) fn start(paths: &ClusterPaths, nodes: u8, kind: &ClusterArgs) -> Resu
     let xtask_exe = xtask_exe.unwrap_or_else(|| crate::workspace::xtask().get_program().into());
     let options = UpOptions {
         nodes,
+        skipped_nodes: kind.first_node - 1,
         pods: kind.network(),
         flavor: kind.like,
         families: kind.ip_families,

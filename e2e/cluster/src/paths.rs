@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::files;
 
 /// Loopback port range that is searched for a free API server port.
-const API_PORT_RANGE: std::ops::Range<u16> = 16_443..16_543;
+const API_PORT_RANGE: std::ops::Range<u16> = 16_443..26_443;
 
 /// Maximum length of a cluster name, which becomes part of netns and cgroup names.
 const MAX_NAME_LEN: usize = 24;
@@ -45,6 +45,11 @@ impl ClusterPaths {
     pub fn from_environment() -> Result<Self> {
         let state = absolute_path_from_env("GETVPN_CLUSTER_DIR")?
             .unwrap_or_else(|| PathBuf::from("/var/lib/getvpn-cluster"));
+        Self::with_state(state)
+    }
+
+    /// Works like [`Self::from_environment`], for the cluster in the directory `state`.
+    pub fn with_state(state: PathBuf) -> Result<Self> {
         let cache = match absolute_path_from_env("GETVPN_CACHE")? {
             Some(cache) => cache,
             None => user_cache_dir()?.join("getvpn"),
@@ -135,9 +140,12 @@ fn check_name(name: &str) -> Result<()> {
     Ok(())
 }
 
+/// Starts at a port that depends on the process ID, because the port is bound only seconds later.
 fn free_port() -> Result<u16> {
     let (first, last) = (API_PORT_RANGE.start, API_PORT_RANGE.end - 1);
-    (first..=last)
+    (API_PORT_RANGE.cycle())
+        .skip(std::process::id() as usize % API_PORT_RANGE.len())
+        .take(API_PORT_RANGE.len())
         .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
         .with_context(|| {
             format!("no free port on 127.0.0.1 between {first} and {last}: set GETVPN_CLUSTER_PORT")

@@ -15,6 +15,9 @@ pub const CONTROL_MACHINE: &str = "control";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterTopology {
     pub nodes: u8,
+    /// The numbers of the nodes start after this, so that two clusters can share a network.
+    #[serde(default)]
+    pub skipped_nodes: u8,
     /// Port of the API server on the loopback address.
     pub port: u16,
     #[serde(default)]
@@ -40,7 +43,12 @@ impl ClusterTopology {
 
     /// Returns the node with the given 1-based number.
     pub fn node(self, number: u8) -> Node {
-        Node::from_number(number, self.pods, self.like, self.families)
+        Node::from_number(
+            self.skipped_nodes + number,
+            self.pods,
+            self.like,
+            self.families,
+        )
     }
 
     /// Returns the names of the control plane machine and all nodes.

@@ -36,6 +36,8 @@ const FORWARDER_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct UpOptions {
     /// Number of nodes, from 1 to 9.
     pub nodes: u8,
+    /// See [`ClusterTopology::skipped_nodes`].
+    pub skipped_nodes: u8,
     /// Pod network. If `None`, a running cluster keeps its current pod network.
     pub pods: Option<PodNetwork>,
     /// Cluster flavor. If `None`, a running cluster keeps its current flavor.
@@ -57,8 +59,12 @@ pub struct UpOptions {
 /// log tail.
 pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
     host::check_prerequisites(paths)?;
-    if !(1..=9).contains(&options.nodes) {
-        bail!("invalid node count {}: must be from 1 to 9", options.nodes);
+    let max_nodes = 9 - options.skipped_nodes;
+    if !(1..=max_nodes).contains(&options.nodes) {
+        bail!(
+            "invalid node count {}: must be from 1 to {max_nodes}",
+            options.nodes
+        );
     }
     options.versions.install(paths)?;
     let pause = standard_images::build_pause_binary(paths)?;
@@ -66,6 +72,7 @@ pub fn up(paths: &ClusterPaths, options: &UpOptions) -> Result<()> {
     let mut lock = lock_state_dir(paths)?;
     let mut topology = ClusterTopology {
         nodes: options.nodes,
+        skipped_nodes: options.skipped_nodes,
         port: paths.port,
         pods: options.pods.unwrap_or_default(),
         like: options.flavor.unwrap_or_default(),
