@@ -209,11 +209,11 @@ ports:
   # Health probe and metrics port.
   metrics: 8080
 
-# The operator's endpoint for gateways and VMs, on TCP port 10252.
+# The operator's endpoint for gateways, VMs and linked clusters, on TCP port 10252.
 external:
   # The Service `getvpn-external`.
   service:
-    # `LoadBalancer`, `NodePort`, or `ClusterIP` if hosts have a route to it. If empty, no host can join.
+    # `LoadBalancer`, `NodePort`, or `ClusterIP` if hosts have a route to it. If empty, no host can join, and no cluster can link.
     type: ""
     # Annotations, for example those that make a load balancer internal.
     annotations: {}

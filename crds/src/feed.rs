@@ -26,10 +26,11 @@ use crate::pair_keys::PublicKey;
 pub use crate::enrolment::{SubscribedGroup, SubscriptionSettings};
 pub use publisher::Publisher;
 pub use report::{
-    DroppedFlow, ExposureReason, Flow, FlowDirection, MigrationProblem, TrafficReport,
+    DroppedFlow, ExposureReason, Flow, FlowDirection, LinkReport, MigrationProblem, TrafficReport,
 };
 pub use state::{
-    Endpoint, FeedState, Frontend, MigrationStep, PortMap, PortMapping, TopologyHints, Update,
+    Endpoint, FeedState, Frontend, LinkState, MigrationStep, PortMap, PortMapping, TopologyHints,
+    Update,
 };
 pub use traffic::{CountedFlow, TrafficCounts, Treatment, Verdict};
 
@@ -163,6 +164,8 @@ pub struct ConfigurationWatch {
     pub report: MemberReport,
     /// As [`crate::pair_keys::SUPPORTS_PAIR_KEYS`].
     pub supports_pair_keys: bool,
+    /// As [`crate::link::SUPPORTS_LINKS`].
+    pub supports_links: bool,
 }
 
 /// A request to subscribe a pod to its group's updates.

@@ -59,6 +59,7 @@ pub mod feed;
 pub mod host;
 pub mod identity;
 pub mod key_server_config;
+pub mod link;
 pub mod member_config;
 pub mod member_report;
 pub mod node_member;

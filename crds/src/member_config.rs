@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use self::network_policies::NetworkPolicies;
 use crate::identity::CertificateFiles;
 use crate::is_default;
+use crate::link::Scope;
 use crate::services::Services;
 pub use check::{InvalidField, check_interface, check_name};
 pub use flow::{FlowEntry, Ports, Protocol};
@@ -287,6 +288,10 @@ pub struct GroupConfig {
     /// accepts multicast rekeys only from these addresses. An empty list allows any source.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rekey_sources: Vec<IpAddr>,
+    /// Makes the group a link to another cluster. Its keys protect only the traffic between these
+    /// networks, whatever its rules say, and the member works without them. The operator sets this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Scope>,
 }
 
 /// The protocol that a member uses to obtain a group's keys.
@@ -373,7 +378,7 @@ constructors! {
     IdentityConfig(kind: IdentityKind, value: impl Into<String>) {}
     GroupConfig(group_id: u32, authentication: AuthenticationConfig) {
         protocol, group_address, key_servers, key_server_names, identity, key_server_identities,
-        proposals, nat_traversal, bypass, direction, multicast_receivers, rekey_sources,
+        proposals, nat_traversal, bypass, direction, multicast_receivers, rekey_sources, scope,
     }
     AuthenticationConfig() { pre_shared_key_file, certificate }
 }

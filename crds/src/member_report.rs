@@ -62,6 +62,9 @@ pub struct Report {
     pub access_list: Vec<AclEntryReport>,
     /// The groups, in order of precedence.
     pub groups: Vec<GroupReport>,
+    /// The groups of the links to other clusters. The member is ready without them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<GroupReport>,
 }
 
 /// State of the kernel's firewall rules.

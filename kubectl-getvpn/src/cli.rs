@@ -4,6 +4,8 @@ pub mod cisco;
 mod cluster;
 pub mod completion;
 mod help;
+mod keys;
+mod link;
 mod member;
 mod site;
 
@@ -14,10 +16,12 @@ use clap::{Args, Parser, Subcommand};
 
 pub use self::cluster::{
     Check, ClusterCommand, InstallArgs, ListArgs, LogsArgs, NamespaceArgs, ProtectArgs, ReportArgs,
-    RsaCommand,
 };
 use self::completion::CompletionTarget;
 pub(crate) use self::help::command_with_grouped_help;
+pub use self::keys::{MemberName, RsaCommand};
+pub(crate) use self::link::parse_site_name;
+pub use self::link::{AddLinkArgs, ClusterPair, LinkCommand};
 pub use self::member::{AddHostArgs, MemberCommand};
 pub use self::site::{SiteArgs, SiteCommand};
 pub use crate::cluster::arguments::ClusterArguments;
@@ -39,7 +43,7 @@ const EXAMPLES: &str = "Examples:
   kubectl getvpn status -n shop
   kubectl getvpn edges -A
   kubectl getvpn diagnose -n shop
-  kubectl getvpn rekey cluster -n shop
+  kubectl getvpn rekey -n shop
   kubectl getvpn lab demo
 
 Commands find a group from its own namespace, and from any namespace that has members of it.

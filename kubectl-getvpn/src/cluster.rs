@@ -30,5 +30,6 @@ pub mod protect_preflight;
 pub mod protected_flows;
 pub mod resources;
 pub mod signing_key;
+pub mod steps;
 pub mod support_bundle;
 pub mod table;

@@ -38,6 +38,9 @@ pub(crate) enum CommandError {
     Lab(#[from] LabError),
     #[error(transparent)]
     Cluster(#[from] ClusterError),
+    /// The command has found a reason not to proceed.
+    #[error("{0}")]
+    Stopped(String),
 }
 
 impl CommandError {
@@ -52,6 +55,7 @@ impl CommandError {
         match self {
             Self::Lab(error) => error.exit_code(),
             Self::Cluster(error) => error.exit_code(),
+            Self::Stopped(_) => EXIT_CHECKS_FAILED,
         }
     }
 }

@@ -3,6 +3,7 @@
 //! Three things are checked, in order: the member's exemptions (`bypass`), the group's rules, and
 //! whether the member encrypts outbound traffic at all (`direction`).
 
+mod links;
 mod pods;
 mod query;
 
@@ -15,6 +16,7 @@ use operator_core::resources::group_member::policy_coverage::bypass_flow_to_deny
 use operator_core::traffic::explain::{PolicyMatch, rules_in_order};
 use serde::Serialize;
 
+pub(crate) use links::explain_packet_over_link;
 pub(crate) use pods::{PacketEndpoint, explain_packet_between};
 pub(crate) use query::{PacketQuery, parse_protocol};
 

@@ -9,6 +9,7 @@
 mod inspect;
 mod issue;
 mod issuers;
+mod site;
 mod user_ca;
 
 use std::collections::HashMap;
@@ -30,6 +31,7 @@ pub use inspect::inspect_certificate;
 pub use issue::{
     Ca, CertificateUsage, IssuanceError, IssuedCertificate, Subject, parse_csr_dns_name,
 };
+pub(crate) use site::{is_site_ca, is_usable_trust_bundle};
 
 /// Maximum lifetime of a member certificate, in seconds.
 const MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS: u64 = 7 * 24 * 3600;

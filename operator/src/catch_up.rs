@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
 use k8s_openapi::api::core::v1::Pod;
 use kube::Resource;
 use kube::api::ListParams;
@@ -51,9 +53,16 @@ pub(crate) async fn wait_for_pods(
     })
 }
 
-/// Waits until a new leader knows what its predecessor may have published. An old migration step or
-/// roster in its feed would turn encryption off.
-pub(crate) async fn wait_for_published_state(context: &Context) {
+/// Completes once a new leader knows what its predecessor may have published. An old migration step
+/// or roster in its feed would turn encryption off.
+pub(crate) type CaughtUp = Shared<BoxFuture<'static, ()>>;
+
+pub(crate) fn start(context: Context) -> CaughtUp {
+    let wait = async move { wait_for_published_state(&context).await };
+    wait.boxed().shared()
+}
+
+async fn wait_for_published_state(context: &Context) {
     let cache = &context.cache;
     // Listing all pods of a large cluster is slow, so do it only if the watch lacks a member.
     let pods = async {

@@ -14,7 +14,7 @@ mod triggers;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{FutureExt as _, StreamExt as _};
 use kube::runtime::controller::{Action, Config, applier};
 use kube::runtime::reflector::{ObjectRef, Store};
 use runtime::shutdown::Shutdown;
@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use crate::backoff::with_jitter;
 use crate::cache::shared_index::{DEBOUNCE_INTERVAL, Reader};
+use crate::catch_up::CaughtUp;
 use crate::cli::FeatureToggle;
 use crate::context::Context;
 use crate::error::Error;
@@ -35,6 +36,8 @@ use crate::pki::certificate_requests;
 use crate::pki::serving_certificates::ServingTls;
 use queue::{QueueReceiver, WorkQueue, WorkQueues};
 use shared_state::ControllerState;
+
+const MAX_CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
 /// The tasks that run while this replica is the leader.
 pub struct LeaderTasks {
@@ -74,7 +77,11 @@ pub fn start_controllers(
     context: &Context,
     serving: &ServingTls,
     shutdown: &Shutdown,
+    caught_up: CaughtUp,
 ) -> LeaderTasks {
+    // A status from a lagging cache would undo what the last leader wrote. The timeout keeps a
+    // namespace that cannot be listed from stopping all others.
+    let caught_up = timeout(MAX_CATCH_UP_TIME, caught_up).map(drop).shared();
     let (mut tasks, mut triggers) = (JoinSet::new(), JoinSet::new());
     let queues = Arc::new(WorkQueues::default());
     let mut state = ControllerState::new(context.clone(), queues.clone());
@@ -88,6 +95,7 @@ pub fn start_controllers(
         serving.clone(),
         state.applier.clone(),
     ));
+    triggers.spawn(crate::links::poll_sites(context.clone(), serving.clone()));
     triggers.spawn(protection::protect_namespaces(context.clone()));
     triggers.spawn(protection::report_webhook_cycles(context.clone()));
     triggers.spawn(label_policy::reconcile_strict_copy(context.clone()));
@@ -108,38 +116,41 @@ pub fn start_controllers(
     for store in cache.groups.stores() {
         let queue = Arc::clone(&queues.groups);
         let state = state.clone();
-        tasks.spawn(run_controller(
+        let controller = run_controller(
             "GetVpnGroup",
             store.clone(),
             (queue.subscribe(), queue),
             state,
             shutdown.clone(),
             group::reconcile,
-        ));
+        );
+        tasks.spawn(caught_up.clone().then(|()| controller));
     }
     for store in cache.associations.stores() {
         let queue = Arc::clone(&queues.associations);
         let state = state.clone();
-        tasks.spawn(run_controller(
+        let controller = run_controller(
             "SecurityAssociation",
             store.clone(),
             (queue.subscribe(), queue),
             state,
             shutdown.clone(),
             association::reconcile,
-        ));
+        );
+        tasks.spawn(caught_up.clone().then(|()| controller));
     }
     for store in cache.members.stores() {
         let queue = Arc::clone(&queues.members);
         let state = state.clone();
-        tasks.spawn(run_controller(
+        let controller = run_controller(
             "GroupMember",
             store.clone(),
             (queue.subscribe(), queue),
             state,
             shutdown.clone(),
             member::reconcile,
-        ));
+        );
+        tasks.spawn(caught_up.clone().then(|()| controller));
     }
     queues.enqueue_all(cache);
     LeaderTasks {

@@ -8,6 +8,7 @@ mod caller;
 mod configuration_watches;
 mod host_caller;
 mod host_endpoint;
+mod linked_sites;
 mod member_config;
 mod node_agent_poll;
 mod pod_events;
@@ -30,7 +31,9 @@ use crds::v1alpha1::GroupMember;
 use crds::{node_member, pod};
 use operator_core::cluster::ReportSource;
 use operator_core::cluster::configuration::Configuration;
+use operator_core::link;
 use operator_core::pods::injection::OperatorIdentity;
+use operator_core::pods::member_configuration::links;
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::host;
 use operator_core::resources::pod_selection::is_gateway;
@@ -193,7 +196,7 @@ async fn issue_certificates(
         context.cache.members.get(&caller.key.namespace, name)
     })?;
     let pod_member = member_config::build_for_pod(enrolment, caller, &request.group_ids)?;
-    member_config::check_announcement_support(&pod_member, headers)?;
+    member_config::check_support(&pod_member, headers)?;
     if !headers.contains_key(crds::host::SUPPORTS_HOSTS) {
         let mut hosts = pod_member
             .certificate_groups
@@ -228,18 +231,35 @@ async fn sign_requests(
     let (context, identity) = (&enrolment.context, pod::identity(name, namespace));
     let mut certificates = Vec::new();
     let mut renew_after_seconds = DEFAULT_RENEWAL_INTERVAL.as_secs();
-    for group in pod_member.certificate_groups {
+    for group in &pod_member.certificate_groups {
         let issued = context
             .ca_store
-            .issue_member_certificate(&group, &request.certificate_request, &identity)
+            .issue_member_certificate(group, &request.certificate_request, &identity)
             .await?;
         context.metrics.certificates.inc();
         renew_after_seconds = renew_after_seconds.min(issued.renew_after_seconds);
         certificates.push(GroupCertificate {
-            group: GroupKey::from_group(&group).credentials_directory_name(namespace),
+            group: GroupKey::from_group(group).credentials_directory_name(namespace),
             chain: issued.chain,
             trust: issued.ca_bundle,
         });
+        let lifetime = Duration::from_secs(issued.valid_seconds);
+        for link in link::list_active(group).filter(|link| pod_member.links.contains(link)) {
+            let Some(servers) = &link.key_servers else {
+                continue;
+            };
+            let chain = (context.ca_store)
+                .issue_link_certificate(
+                    group,
+                    &link.site.name,
+                    &request.certificate_request,
+                    &identity,
+                    lifetime,
+                )
+                .await?;
+            let directory = links::credentials_directory_name(link, servers);
+            certificates.push(GroupCertificate::new(directory, chain, &servers.ca_bundle));
+        }
     }
     Ok(EnrolResponse {
         configured: pod_member.response,

@@ -15,6 +15,7 @@ use runtime::{json_lines, lock};
 use tokio::sync::mpsc;
 
 use crate::cache::shared_index::now;
+use crate::catch_up::CaughtUp;
 use crate::context::Context;
 use crate::messages::BUDGET_EXCEEDED;
 use crate::pair_keys;
@@ -50,8 +51,8 @@ struct FeedHandleInner {
 
 impl FeedHandle {
     /// Serves the feed. Dropping the future closes every stream.
-    pub async fn serve(self, context: Context) {
-        crate::catch_up::wait_for_published_state(&context).await;
+    pub async fn serve(self, context: Context, caught_up: CaughtUp) {
+        caught_up.await;
         let (sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         *lock(&context.feeds) = Some(Feeds::new(now()));
         lock(&context.traffic).ledgers.leading_since = now().seconds();

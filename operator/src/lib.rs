@@ -24,6 +24,7 @@ pub mod install_check;
 pub mod k8s;
 pub mod key_server_client;
 pub mod lease;
+mod links;
 pub mod messages;
 pub mod metrics;
 mod node_agents;

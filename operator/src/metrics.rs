@@ -1,4 +1,4 @@
-//! Prometheus metrics of the operator. All label values but the names of workloads come from fixed
+//! Prometheus metrics of the operator. All label values but the names of workloads and links come from fixed
 //! sets.
 
 mod audit;
@@ -6,7 +6,9 @@ mod audit;
 use std::sync::Arc;
 
 use crds::v1alpha1::ExposureReason::{Exception, Migrating, NoRule, Outsider, Refused};
-use crds::v1alpha1::{FlowDirection, GroupMember};
+use crds::v1alpha1::{FlowDirection, GetVpnGroup, GroupMember};
+use kube::ResourceExt;
+use operator_core::link;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -66,6 +68,13 @@ struct FlowLabel {
     reason: String,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct LinkLabels {
+    group: String,
+    /// The name of the other site.
+    link: String,
+}
+
 /// Labels for the traffic of a workload. Prometheus uses `namespace` for the operator's own.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct TrafficLabels {
@@ -113,6 +122,7 @@ pub struct Metrics {
     pub audit: audit::AuditMetrics,
     unencrypted_flows: Family<FlowLabel, Gauge>,
     nodes_without_agent: Gauge,
+    links_up: Family<LinkLabels, Gauge>,
 }
 
 impl Metrics {
@@ -137,6 +147,7 @@ impl Metrics {
             audit: audit::AuditMetrics::default(),
             unencrypted_flows: Family::default(),
             nodes_without_agent: Gauge::default(),
+            links_up: Family::default(),
         };
         metrics.initialize_series();
         metrics.audit.register(&mut registry);
@@ -207,6 +218,11 @@ impl Metrics {
             metrics.nodes_without_agent.clone(),
         );
         registry.register(
+            "link_up",
+            "1 while a link to another cluster is established and has no problem, otherwise 0",
+            metrics.links_up.clone(),
+        );
+        registry.register(
             "build",
             "Build information of the running binary",
             Info::new(runtime::version::build_info_labels()),
@@ -248,6 +264,21 @@ impl Metrics {
     pub(crate) fn update_missing_agent_gauge(&self, nodes: usize) {
         self.nodes_without_agent
             .set(i64::try_from(nodes).unwrap_or(i64::MAX));
+    }
+
+    /// Links that members do not know yet have no series, because they carry no traffic.
+    pub fn update_link_gauge(&self, groups: &[Arc<GetVpnGroup>]) {
+        self.links_up.clear();
+        for group in groups {
+            for link in link::list_active(group) {
+                let labels = LinkLabels {
+                    group: group.name_any(),
+                    link: link.link.name.clone(),
+                };
+                let is_up = link.reason == link::REASON_ESTABLISHED;
+                self.links_up.get_or_create(&labels).set(is_up.into());
+            }
+        }
     }
 
     /// Initializes all known time series to zero. Otherwise Prometheus would miss each counter's

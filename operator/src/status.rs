@@ -51,6 +51,8 @@ pub async fn write_if_changed<K: NamespacedResource, S: Serialize + PartialEq>(
         || !migration["from"].is_null()
         || patch["status"]["leaving"] != json!(current)["leaving"]
         || !patch["status"]["host"].is_null()
+        || patch["status"]["links"] != json!(current)["links"]
+        || !patch["status"]["links"].is_null()
         || !patch["status"]["encryptedNamespaces"].is_null()
     {
         patch["metadata"]["resourceVersion"] = json!(object.meta().resource_version);

@@ -190,6 +190,9 @@ async fn update_gauges(context: Context) {
         runtime::lock(&context.traffic).prune(&context.metrics);
         let nodes = context.cache.index.read(count_nodes_without_agent);
         context.metrics.update_missing_agent_gauge(nodes);
+        context
+            .metrics
+            .update_link_gauge(&context.cache.groups.all());
     }
 }
 
@@ -234,7 +237,7 @@ async fn start_endpoints(
                     ..ENROLMENT_CONNECTION_LIMITS
                 },
                 bind("--external-listen", address).await?,
-                serving.enrolment_tls.clone(),
+                serving.external_tls.clone(),
                 enrolment::host_router(state.clone()),
                 shutdown.clone(),
             ));
@@ -293,11 +296,15 @@ async fn run_leader_election(
         match (is_leader, leader_tasks.take()) {
             (true, None) => {
                 tracing::info!("this replica is the leader");
+                let caught_up = crate::catch_up::start(context.clone());
                 let started = leader_tasks.insert(controllers::start_controllers(
-                    &context, &serving, &shutdown,
+                    &context,
+                    &serving,
+                    &shutdown,
+                    caught_up.clone(),
                 ));
                 if let Some(feeds) = feeds.clone() {
-                    started.spawn(feeds.serve(context.clone()));
+                    started.spawn(feeds.serve(context.clone(), caught_up));
                 }
             }
             (false, Some(running)) => {

@@ -510,6 +510,23 @@ tests:
               description: A migration is waiting, is paused, or was rolled back.
               runbook_url: RUNBOOKS/members-unencrypted.md
 
+  - name: a broken link alerts, but a short interruption does not
+    interval: 1m
+    input_series:
+      - series: getvpn_operator_link_up{group="cluster", link="east"}
+        values: "1x5 0x20"
+      - series: getvpn_operator_link_up{group="cluster", link="north"}
+        values: "1x15 0x3 1x10"
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: GetVpnLinkBroken
+        exp_alerts:
+          - exp_labels: { severity: warning, group: cluster, link: east }
+            exp_annotations:
+              summary: The link of group cluster to east is not established
+              description: Traffic with that cluster may be lost or still unencrypted. Traffic within this cluster is not affected.
+              runbook_url: RUNBOOKS/link-broken.md
+
   - name: the operator is down if its last replica fails or disappears
     interval: 1m
     input_series:

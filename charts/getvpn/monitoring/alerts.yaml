@@ -279,3 +279,12 @@ groups:
           summary: "{{ $value }} flows between members are still unencrypted"
           description: A migration is waiting, is paused, or was rolled back.
           runbook_url: RUNBOOKS/members-unencrypted.md
+      - alert: GetVpnLinkBroken
+        expr: max by (group, link) (getvpn_operator_link_up) == 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The link of group {{ $labels.group }} to {{ $labels.link }} is not established
+          description: Traffic with that cluster may be lost or still unencrypted. Traffic within this cluster is not affected.
+          runbook_url: RUNBOOKS/link-broken.md

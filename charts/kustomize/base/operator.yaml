@@ -503,7 +503,7 @@ metadata:
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
-  # Creates the group `cluster` for namespaces that are labelled `protect`.
+  # Creates the group `cluster` for namespaces that are labelled `protect`, and the groups of links.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -511,6 +511,13 @@ rules:
       - securityassociations
     verbs:
       - create
+  # Deletes the group of a link that was removed.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - getvpngroups
+    verbs:
+      - delete
   # Gives members the address of the enrolment endpoint.
   - apiGroups:
       - ""
@@ -1500,17 +1507,18 @@ spec:
     resourceRules:
       - apiGroups: [getvpn.dev]
         apiVersions: ["*"]
-        operations: [CREATE]
+        operations: [CREATE, DELETE]
         resources: [getvpngroups, groupmembers, securityassociations]
   matchConditions:
     - name: by-the-operator
       expression: request.userInfo.username == 'system:serviceaccount:getvpn-system:getvpn-operator'
   validations:
     - expression: >-
-        request.resource.resource != 'groupmembers' ? object.metadata.name == 'cluster'
+        request.operation == 'DELETE' ? oldObject.metadata.name.startsWith('link-')
+        : request.resource.resource != 'groupmembers' ? object.metadata.name == 'cluster' || object.metadata.name.startsWith('link-')
         : object.metadata.name == 'protected' && 'getvpn.dev/injection' in namespaceObject.metadata.labels
         && namespaceObject.metadata.labels['getvpn.dev/injection'] == 'protect'
-      message: "the account of getvpn's operator may only create the group `cluster`, and the GroupMember `protected` in namespaces labelled `getvpn.dev/injection=protect`"
+      message: "the account of getvpn's operator may only create the group `cluster`, the groups of links, and the GroupMember `protected` in namespaces labelled `getvpn.dev/injection=protect`"
       reason: Forbidden
 ---
 # Lists what the operator's StatefulSets may contain. It must admit those of all released operators.

@@ -1,10 +1,12 @@
 //! Traffic reports from members. The operator turns encryption on or off for running pods in steps,
 //! which is called a migration. The reports show when the next step is safe.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use super::state::MigrationStep;
 use crate::is_default;
 use crate::member_config::Protocol;
 pub use crate::member_config::network_policies::FlowDirection;
@@ -53,6 +55,10 @@ pub struct TrafficReport {
     pub supports_held_back: bool,
     /// Whether the member applies [`FeedState::hosts`](super::FeedState::hosts).
     pub supports_hosts: bool,
+    /// The member's progress with each of [`FeedState::links`](super::FeedState::links). Absent if
+    /// the member does not support links.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub links: Option<BTreeMap<String, LinkReport>>,
 }
 
 impl TrafficReport {
@@ -175,4 +181,19 @@ pub enum ExposureReason {
     /// The configuration exempts the flow from encryption, through `failClosed.presets` (such as
     /// `ClusterDNS`), `bypass` or a `Deny` rule.
     Exception,
+}
+
+/// A member's progress with one link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct LinkReport {
+    /// The step that the member's kernel has.
+    pub step: MigrationStep,
+    /// Whether the member holds the link's keys.
+    pub has_keys: bool,
+}
+
+constructors! {
+    LinkReport(step: MigrationStep, has_keys: bool) {}
 }

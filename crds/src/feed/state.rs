@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::single_address;
 use crate::is_default;
+use crate::link::Scope;
 use crate::pair_keys::PeerKey;
 use crate::services::{EndpointState, ServiceProtocol, Services};
 
@@ -25,6 +26,9 @@ pub struct FeedState {
     /// in `members`, whose step applies to all of it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<IpNet, IpAddr>,
+    /// The links to other clusters, by the name of the other site.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub links: BTreeMap<String, LinkState>,
     /// The public keys for `members` and `hosts`, if the group uses pair keys. An update can replace
     /// a key, but removes it only together with its address.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -159,20 +163,18 @@ pub struct Endpoint {
     /// The topology hints from the EndpointSlice.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hints: Option<Box<TopologyHints>>,
+    /// Whether the endpoint is in a linked cluster, and so accepts only encrypted connections.
+    #[serde(default, rename = "remote", skip_serializing_if = "is_default")]
+    pub is_remote: bool,
 }
 
 constructors! {
-    Endpoint(address: SocketAddr) { state, node, hints }
+    Endpoint(address: SocketAddr) { state, node, hints, is_remote }
 }
 
 impl From<SocketAddr> for Endpoint {
     fn from(address: SocketAddr) -> Self {
-        Self {
-            address,
-            state: EndpointState::Ready,
-            node: None,
-            hints: None,
-        }
+        Self::new(address)
     }
 }
 
@@ -302,6 +304,7 @@ impl FeedState {
         self.is_stale |= add.is_stale;
         apply_set_diff(&mut self.members, &remove.members, &add.members);
         apply_map_diff(&mut self.hosts, &remove.hosts, &add.hosts);
+        apply_map_diff(&mut self.links, &remove.links, &add.links);
         self.keys.extend(&add.keys);
         let removed = remove.members.iter().copied().map(IpNet::from);
         for network in removed.chain(remove.hosts.keys().copied()) {
@@ -351,6 +354,7 @@ impl FeedState {
         Self {
             members: &self.members - &other.members,
             hosts: map_difference(&self.hosts, &other.hosts),
+            links: map_difference(&self.links, &other.links),
             steps: map_difference(&self.steps, &other.steps),
             held_back: map_difference(&self.held_back, &other.held_back),
             must_encrypt: map_difference(&self.must_encrypt, &other.must_encrypt),
@@ -440,4 +444,25 @@ pub enum MigrationStep {
     Bidirectional,
     /// Like `Bidirectional`, but members also reject connections from non-members.
     Strict,
+}
+
+/// A link in the feed. Members treat every address in the remote networks as a member at `step`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct LinkState {
+    /// The ID of the group whose keys protect the link.
+    #[serde(rename = "groupID")]
+    pub group_id: u32,
+    /// The networks at both ends.
+    pub scope: Scope,
+    /// The step that applies to all traffic with the remote networks.
+    pub step: MigrationStep,
+    /// Some remote members, which are probed even without traffic.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub probe_targets: Vec<IpAddr>,
+}
+
+constructors! {
+    LinkState(group_id: u32, scope: Scope, step: MigrationStep) { probe_targets }
 }

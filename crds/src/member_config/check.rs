@@ -205,6 +205,13 @@ impl GroupConfig {
     }
 
     fn check(&self, field: &str) -> Result<(), InvalidField> {
+        let scope = self.scope.as_ref();
+        if let Some((local, remote)) =
+            scope.and_then(|scope| crate::link::find_overlap(&scope.local, &scope.remote))
+        {
+            let problem = format!("{local} overlaps with {remote}");
+            return Err(InvalidField::new(format!("{field}.scope"), problem));
+        }
         match self.protocol {
             KeyProtocol::GIkev2 => self.check_gikev2_settings(field)?,
             KeyProtocol::Gdoi => self.check_gdoi_settings(field)?,

@@ -18,6 +18,7 @@ use super::common_fields::{
     GroupRef, IMMUTABLE_RULE, default_i32, default_i64, default_is_empty_object,
     forbid_cross_namespace_group_ref,
 };
+use super::link::{Link, Site};
 use super::migration::Migration;
 
 pub use access_control::*;
@@ -127,6 +128,8 @@ pub use status::*;
     validation = Rule::new("!has(self.allowedNamespaces) || self.allowedNamespaces.from == 'Same' || (self.authentication.mode == 'Certificate' && (!has(self.authentication.certificate) || self.authentication.certificate.issuer == 'Internal'))")
         .message("other namespaces can be allowed only when `authentication.mode` is 'Certificate' and the issuer is 'Internal'")
         .field_path(".allowedNamespaces"),
+    validation = Rule::new("!has(self.links) || size(self.links) == 0 || has(self.site)")
+        .message("must be set when `links` is set").field_path(".site"),
 )]
 pub struct GetVpnGroupSpec {
     /// Group ID that members request when they register. It cannot be changed.
@@ -208,6 +211,15 @@ pub struct GetVpnGroupSpec {
     /// network plugins. `ExceptPods`: as with Cilium. Defaults to `status.ipBlocks`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ip_blocks: Option<IpBlockMatching>,
+    /// The name and the networks of this cluster, for `links`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<Site>,
+    /// Other clusters with whose members this group's members encrypt. Only a group in the
+    /// operator's namespace can have links. `kubectl getvpn link add` writes this field and `site`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 7))]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["name".into()]))]
+    pub links: Vec<Link>,
     /// Algorithms and limits of the registration exchange.
     #[serde(default)]
     pub registration: Registration,
@@ -268,8 +280,8 @@ constructors! {
     GetVpnGroupSpec(group_id: i32) {
         description, direction, migration, multicast_delivery, key_servers, key_servers_from,
         external_key_servers, authentication, identity, authorization, allowed_namespaces, opt_out,
-        ignore_plugin_policies_in, ignore_plugin_policies, flow_announcements, ip_blocks,
-        registration, traffic, rekey,
+        ignore_plugin_policies_in, ignore_plugin_policies, flow_announcements, ip_blocks, site,
+        links, registration, traffic, rekey,
     }
     KeyServersFrom(group_ref: GroupRef) {}
 }

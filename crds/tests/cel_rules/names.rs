@@ -19,6 +19,48 @@ fn group_ref_is_immutable() {
 }
 
 #[test]
+fn links_need_a_site_and_valid_names() {
+    let site = |name: &str| {
+        (
+            "/spec/site",
+            json!({ "name": name, "networks": ["10.1.0.0/16"] }),
+        )
+    };
+    let links = |name: &str| {
+        let link = json!({ "name": name, "networks": ["10.2.0.0/16"], "addresses": ["192.0.2.1:1"], "caBundle": "CA" });
+        ("/spec/links", json!([link]))
+    };
+    let valid = [site("west"), links("east")];
+    run(vec![
+        case(
+            "links need a site",
+            &group(),
+            &valid,
+            &[links("east")],
+            &["spec.site: must be set when `links` is set"],
+        ),
+        case(
+            "site name",
+            &group(),
+            &valid,
+            &[site("West")],
+            &[
+                "spec.site.name: must start with a letter and contain only lower-case letters, digits and '-'",
+            ],
+        ),
+        case(
+            "link name",
+            &group(),
+            &valid,
+            &[site("west"), links("east.1")],
+            &[
+                "spec.links[0].name: must start with a letter and contain only lower-case letters, digits and '-'",
+            ],
+        ),
+    ]);
+}
+
+#[test]
 fn object_names_have_length_and_format_limits() {
     let at_limit = "a".repeat(49);
     let too_long = "a".repeat(50);

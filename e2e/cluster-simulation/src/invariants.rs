@@ -41,6 +41,10 @@ pub enum Invariant {
     YesMeansNoPlaintext,
     /// Each situation of `audit.rs` has its verdict.
     VerdictsAreRight,
+    /// The members of two linked sites are never so far apart that one drops the other's packets.
+    LinksLoseNothing,
+    /// A site tells another nothing about a third.
+    SitesShareOnlyTheirOwn,
     /// After the faults, every command ends and all members agree.
     Converges,
 }

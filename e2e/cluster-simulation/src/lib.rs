@@ -11,6 +11,7 @@ mod git;
 mod invariants;
 mod kernel;
 mod kubernetes;
+mod links;
 mod manifests;
 mod member;
 mod operator;
@@ -34,6 +35,7 @@ use pod::Pod;
 use user::Namespace;
 
 pub use invariants::Invariant;
+pub use links::run_links;
 
 const TICK: Duration = Duration::from_millis(250);
 const FAULTS_END: Duration = Duration::from_secs(420);
@@ -123,26 +125,12 @@ pub fn run_audit(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
 
 impl World {
     fn new(seed: u64, is_traced: bool) -> Self {
-        let now = Instant::now();
-        let mut rng = Rng::with_seed(seed);
-        let mut cx = Context {
-            started_at: now,
-            now,
-            has_pair_keys: rng.bool(),
-            is_group_in_git: seed.is_multiple_of(5),
-            rng,
-            api: Api::new(now),
-            keys_activate_at: now,
-            next_id: 0,
-            coverage: Coverage::new(),
-            is_traced,
-            violation: None,
-        };
+        let mut cx = Context::new(seed, is_traced);
         let namespaces = Namespace::create_all(&mut cx);
         let nodes = Node::create_all(&mut cx);
         Self {
             operator: Operator::new(&mut cx),
-            endpoints: kubernetes::EndpointSlices::new(now),
+            endpoints: kubernetes::EndpointSlices::new(cx.now),
             nodes,
             pods: Vec::new(),
             deleted_rules: None,
@@ -178,6 +166,24 @@ impl World {
 }
 
 impl Context {
+    fn new(seed: u64, is_traced: bool) -> Self {
+        let now = Instant::now();
+        let mut rng = Rng::with_seed(seed);
+        Self {
+            started_at: now,
+            now,
+            has_pair_keys: rng.bool(),
+            is_group_in_git: seed.is_multiple_of(5),
+            rng,
+            api: Api::new(now),
+            keys_activate_at: now,
+            next_id: 0,
+            coverage: Coverage::new(),
+            is_traced,
+            violation: None,
+        }
+    }
+
     fn elapsed(&self) -> Duration {
         self.now - self.started_at
     }

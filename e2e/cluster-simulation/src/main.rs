@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use cluster_simulation::{Coverage, run, run_audit};
+use cluster_simulation::{Coverage, run, run_audit, run_links};
 
 /// Runs a deterministic simulation of the operator, node agents and members for each seed.
 #[derive(Parser)]
@@ -24,6 +24,9 @@ struct Arguments {
     /// Instead of faults, go through situations whose verdict in the report is known
     #[arg(long)]
     audit: bool,
+    /// Simulate three linked clusters instead of one
+    #[arg(long, conflicts_with = "audit")]
+    links: bool,
     /// Print each event
     #[arg(long)]
     trace: bool,
@@ -38,9 +41,10 @@ fn main() -> ExitCode {
         None => seed - first < arguments.count,
     };
     println!("starting at seed {first}");
-    let (run, flag): (fn(_, _) -> _, _) = match arguments.audit {
-        true => (run_audit, " --audit"),
-        false => (run, ""),
+    let (run, flag): (fn(_, _) -> _, _) = match (arguments.audit, arguments.links) {
+        (true, _) => (run_audit, " --audit"),
+        (_, true) => (run_links, " --links"),
+        _ => (run, ""),
     };
     let mut total = Coverage::new();
     let mut passed = 0;

@@ -32,7 +32,7 @@ pub(crate) enum Phase {
 /// A pod as it really is, whatever its object says.
 pub(crate) struct Pod {
     pub(crate) name: PodName,
-    /// Index into [`World::namespaces`].
+    /// Index into `World::namespaces`.
     pub(crate) namespace: usize,
     pub(crate) node: usize,
     pub(crate) address: IpAddr,
@@ -218,6 +218,7 @@ impl Pod {
                         enforces_network_policies: true,
                         follows_feed: true,
                         supports_pair_keys: true,
+                        supports_links: true,
                     };
                     caller.reload(&view);
                     build_for_pod(

@@ -1,6 +1,6 @@
 //! Runs the simulation of the cluster for fixed seeds.
 
-use cluster_simulation::{Coverage, run, run_audit};
+use cluster_simulation::{Coverage, run, run_audit, run_links};
 
 #[test]
 fn the_invariants_hold_and_the_seeds_reach_rare_events() {
@@ -65,6 +65,22 @@ fn each_situation_gets_its_verdict() {
         "an exception applies between members",
         "a pod is left out",
         "a pod is killed",
+    ] {
+        assert!(total.contains_key(event), "no seed in which {event}");
+    }
+}
+
+#[test]
+fn three_sites_link_and_unlink_without_loss_while_links_are_cut() {
+    let mut total = Coverage::new();
+    for seed in 0..8 {
+        let result = run_links(seed, false);
+        total.extend(result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
+    }
+    for event in [
+        "a link is established",
+        "a link is cut",
+        "both sites remove a link",
     ] {
         assert!(total.contains_key(event), "no seed in which {event}");
     }

@@ -125,6 +125,21 @@ fn operator_registry() -> Arc<Registry> {
     let member = r#"{"metadata": {"namespace": "shop"}, "spec": {"groupRef": {"name": "wan"}}}"#;
     let member = serde_json::from_str(member).expect("a GroupMember");
     metrics.audit.update(&[Arc::new(member)], 0);
+    let group = serde_json::json!({
+        "metadata": { "name": "wan" },
+        "spec": { "groupID": 1 },
+        "status": { "links": [{
+            "site": { "name": "west", "networks": [] },
+            "link": { "name": "east", "networks": [], "addresses": [], "caBundle": "" },
+            "reason": "", "message": "", "sinceTime": "2026-01-01T00:00:00Z",
+            "progress": {
+                "step": "Bidirectional", "declared": "True", "applied": "True", "ready": "True",
+                "revision": 1, "seenRevision": 1,
+            },
+        }] },
+    });
+    let group = serde_json::from_value(group).expect("a GetVpnGroup");
+    metrics.update_link_gauge(&[Arc::new(group)]);
     registry
 }
 

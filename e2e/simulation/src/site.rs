@@ -414,6 +414,7 @@ fn member(
         .map(|server| server::address((server + number) % servers))
         .collect();
     let settings = |group_id| GroupSettings {
+        scope: None,
         gdoi_certificate: None,
         group_id,
         protocol: if scenario.uses_gdoi(number) {

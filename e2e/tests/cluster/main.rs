@@ -20,6 +20,7 @@ mod injection;
 mod isolation;
 mod key_servers;
 mod label_policy;
+mod links;
 mod load;
 mod manual;
 mod mesh;

@@ -53,8 +53,14 @@ struct PluginPolicy<'a> {
     definition: String,
 }
 
+/// kubectl caches the resource of each kind, so each resource needs a kind of its own.
+fn imitated_kind(plural: &str) -> String {
+    format!("Imitated{plural}Item")
+}
+
 impl<'a> PluginPolicy<'a> {
     fn create(cluster: &'a Cluster, group: &str, plural: &str, spec: &Value) -> Self {
+        let kind = imitated_kind(plural);
         let definition = format!("{plural}.{group}");
         let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
         let crd = json!({
@@ -62,11 +68,11 @@ impl<'a> PluginPolicy<'a> {
             "kind": "CustomResourceDefinition",
             "metadata": { "name": definition, "annotations": { "api-approved.kubernetes.io": "unapproved, a test" } },
             "spec": {
-                "group": group, "scope": "Cluster", "names": { "kind": "Imitation", "plural": plural },
+                "group": group, "scope": "Cluster", "names": { "kind": kind, "plural": plural },
                 "versions": [{ "name": "v1", "served": true, "storage": true, "schema": schema }],
             },
         });
-        let policy = json!({ "apiVersion": format!("{group}/v1"), "kind": "Imitation", "metadata": { "name": "e2e-rule" }, "spec": spec });
+        let policy = json!({ "apiVersion": format!("{group}/v1"), "kind": kind, "metadata": { "name": "e2e-rule" }, "spec": spec });
         for object in [crd, policy] {
             let apply = || cluster.apply("default", &object.to_string()).map(Some);
             Cluster::wait_for("the object to be accepted", TIMEOUT, apply).expect("applied");
@@ -246,11 +252,10 @@ mod alone {
             (0, "found nothing"),
         );
         let selects_all = json!({ "endpointSelector": {}, "appliedTo": [{ "podSelector": {} }] });
-        let create = |(group, plurals): (&str, &[&str])| {
-            PluginPolicy::create(&cluster, group, plurals[0], &selects_all)
-        };
-        for resources in PLUGIN_POLICY_RESOURCES {
-            let policy = create(resources);
+        let kinds = (PLUGIN_POLICY_RESOURCES.iter())
+            .flat_map(|(group, plurals)| plurals.iter().map(move |plural| (*group, *plural)));
+        for (group, plural) in kinds {
+            let policy = PluginPolicy::create(&cluster, group, plural, &selects_all);
             wait_for_condition(
                 namespace,
                 MEMBER,
@@ -259,7 +264,10 @@ mod alone {
             );
         }
 
-        let policy = create(PLUGIN_POLICY_RESOURCES[2]);
+        // The operator lists Cilium's nodes together with its policies.
+        let _nodes = PluginPolicy::create(&cluster, "cilium.io", "ciliumnodes", &json!({}));
+        let plural = "ciliumclusterwidenetworkpolicies";
+        let policy = PluginPolicy::create(&cluster, "cilium.io", plural, &selects_all);
         group.expect("protect", &[namespace], &[], (2, "cilium.io/e2e-rule"));
         // The label and GitOps do without the command, so the operator must wait too.
         let patch = [
@@ -303,7 +311,7 @@ mod alone {
         group.patch(&json!({ "ipBlocks": null }));
         client.wait_until_it_reaches(server.server());
 
-        let later = json!({ "apiVersion": "cilium.io/v1", "kind": "Imitation", "metadata": { "name": "later" } });
+        let later = json!({ "apiVersion": "cilium.io/v1", "kind": imitated_kind(plural), "metadata": { "name": "later" } });
         let arguments = [
             "create",
             "--dry-run=server",
@@ -339,7 +347,8 @@ mod alone {
         group.expect("protect", &[namespace], &flags, (3, "enableDefaultDeny"));
         assert!(namespace.json(&[MEMBER]).is_err());
         let manifests = print_opening().1;
-        let manifests = manifests.replace("CiliumClusterwideNetworkPolicy", "Imitation");
+        let manifests =
+            manifests.replace("CiliumClusterwideNetworkPolicy", &imitated_kind(plurals[0]));
         namespace.apply(&manifests).expect("applied");
         group.expect("protect", &[namespace], &flags, (0, "is encrypted"));
         assert!(client.reaches(server.server()) && !server.reaches(client.server()));

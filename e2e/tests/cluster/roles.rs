@@ -13,8 +13,10 @@ use crate::uninstallation::{chart_path, helm};
 const TIMEOUT: Duration = Duration::from_secs(400);
 
 /// Returns whether RBAC allows `user` to perform `verb` on `resource`. `resource` uses kubectl
-/// syntax, such as `pods/exec` or `getvpngroups.getvpn.dev/status`.
+/// syntax, such as `pods/exec` or `getvpngroups.getvpn.dev/status`, and may end with a space and
+/// an object's name.
 fn is_allowed(cluster: &Cluster, user: &str, namespace: &str, verb: &str, resource: &str) -> bool {
+    let (resource, name) = resource.split_once(' ').unwrap_or((resource, ""));
     let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
     let (resource, group) = resource.split_once('.').unwrap_or((resource, ""));
     let review = json!({
@@ -22,7 +24,7 @@ fn is_allowed(cluster: &Cluster, user: &str, namespace: &str, verb: &str, resour
         "kind": "SubjectAccessReview",
         "metadata": {},
         "spec": { "user": user, "resourceAttributes": {
-            "namespace": namespace, "verb": verb, "group": group, "resource": resource, "subresource": subresource,
+            "namespace": namespace, "verb": verb, "group": group, "resource": resource, "subresource": subresource, "name": name,
         } },
     });
     let response = cluster.create(&review).expect("a response");
@@ -35,9 +37,7 @@ fn operator_has_declared_permissions_and_lacks_dangerous_ones() {
     let cluster = Cluster::connect().expect("a cluster");
     let operator = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
     for rule in RULES {
-        if !rule.names.is_empty() {
-            continue;
-        }
+        let object = rule.names.first().unwrap_or(&"");
         let namespace = if rule.scope == Scope::Own {
             OPERATOR_NAMESPACE
         } else {
@@ -53,6 +53,7 @@ fn operator_has_declared_permissions_and_lacks_dangerous_ones() {
                         None => format!("{resource}.{}", rule.group),
                     }
                 };
+                let name = format!("{name} {object}");
                 assert!(
                     is_allowed(&cluster, &operator, namespace, verb, &name),
                     "{verb} {name} in {namespace}: {}",

@@ -180,6 +180,39 @@ fn block_owner_deletion_requires_finalizers_permission() {
 
 #[test]
 #[ignore = "needs a cluster"]
+fn a_policy_with_parameters_requires_permission_for_the_name_asterisk() {
+    const USER: &str = "e2e-no-parameters";
+    let cluster = Cluster::connect().expect("a cluster");
+    let group = "admissionregistration.k8s.io";
+    grant_cluster_role(
+        &cluster,
+        USER,
+        &json!([{ "apiGroups": [group], "resources": ["validatingadmissionpolicies"], "verbs": ["create"] }]),
+    );
+    let pods = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"] });
+    let policy = json!({
+        "apiVersion": format!("{group}/v1"),
+        "kind": "ValidatingAdmissionPolicy",
+        "metadata": { "name": USER },
+        "spec": {
+            "paramKind": { "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember" },
+            "matchConstraints": { "resourceRules": [pods] },
+            "validations": [{ "expression": "true" }],
+        },
+    });
+    let create = ["create", "--dry-run=server", "-f", "-"];
+    assert_rejected(
+        &cluster,
+        USER,
+        &create,
+        &policy,
+        "spec.paramKind: Forbidden",
+    );
+    revoke_cluster_role(&cluster, USER);
+}
+
+#[test]
+#[ignore = "needs a cluster"]
 fn approving_and_signing_csr_requires_signer_permission() {
     const USER: &str = "e2e-no-signer";
     const CSR_NAME: &str = "e2e-rights";
@@ -241,6 +274,36 @@ fn approving_and_signing_csr_requires_signer_permission() {
 
 mod alone {
     use super::*;
+
+    /// The other tests of links use other clusters, and so another audit log.
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn the_operator_deletes_the_group_of_a_removed_link_and_no_other() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let kubectl = |command: &str| {
+            let arguments = ["-n", OPERATOR_NAMESPACE]
+                .into_iter()
+                .chain(command.split(' '));
+            cluster.kubectl(&Vec::from_iter(arguments))
+        };
+        for (id, name, labels) in [
+            (1, "link-a-b", json!({ "getvpn.dev/link-of": "e2e-linked" })),
+            (2, "e2e-linked", json!({})),
+        ] {
+            let group = json!({
+                "apiVersion": "getvpn.dev/v1alpha1",
+                "kind": "GetVpnGroup",
+                "metadata": { "name": name, "labels": labels },
+                "spec": { "groupID": id, "identity": "Hostname", "keyServers": { "replicas": 1 } },
+            });
+            (cluster.apply(OPERATOR_NAMESPACE, &group.to_string())).expect("a group");
+        }
+        kubectl("wait --for=delete getvpngroup/link-a-b --timeout=120s").expect("deleted");
+        let operator = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:getvpn-operator");
+        let refusal = kubectl(&format!("--as {operator} delete getvpngroup e2e-linked"));
+        assert!(format!("{:#}", refusal.expect_err("refused")).contains("may only"));
+        kubectl("delete getvpngroup e2e-linked").expect("deleted");
+    }
 
     #[test]
     #[ignore = "needs a cluster"]

@@ -20,6 +20,7 @@ pub mod jitter;
 pub mod membership;
 mod policy;
 mod pseudotime;
+mod scope;
 pub mod settings;
 mod traffic_keys;
 pub mod traffic_plan;

@@ -85,6 +85,11 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
             return Err(ConfigError::new(&config.base, problem));
         }
     };
+    let mut timing = RetryTiming::default();
+    if group.scope.is_some() {
+        // The other cluster learns of a new namespace a moment after this one.
+        timing.retry_unauthorized = timing.jitter;
+    }
     Ok(GroupSettings {
         group_id: group.group_id,
         protocol: build_protocol_settings(group),
@@ -107,7 +112,8 @@ fn load_group(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Con
         bypass: build_selectors(&group.bypass),
         direction: group.direction,
         queues: config.queue_count(),
-        timing: RetryTiming::default(),
+        timing,
+        scope: group.scope.clone(),
     })
 }
 

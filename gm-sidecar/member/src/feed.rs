@@ -14,6 +14,7 @@ mod stuck_attempts;
 mod tests;
 mod traffic;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
@@ -142,6 +143,11 @@ impl Feed {
             }
             state.feed.set_settings(settings, clock::now());
         });
+    }
+
+    /// See [`MemberFeed::set_links_with_keys`].
+    pub(crate) fn set_links_with_keys(&self, group_ids: BTreeSet<u32>) {
+        self.lock_state().feed.set_links_with_keys(group_ids);
     }
 
     /// Returns the step of announcements that both the data path and the kernel have taken.

@@ -1,7 +1,7 @@
 //! The owner of a member's nftables tables and routes.
 //!
-//! The event loop and the feed only change the desired [`Ruleset`]. [`plan`] decides which writes
-//! lead there, and in which order. The [`reconciler`] performs them on its own thread, and again
+//! The event loop and the feed only change the desired `Ruleset`. `plan` decides which writes
+//! lead there, and in which order. The `reconciler` performs them on its own thread, and again
 //! whenever another program changes something. A failed write leaves the old rules active and the
 //! member not ready.
 

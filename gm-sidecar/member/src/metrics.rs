@@ -87,7 +87,7 @@ impl Collector for ReportCollector {
             build_unlabelled_sample(count_to_f64(report.feed_stale_seconds.unwrap_or(0))),
         )?;
         encode_packet_metrics(&mut scrape, &report)?;
-        encode_group_metrics(&mut scrape, &report.groups)
+        encode_group_metrics(&mut scrape, &[&report.groups[..], &report.links].concat())
     }
 }
 

@@ -57,6 +57,9 @@ const TUN_DRAIN_TICKS: u8 = 2;
 /// many groups.
 const KERNEL_UPDATE_BATCH_DELAY: Duration = Duration::from_secs(1);
 
+/// Time after its start in which a member waits for the keys of its links before it is ready.
+const LINK_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Timeout for leaving the groups at shutdown.
 const LEAVE_GROUPS_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -366,6 +369,7 @@ impl Runner {
         } else {
             self.enforce_at = Some(clock::now() + KERNEL_UPDATE_BATCH_DELAY);
         }
+        self.update_links();
         self.block_readiness_if("keys", "no keys for group", |group| !group.has_keys());
         let waiting = "waiting until running members switch to the new keys of group";
         self.block_readiness_if(
@@ -378,6 +382,17 @@ impl Runner {
         self.block_readiness_if("membership", "excluded from group", Membership::is_excluded);
     }
 
+    /// Publishes which links have keys, and lets a new member wait briefly for the others.
+    fn update_links(&self) {
+        let links = (self.member.memberships().iter()).filter(|group| group.is_link());
+        let (usable, pending): (Vec<_>, Vec<_>) = links.partition(|link| link.can_encrypt());
+        (self.feed).set_links_with_keys(usable.iter().map(|link| link.group_id()).collect());
+        match pending.is_empty() || clock::now() >= self.started + LINK_REGISTRATION_TIMEOUT {
+            true => self.health.unblock_readiness("links"),
+            false => (self.health).block_readiness("links", "waiting for the keys of a link"),
+        }
+    }
+
     /// Sets the readiness check named `blocker`. The check fails if `affected` returns true for any
     /// group.
     fn block_readiness_if(
@@ -388,7 +403,7 @@ impl Runner {
     ) {
         let groups = self.member.memberships().iter();
         let affected: Vec<String> = groups
-            .filter(|group| affected(group))
+            .filter(|group| !group.is_link() && affected(group))
             .map(|group| group.group_id().to_string())
             .collect();
         if affected.is_empty() {

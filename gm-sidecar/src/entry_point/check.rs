@@ -5,14 +5,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use gikev2::crypto::CertificateError;
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use gm_sidecar_member::config::Config;
 use gm_sidecar_member::control::client;
 use gm_sidecar_member::kernel::network::{NetworkError, check_interfaces};
 use gm_sidecar_member::{credentials, privileges};
 use runtime::{clock, key_file};
 
-/// UDP port for ESP and for registration with NAT traversal.
-const NAT_T_PORT: u16 = 4500;
 /// Value of the `LISTEN` state in `/proc/net/tcp`.
 const TCP_LISTEN_STATE: &str = "0A";
 
@@ -118,7 +117,7 @@ fn find_port_conflicts(config: &Config, read_table: impl Fn(&str) -> String) -> 
             .any(|name| has_socket_on_port(&read_table(name), port, state))
     };
     let mut found = Vec::new();
-    let mut needed = vec![config.ike.port, NAT_T_PORT];
+    let mut needed = vec![config.ike.port, NAT_TRAVERSAL_PORT];
     needed.dedup();
     for port in needed.into_iter().filter(|port| *port != 0) {
         if taken(["udp", "udp6"], port, None) {

@@ -10,6 +10,8 @@ use crds::v1alpha1::Keying;
 use ipnet::IpNet;
 use operator_core::pods::namespace_protection::GroupName;
 
+use super::keys::{MemberName, RsaCommand};
+use super::link::LinkCommand;
 use super::member::MemberCommand;
 use crate::cluster::arguments::{parse_duration, parse_multicast_prefix};
 use crate::cluster::object_reference;
@@ -248,7 +250,8 @@ pub enum ClusterCommand {
         /// may break. Run `unprotect` again later to finish
         #[arg(long)]
         now: bool,
-        /// Continue even if a namespace with `outsiders: Deny` would refuse the pods' connections
+        /// Continue even if a namespace with `outsiders: Deny`, or a linked cluster, would refuse
+        /// the pods' connections
         #[arg(long)]
         force: bool,
     },
@@ -321,12 +324,12 @@ pub enum ClusterCommand {
     Sa(ListArgs),
     /// Rekey a group now. Exit code 3 if no member acknowledges the rekey
     #[command(
-        after_help = "Examples:\n  kubectl getvpn rekey wan                the staged key becomes current now\n  kubectl getvpn rekey wan --replace      all keys are replaced, old ones are deleted"
+        after_help = "Examples:\n  kubectl getvpn rekey -n shop              the staged key becomes current now\n  kubectl getvpn rekey -n shop --replace    all keys are replaced, old ones are deleted"
     )]
     Rekey {
-        /// Group name
+        /// Group name; by default the only group that the namespace has or uses
         #[arg(value_parser = object_reference::parse_group)]
-        group: String,
+        group: Option<String>,
         /// Also replace the staged (next) keys and delete all old keys, as Cisco's `replace-now`
         /// does
         #[arg(long)]
@@ -340,31 +343,24 @@ pub enum ClusterCommand {
     },
     /// Evict a member and rekey the group. The member gets no new keys and cannot register until
     /// you run `admit`. Exit code 3 if none of the remaining members acknowledges the rekey
-    #[command(after_help = "Example:\n  kubectl getvpn evict wan FQDN:web-0.shop.member.getvpn")]
-    Evict {
-        /// Group name
-        #[arg(value_parser = object_reference::parse_group)]
-        group: String,
-        /// A host's name, or an identity or registration ID from `members -o wide`. If the member is not
-        /// registered, include the identity type, such as `FQDN:`
-        member: String,
-    },
-    /// Let an evicted member register again
-    #[command(after_help = "Example:\n  kubectl getvpn admit wan FQDN:web-0.shop.member.getvpn")]
-    Admit {
-        /// Group name
-        #[arg(value_parser = object_reference::parse_group)]
-        group: String,
-        /// Member identity, as listed by `members --evicted`
-        member: String,
-    },
+    #[command(
+        override_usage = "kubectl getvpn evict [OPTIONS] [GROUP] <MEMBER>",
+        after_help = "Example:\n  kubectl getvpn evict -n shop FQDN:web-0.shop.member.getvpn"
+    )]
+    Evict(MemberName),
+    /// Let an evicted member register again. `members --evicted` lists them
+    #[command(
+        override_usage = "kubectl getvpn admit [OPTIONS] [GROUP] <MEMBER>",
+        after_help = "Example:\n  kubectl getvpn admit -n shop FQDN:web-0.shop.member.getvpn"
+    )]
+    Admit(MemberName),
     /// Restore a group's quorum from one surviving key server. Use it after most key servers have
     /// lost their volumes. Keeps the policy, evictions and signing key, and replaces all other keys
-    #[command(after_help = "Example:\n  kubectl getvpn recover wan")]
+    #[command(after_help = "Example:\n  kubectl getvpn recover -n shop")]
     Recover {
-        /// Group name
+        /// Group name; by default the only group that the namespace has or uses
         #[arg(value_parser = object_reference::parse_group)]
-        group: String,
+        group: Option<String>,
         /// Assume that unreachable key servers have lost their data. Make sure that they are
         /// stopped
         #[arg(long)]
@@ -399,7 +395,7 @@ pub enum ClusterCommand {
     },
     /// Test that a group's members reach each other, and that they encrypt
     #[command(
-        after_help = "Sidecars send probes that the rules encrypt, preferring TCP, then UDP, then ICMP. Only encrypted responses count.\nThe probing sidecar also watches its pod's interfaces for unencrypted probes and responses. The exit code is 3 if a\nresponse is missing or an unencrypted packet is seen. Other member traffic is shown but does not affect the result.\nTraffic that bypasses the members, for example on a mirror port, is not detected.\n\nOne member of each namespace also connects to the TCP ports of Services whose endpoints are all members."
+        after_help = "Members send probes that the rules encrypt, preferring TCP, then UDP, then ICMP. Only encrypted responses count.\nThe probing member also watches its pod's interfaces for unencrypted probes and responses. The exit code is 3 if a\nresponse is missing or an unencrypted packet is seen. Other member traffic is shown but does not affect the result.\nTraffic that bypasses the members, for example on a mirror port, is not detected.\n\nOne member of each namespace also connects to the TCP ports of Services whose endpoints are all members."
     )]
     ConnectivityTest {
         /// Group name; optional if the namespace defines or belongs to only one group
@@ -446,6 +442,9 @@ pub enum ClusterCommand {
     /// Add, remove or configure a VM or gateway
     #[command(subcommand)]
     Member(MemberCommand),
+    /// Add, show or remove a link to another cluster
+    #[command(subcommand)]
+    Link(LinkCommand),
 }
 
 impl ClusterCommand {
@@ -459,24 +458,20 @@ impl ClusterCommand {
         )
     }
 
-    pub(crate) fn group_name(&self) -> Option<&str> {
-        use RsaCommand::{Export, Import, Rotate, Show};
+    pub(crate) fn group_name(&self) -> Option<String> {
         match self {
             Self::Migration { group, .. }
             | Self::Status { group }
             | Self::Reregister { group, .. }
-            | Self::ConnectivityTest { group, .. } => group.as_deref(),
+            | Self::ConnectivityTest { group, .. }
+            | Self::Rekey { group, .. }
+            | Self::Recover { group, .. } => group.clone(),
+            Self::Evict(name) | Self::Admit(name) => name.group().ok()?,
+            Self::Rsa(command) => command.group_name(),
             Self::Groups { listing, .. }
             | Self::Keyservers(listing)
             | Self::Members { listing, .. }
-            | Self::Sa(listing) => listing.group.as_deref(),
-            Self::Rekey { group, .. }
-            | Self::Evict { group, .. }
-            | Self::Admit { group, .. }
-            | Self::Recover { group, .. }
-            | Self::Rsa(
-                Show { group } | Export { group } | Rotate { group, .. } | Import { group, .. },
-            ) => Some(group),
+            | Self::Sa(listing) => listing.group.clone(),
             _ => None,
         }
     }
@@ -488,54 +483,6 @@ impl ClusterCommand {
             Self::Groups { .. } | Self::Keyservers(_) | Self::Members { .. } | Self::Sa(_)
         )
     }
-}
-
-/// Subcommands of `rsa`.
-#[derive(Debug, Subcommand)]
-pub enum RsaCommand {
-    /// Show the signing key's label, algorithm and fingerprint
-    Show {
-        /// Group name
-        #[arg(value_parser = object_reference::parse_group)]
-        group: String,
-    },
-    /// Export the signing key, encrypted with a passphrase. Reads the passphrase from a prompt or
-    /// standard input
-    #[command(after_help = "Example:\n  kubectl getvpn rsa export wan > wan-signing-key.pem")]
-    Export {
-        /// Group name
-        #[arg(value_parser = object_reference::parse_group)]
-        group: String,
-    },
-    /// Rotate the signing key. The old key is used until every member has the new key, and is then
-    /// deleted
-    #[command(after_help = "Example:\n  kubectl getvpn rsa rotate wan")]
-    Rotate {
-        /// Group name
-        #[arg(value_parser = object_reference::parse_group)]
-        group: String,
-        /// Label of the new key; by default the current label with its number incremented
-        #[arg(long)]
-        label: Option<String>,
-    },
-    /// Import a signing key from a file. Reads the passphrase from a prompt or standard input
-    #[command(
-        after_help = "Example:\n  kubectl getvpn rsa import wan --file wan-signing-key.pem --label wan-2"
-    )]
-    Import {
-        /// Group name
-        #[arg(value_parser = object_reference::parse_group)]
-        group: String,
-        /// PEM file of an encrypted PKCS#8 key
-        #[arg(short, long)]
-        file: PathBuf,
-        /// Label of the key
-        #[arg(long)]
-        label: String,
-        /// Allow replacing an existing signing key of the group
-        #[arg(long)]
-        overwrite: bool,
-    },
 }
 
 fn keying_parser() -> impl TypedValueParser<Value = Keying> {

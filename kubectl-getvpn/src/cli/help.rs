@@ -11,7 +11,7 @@ const TASKS: [(&str, &[&str]); 7] = [
     ("Troubleshoot", &["diagnose", "connectivity-test", "encrypt-status", "logs", "reregister", "network-policies", "sysdump"]),
     ("List", &["groups", "keyservers", "members", "sa"]),
     ("Manage keys", &["rekey", "evict", "admit", "rsa", "recover"]),
-    ("Connect hosts and routers", &["member", "site", "import"]),
+    ("Connect clusters, hosts and routers", &["link", "member", "site", "import"]),
     ("Other commands", &["lab", "completion", "version"]),
 ];
 

@@ -92,7 +92,7 @@ pub struct AddHostArgs {
     pub dry_run: bool,
 }
 
-fn parse_network(text: &str) -> Result<IpNet, String> {
+pub(super) fn parse_network(text: &str) -> Result<IpNet, String> {
     let text = text.trim();
     match text
         .parse::<IpAddr>()

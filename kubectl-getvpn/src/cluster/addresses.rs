@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::ResourceExt;
 use kube::api::ListParams;
-use kube::{Api, ResourceExt};
 use operator_core::pods::node_context::node_source_addresses;
 use operator_core::pods::services::{
     ALL_NETWORKS, DnatCandidateService, PodLocation, find_services_for_dnat,
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use super::connection::Connection;
 use super::error::ClusterError;
+use super::hosts::list_nodes;
 
 /// Returns `NAMESPACE/NAME`.
 pub fn namespaced_name(object: &impl ResourceExt) -> String {
@@ -46,8 +47,7 @@ async fn find_address_owner(connection: &Connection, address: IpAddr) -> Option<
     if let Some(pod) = find_pod_by_ip(connection, address).await.ok()? {
         return Some(format!("pod {}", namespaced_name(&pod)));
     }
-    let nodes = Api::<Node>::all(connection.client.clone());
-    let nodes = nodes.list(&ListParams::default()).await.ok()?;
+    let nodes = list_nodes(connection).await.ok()?;
     let node = nodes
         .iter()
         .find(|it| node_source_addresses(it, &|_| false).contains(&address))?;

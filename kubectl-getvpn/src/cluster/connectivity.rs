@@ -217,7 +217,7 @@ fn explain_outdated_sidecar(error: ClusterError) -> ClusterError {
         ClusterError::Member { pod, message } if unknown.iter().any(|it| message.contains(it)) => {
             ClusterError::Member {
                 pod,
-                message: "the sidecar is older than this plugin and does not support the probe; recreate the pod to upgrade it to the operator's version"
+                message: "the member is older than this plugin and does not support the probe; recreate the pod to upgrade it to the operator's version"
                     .to_owned(),
             }
         }

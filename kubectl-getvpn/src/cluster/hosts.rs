@@ -61,7 +61,7 @@ pub fn has_address(member: &GroupMember, address: IpAddr) -> bool {
             .any(|it| it.contains(&address))
 }
 
-async fn list_nodes(connection: &Connection) -> Result<Vec<Node>, ClusterError> {
+pub async fn list_nodes(connection: &Connection) -> Result<Vec<Node>, ClusterError> {
     let nodes = Api::all(connection.client.clone())
         .list(&ListParams::default())
         .await;
@@ -108,7 +108,7 @@ impl ExternalEndpoint {
             .await
             .map_err(failed())?;
         let service = service.ok_or_else(|| {
-            ClusterError::Usage("the operator has no endpoint for hosts; upgrade the chart with `--reset-then-reuse-values --set external.service.type=LoadBalancer`, or `NodePort`".to_owned())
+            ClusterError::Usage("the operator has no endpoint for hosts and other clusters; upgrade the chart with `--reset-then-reuse-values --set external.service.type=LoadBalancer`, or `NodePort`".to_owned())
         })?;
         let files = operator
             .namespaced_api::<ConfigMap>()

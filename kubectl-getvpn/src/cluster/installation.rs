@@ -134,10 +134,12 @@ impl OperatorFlags {
 pub async fn scan_plugin_policies(connection: &Connection) -> Result<PluginPolicies, ClusterError> {
     let mut scan = Scan::default();
     while let Some(request) = scan.next_request() {
-        let handled = scan.handle_response(connection.client.request(request).await);
-        handled.map_err(ClusterError::wrap_api_error(
-            "find the policies of the network plugin",
-        ))?;
+        match connection.client.request(request).await {
+            Err(kube::Error::Api(status)) if scan.handle_error_status(status.code) => {}
+            response => scan.handle_response(&response.map_err(ClusterError::wrap_api_error(
+                "find the policies of the network plugin",
+            ))?),
+        }
     }
     Ok(scan.finish())
 }

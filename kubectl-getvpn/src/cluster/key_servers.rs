@@ -12,6 +12,7 @@ use kube::ResourceExt;
 use kube::api::{Api, ListParams};
 use operator_core::key_server::build::ADMIN_PORT;
 use operator_core::objects::{labels, names};
+use operator_core::resources::group_sharing::key_server_owner_group_name;
 use runtime::pem;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -163,13 +164,6 @@ pub fn require_managed_key_servers(group: &GetVpnGroup) -> Result<(), ClusterErr
         ))),
         None => Ok(()),
     }
-}
-
-/// Returns the name of the group that runs the key servers for `group`. This is `group` itself,
-/// unless it shares another group's key servers through `keyServersFrom`.
-pub fn key_server_owner_group_name(group: &GetVpnGroup) -> String {
-    let from = group.spec.key_servers_from.as_ref();
-    from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
 }
 
 /// Lists the key server pods of the group named `owner`. Includes pods that are not running.

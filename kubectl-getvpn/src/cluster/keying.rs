@@ -3,11 +3,11 @@
 use crds::v1alpha1::{Action, Keying, SecurityAssociation};
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
+use operator_core::objects::list_utils::array_items;
 use serde_json::{Value, json};
 
 use super::connection::Connection;
 use super::error::ClusterError;
-use super::table::array_items;
 
 /// Returns whether all that `association` encrypts is between members.
 pub fn can_use_pair_keys(association: &SecurityAssociation) -> bool {

@@ -17,6 +17,7 @@ use operator_core::pods::injection::find_quota_conflict;
 use operator_core::pods::namespace_protection::{EMPTY_DIR_NOTE, has_default_storage_class};
 
 use super::diagnosis::Severity;
+pub use network::translates_services_in_sockets;
 pub use report::Report;
 pub use state::{ClusterState, NETWORK_CONFIG_MAPS};
 

@@ -11,8 +11,8 @@ use operator_core::objects::labels;
 use operator_core::pods::injection::find_quota_conflict;
 use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
 use operator_core::pods::namespace_protection::{
-    DEFAULT_GROUP_MEMBER_NAME, DEFAULT_GROUP_NAME, EMPTY_DIR_NOTE, GroupName, NamespaceProtection,
-    default_placement, has_default_storage_class, has_dns_label_chars,
+    DEFAULT_GROUP_MEMBER_NAME, EMPTY_DIR_NOTE, GroupName, NamespaceProtection, default_placement,
+    has_default_storage_class, has_dns_label_chars,
 };
 use operator_core::resources::group_member::pods::{is_finished, uses_host_network};
 
@@ -50,6 +50,11 @@ pub struct ProtectRequest<'a> {
     pub is_dry_run: bool,
 }
 
+/// Returns whether a namespace belongs to Kubernetes or to its distribution.
+pub fn is_platform_namespace(name: &str) -> bool {
+    name.starts_with("kube-") || name.starts_with("openshift")
+}
+
 /// Returns a namespace, or a usage error if it does not exist.
 pub async fn get_namespace(connection: &Connection, name: &str) -> Result<Namespace, ClusterError> {
     let missing = || {
@@ -84,10 +89,7 @@ pub async fn resolve_protect_settings(
         ))
     })?;
     let (has_agents, group) = (flags.has_node_agents(), request.group.clone());
-    let group = group.unwrap_or_else(|| GroupName {
-        namespace: system.clone(),
-        name: DEFAULT_GROUP_NAME.to_owned(),
-    });
+    let group = group.unwrap_or_else(|| GroupName::default_in(&system));
     let group_namespace = get_namespace(connection, &group.namespace).await?;
     let existing = connection
         .with_namespace(&group.namespace)

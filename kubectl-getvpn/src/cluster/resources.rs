@@ -8,7 +8,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use operator_core::objects::list_utils::sorted_unique;
+use operator_core::objects::list_utils::{array_items, sorted_unique};
 use operator_core::resources::group_member::pods::group_members_for_pod;
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::pod_selection::SelectorIndex;
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::connection::Connection;
 use super::error::{ClusterError, describe_api_error, is_forbidden};
 use super::key_servers::KeyServerClients;
-use super::table::{Column, array_items, format_duration};
+use super::table::{Column, format_duration};
 use super::{member, object_reference};
 
 pub use key_server_list::{

@@ -253,11 +253,6 @@ pub fn render_section(heading: &str, lines: &[(&str, String)]) -> String {
     format!("{heading}\n{}", align_columns(lines.iter().map(row)))
 }
 
-/// Iterates over a JSON array. Yields nothing if `value` is not an array.
-pub fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
 /// Formats a JSON value for display: strings without quotes, and null as `-`.
 pub fn format_json_value(value: &Value) -> String {
     match value {

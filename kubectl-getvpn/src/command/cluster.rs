@@ -8,6 +8,7 @@ mod explain;
 mod exposure;
 mod hosts;
 mod install;
+mod link;
 mod list;
 mod logs;
 mod migration;
@@ -30,7 +31,7 @@ use k8s_openapi::api::core::v1::Service;
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::objects::names;
 use operator_core::pods::member_configuration::external_key_servers;
-use operator_core::resources::group_sharing::is_cross_namespace;
+use operator_core::resources::group_sharing::{is_cross_namespace, key_server_owner_group_name};
 
 pub(crate) use self::completion::fetch_completion_names;
 use self::list::ListKind;
@@ -38,7 +39,7 @@ use super::{CommandError, admin, build_runtime};
 use crate::cli::{ClusterArguments, ClusterCommand, MemberCommand, OutputFormat, PacketArgs};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{KeyServerClients, key_server_owner_group_name};
+use crate::cluster::key_servers::KeyServerClients;
 use crate::cluster::table::render_structured;
 use crate::cluster::{certificate, gateway_config, object_reference, resources};
 
@@ -56,6 +57,9 @@ pub(crate) fn run(
         let message = "`-o name` is for lists: groups, keyservers, members and sa";
         return Err(CommandError::usage_error(message));
     }
+    if let ClusterCommand::Link(command) = command {
+        return build_runtime()?.block_on(link::run(arguments, command));
+    }
     let mut arguments = arguments.clone();
     arguments.all_namespaces |=
         matches!(command, ClusterCommand::Report(_)) && arguments.namespace.is_none();
@@ -67,7 +71,7 @@ pub(crate) fn run(
             session.require_namespace().await?;
         }
         let elsewhere = match command.group_name() {
-            Some(name) => session.follow_group_ref(name).await,
+            Some(name) => session.follow_group_ref(&name).await,
             None => None,
         };
         elsewhere.as_ref().unwrap_or(session).run(command).await
@@ -106,7 +110,9 @@ impl ClusterSession {
         let connection = &self.connection;
         match command {
             ClusterCommand::Preflight { namespaces } => self.preflight(&namespaces).await,
-            ClusterCommand::Install(_) => unreachable!("`run` handles it, with the global flags"),
+            ClusterCommand::Install(_) | ClusterCommand::Link(_) => {
+                unreachable!("`run` handles it, with the global flags")
+            }
             ClusterCommand::Protect(arguments) => self.protect(arguments).await,
             ClusterCommand::Unprotect {
                 targets, now: true, ..
@@ -142,25 +148,30 @@ impl ClusterSession {
                     replace,
                     key_encryption_key,
                 };
-                admin::rekey(
-                    &self.connect_to_key_servers(&group).await?,
+                let (session, group) = self.resolve_group(group).await?;
+                let servers = session.connect_to_key_servers(&group).await?;
+                admin::rekey(&servers, &group, &request, dry_run).await
+            }
+            ClusterCommand::Evict(name) => {
+                let group = name.group().map_err(CommandError::usage_error)?;
+                let (session, group) = self.resolve_group(group).await?;
+                let member = session.resolve_identity(name.member()).await;
+                session.evict(&group, member).await
+            }
+            ClusterCommand::Admit(name) => {
+                let group = name.group().map_err(CommandError::usage_error)?;
+                let (session, group) = self.resolve_group(group).await?;
+                let member = session.resolve_identity(name.member()).await;
+                admin::readmit_member(
+                    &session.connect_to_key_servers(&group).await?,
                     &group,
-                    &request,
-                    dry_run,
+                    member,
                 )
                 .await
             }
-            ClusterCommand::Evict { group, member } => {
-                let member = self.resolve_identity(member).await;
-                self.evict(&group, member).await
-            }
-            ClusterCommand::Admit { group, member } => {
-                let member = self.resolve_identity(member).await;
-                admin::readmit_member(&self.connect_to_key_servers(&group).await?, &group, member)
-                    .await
-            }
             ClusterCommand::Recover { group, force } => {
-                admin::recover(&self.connect_to_key_servers(&group).await?, force).await
+                let (session, group) = self.resolve_group(group).await?;
+                admin::recover(&session.connect_to_key_servers(&group).await?, force).await
             }
             ClusterCommand::Reregister {
                 pod,
@@ -193,7 +204,11 @@ impl ClusterSession {
             }
             ClusterCommand::Sysdump { file } => self.write_support_bundle(&file).await,
             ClusterCommand::Logs(args) => self.show_logs(&args).await,
-            ClusterCommand::Rsa(command) => self.run_signing_key_command(command).await,
+            ClusterCommand::Rsa(command) => {
+                let name = command.group_name();
+                let (session, group) = self.resolve_group(name).await?;
+                session.run_signing_key_command(group, command).await
+            }
             ClusterCommand::Member(MemberCommand::Add(args)) => self.add_host(args).await,
             ClusterCommand::Member(MemberCommand::Remove { name, now, timeout }) => {
                 self.remove_host(&name, now, timeout).await
@@ -245,7 +260,7 @@ impl ClusterSession {
             object_reference::get_object(connection, "GroupMember", name, fallback_hint).await?;
         if member.spec.pod_selector.is_some() {
             return Err(CommandError::usage_error(format!(
-                "cannot generate a configuration file: GroupMember `{name}` selects pods, whose sidecars are configured automatically; for a gateway, create a GroupMember without `podSelector`"
+                "cannot generate a configuration file: GroupMember `{name}` selects pods, whose members are configured automatically; for a gateway, create a GroupMember without `podSelector`"
             )));
         }
         if member.spec.host.is_some() {

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use crds::v1alpha1::{Action, FailureMode, GetVpnGroup, GroupMember, Preset, SecurityAssociation};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
+use operator_core::link;
 use operator_core::objects::labels;
-use operator_core::objects::list_utils::sorted_unique;
+use operator_core::objects::list_utils::{array_items, sorted_unique};
 use operator_core::resources::group_member::node_limitations;
 use operator_core::resources::group_member::pods::{is_finished, runs_member};
 use operator_core::resources::group_sharing::GroupKey;
@@ -21,7 +22,7 @@ use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::keying;
 use crate::cluster::resources::{self, to_json};
-use crate::cluster::table::{array_items, format_cell};
+use crate::cluster::table::format_cell;
 
 /// Lists the SecurityAssociations that a group in the connection's namespace has accepted.
 pub(crate) async fn list_associations(
@@ -64,6 +65,12 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         &["namespace", "group", "reason", "start", "end"],
         "The latest times in which a namespace stopped enforcing encryption.",
     );
+    let mut links = Section::new(
+        "links",
+        "Links to other clusters",
+        &["group", "site", "networks", "state", "step", "since"],
+        "Each link has a group key of its own, which all members of both clusters hold. It protects the traffic between the clusters, and is never accepted for a packet from within one.",
+    );
     let is_covered = |name: &str| connection.all_namespaces || name == connection.namespace;
     let pods = connection.list::<Pod>(None, "list pods").await;
     let (mut exceptions, mut key_sections) =
@@ -82,6 +89,7 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         for section in [
             &mut enforcement,
             &mut interruptions,
+            &mut links,
             &mut exceptions,
             &mut algorithms,
             &mut versions,
@@ -94,6 +102,10 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
             continue;
         };
         let name = key.to_string();
+        links.rows.extend(link::list(&group).iter().map(|status| {
+            let (link, step, since) = (&status.link, status.progress.step, &status.since_time);
+            json!([name, link.name, link.networks, status.reason, step, since])
+        }));
         for status in group.status.iter() {
             let enforced = status.enforcement.iter();
             let enforced = enforced.filter(|entry| is_covered(&entry.namespace));
@@ -153,6 +165,7 @@ pub(super) async fn fetch(connection: &Connection, members: &[GroupMember]) -> V
         list_namespaces(members, pods),
         enforcement,
         interruptions,
+        links,
         list_node_limitations(members),
         exceptions,
         algorithms,

@@ -7,6 +7,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::api::ListParams;
 use operator_core::objects::names;
+use operator_core::resources::group_sharing::key_server_owner_group_name;
 use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 use zeroize::Zeroizing;
@@ -15,7 +16,7 @@ use super::{Section, format_time, now};
 use crate::cluster::addresses::namespaced_name;
 use crate::cluster::connection::{Connection, list_valid};
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{KeyServerClients, key_server_owner_group_name};
+use crate::cluster::key_servers::KeyServerClients;
 use crate::cluster::resources::to_json;
 use crate::cluster::table::{format_cell, format_duration};
 

@@ -7,6 +7,7 @@ use crds::feed::{FlowDirection, Treatment, Verdict};
 use crds::text::to_single_line;
 use crds::v1alpha1::{Edge, GroupMember, Keying, PeerKind, Relation};
 use kube::ResourceExt;
+use operator_core::link::is_over_link;
 use operator_core::objects::list_utils::counted;
 use operator_core::traffic::drops::DropKind;
 use operator_core::traffic::edges::is_preset_label;
@@ -19,6 +20,7 @@ use serde_json::{Value, json};
 
 use super::{format_time, now};
 use crate::cluster::addresses::namespaced_name;
+use crate::cluster::protect_preflight::is_platform_namespace;
 
 /// One end of a conversation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -73,6 +75,8 @@ pub(crate) struct Conversation {
     verdict: Verdict,
     pub(crate) treatment: Treatment,
     pair_keys: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    link_key: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     drop_reason: Option<String>,
     pub(super) exceptions: BTreeSet<String>,
@@ -107,6 +111,7 @@ impl Conversation {
             verdict: treatment.verdict(),
             treatment,
             pair_keys: edge.keying == Keying::Pairs,
+            link_key: treatment == Treatment::Encrypted && is_over_link(edge),
             drop_reason: edge.drop_reason.as_deref().map(to_single_line),
             exceptions: BTreeSet::new(),
             relation: None,
@@ -138,7 +143,7 @@ impl Conversation {
         let is_protected = members.iter().any(|party| party.namespace == *namespace);
         match kind {
             PeerKind::Workload | PeerKind::Service
-                if !(is_protected || namespace.starts_with("kube-")) =>
+                if !(is_protected || is_platform_namespace(namespace)) =>
             {
                 format!("`protect namespace {namespace}`, or allow it in `{field}`")
             }
@@ -158,6 +163,7 @@ impl Conversation {
                 Some(label) => DropKind::find(label)
                     .map_or(label.as_str(), |kind| kind.summary)
                     .to_owned(),
+                None if self.link_key => "link key".to_owned(),
                 None if self.pair_keys => "pair keys".to_owned(),
                 None => describe_reason(self.treatment, &self.exceptions),
             },
@@ -241,13 +247,8 @@ impl Traffic {
     pub(crate) const BORDER_COLUMNS: [&str; 5] = ["client", "server", "port", "volume", "remedy"];
 
     pub(crate) fn new(members: &[GroupMember]) -> Self {
-        let mut judgement = judge(members, now());
-        // One GroupMember's period can begin after another's last update.
-        if judgement.until_time < judgement.since_time {
-            (judgement.since_time, judgement.until_time) = (None, None);
-        }
         let mut traffic = Self {
-            judgement,
+            judgement: judge(members, now()),
             edges: Vec::new(),
             missing: Vec::new(),
             members: BTreeSet::new(),

@@ -9,6 +9,7 @@ pub mod counts;
 pub mod feeds;
 pub mod groups;
 mod index;
+pub mod links;
 pub mod member;
 pub mod node_agents;
 mod services;

@@ -12,13 +12,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crds::feed::{FeedState, Frontend, PortMap, PortMapping};
+use crds::feed::{FeedState, Frontend, LinkState, PortMap, PortMapping};
 use crds::v1alpha1::{GroupMember, HeldBackNamespace, MigrationStep};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::objects::fingerprint;
 use crate::pods::admissions::{NamespaceAdmissions, current_step};
+use crate::pods::services::shared::RemoteEndpoints;
 use crate::pods::services::{
     StreamedService, parse_protocol, port_number, with_optional_frontends,
 };
@@ -47,6 +48,13 @@ pub struct ClusterState {
     pub ready_nodes: BTreeSet<String>,
     /// Unix time, in seconds, at which this operator replica became the leader.
     pub elected_at: i64,
+}
+
+/// What a group's members get of its links.
+#[derive(Debug, Default)]
+pub struct FeedLinks {
+    pub states: BTreeMap<String, LinkState>,
+    pub endpoints: RemoteEndpoints,
 }
 
 /// One namespace's member pods and Services.
@@ -198,6 +206,7 @@ impl ClusterState {
         published: Option<&FeedState>,
         participants: &BTreeSet<String>,
         locked: &BTreeSet<String>,
+        remote: &RemoteEndpoints,
     ) -> PortMap<'_> {
         let mut ports = PortMap::new();
         items.nodes.clone_from(&self.nodes);
@@ -211,7 +220,9 @@ impl ClusterState {
             for service in &namespace.services {
                 // A Service is not left to the node just because its last member is gone. The node
                 // may still have that endpoint, or learn of the next one first.
+                let import = |key| service.import(key, remote).filter(|_| participates);
                 let targets_members = (participates && service.targets_members)
+                    || service.ports.keys().any(|key| import(key).is_some())
                     || locked.contains(name)
                     || service
                         .endpoints
@@ -221,12 +232,12 @@ impl ClusterState {
                         .any(|network| service.endpoints.iter().any(|it| network.contains(it)))
                     || (service.endpoints.is_empty() && service.ports.keys().any(led_to_members));
                 if targets_members {
-                    ports.extend(
-                        service
-                            .ports
-                            .iter()
-                            .map(|(key, port)| (key.as_str(), Cow::Borrowed(port))),
-                    );
+                    ports.extend(service.ports.iter().map(|(key, port)| {
+                        (
+                            key.as_str(),
+                            import(key).map_or(Cow::Borrowed(port), Cow::Owned),
+                        )
+                    }));
                     continue;
                 }
                 if !participates && let Some((key, port)) = service.block_for(&items.members) {

@@ -19,6 +19,7 @@ pub mod cluster;
 pub mod der;
 pub mod feed;
 pub mod key_server;
+pub mod link;
 pub mod migration;
 pub mod objects;
 pub mod pods;

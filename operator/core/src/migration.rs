@@ -8,6 +8,7 @@
 //! elected operator leader resume the migration.
 
 pub mod announcements;
+pub(crate) mod links;
 pub mod networks;
 pub mod plugin_policies;
 pub mod pods;

@@ -148,7 +148,15 @@ pub const RULES: &[Rule] = &[
         resources: &["getvpngroups", "securityassociations"],
         names: &[],
         verbs: &["create"],
-        reason: "creates the group `cluster` for namespaces that are labelled `protect`",
+        reason: "creates the group `cluster` for namespaces that are labelled `protect`, and the groups of links",
+    },
+    Rule {
+        scope: Scope::Own,
+        group: "getvpn.dev",
+        resources: &["getvpngroups"],
+        names: &[],
+        verbs: &["delete"],
+        reason: "deletes the group of a link that was removed",
     },
     Rule {
         scope: Scope::AllNamespaces,

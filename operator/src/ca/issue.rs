@@ -5,8 +5,8 @@ use std::time::Duration;
 use operator_core::der::{IssuerField, encode_pem, sign_with_exact_issuer};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
-    SanType, SigningKey, date_time_ymd,
+    DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    NameConstraints, PublicKeyData, SanType, SigningKey, date_time_ymd,
 };
 use runtime::pem;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -81,7 +81,20 @@ impl Ca {
         common_name: &str,
         now: Duration,
     ) -> Result<(String, Zeroizing<String>), IssuanceError> {
+        Self::generate_for_domain(common_name, None, now)
+    }
+
+    /// Like [`Self::generate`], for a CA that can certify only the DNS names in `domain`.
+    pub(super) fn generate_for_domain(
+        common_name: &str,
+        domain: Option<String>,
+        now: Duration,
+    ) -> Result<(String, Zeroizing<String>), IssuanceError> {
         let mut parameters = build_base_params(common_name, None, now, CA_LIFETIME_SECONDS);
+        parameters.name_constraints = domain.map(|domain| NameConstraints {
+            permitted_subtrees: vec![GeneralSubtree::DnsName(domain)],
+            excluded_subtrees: Vec::new(),
+        });
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate()?;
@@ -169,6 +182,18 @@ impl Ca {
         lifetime: Duration,
         now: Duration,
     ) -> Result<String, IssuanceError> {
+        self.sign_csr_as(request, [identity; 2], unit, lifetime, now)
+    }
+
+    /// Like [`Self::sign_csr`], but the certificate has the name `certified`.
+    pub(super) fn sign_csr_as(
+        &self,
+        request: &str,
+        [identity, certified]: [&str; 2],
+        unit: &str,
+        lifetime: Duration,
+        now: Duration,
+    ) -> Result<String, IssuanceError> {
         let request = CertificateSigningRequestParams::from_pem(request)
             .map_err(|error| IssuanceError::InvalidRequest(error.to_string()))?;
         let requested = &request.params.subject_alt_names;
@@ -181,9 +206,9 @@ impl Ca {
             });
         }
         let subject = Subject {
-            common_name: identity.to_owned(),
+            common_name: certified.to_owned(),
             organizational_unit: unit.to_owned(),
-            dns_names: vec![identity.to_owned()],
+            dns_names: vec![certified.to_owned()],
         };
         let parameters = build_end_entity_params(&subject, CertificateUsage::Peer, lifetime, now)?;
         self.sign(&parameters, &request.public_key)

@@ -42,8 +42,12 @@ impl PluginPolicyCache {
         }
         let (mut scan, started_at) = (Scan::default(), clock::now());
         while let Some(request) = scan.next_request() {
-            let handled = scan.handle_response(self.client.request(request).await);
-            handled.api_context(|| "find the policies of network plugins".to_owned())?;
+            match self.client.request(request).await {
+                Err(kube::Error::Api(status)) if scan.handle_error_status(status.code) => {}
+                response => scan.handle_response(
+                    &response.api_context(|| "find the policies of network plugins".to_owned())?,
+                ),
+            }
         }
         self.index
             .update(|index| index.set_plugin_policies(scan.finish()));

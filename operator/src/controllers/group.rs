@@ -5,6 +5,8 @@ mod admin_sync;
 mod admission;
 mod evictions;
 mod key_server_set;
+mod link_evictions;
+mod links;
 mod namespace_evictions;
 mod orphans;
 #[cfg(test)]
@@ -22,6 +24,7 @@ use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{Api, ResourceExt};
 use operator_core::cluster::groups::{self, RegisteredMembers};
+use operator_core::cluster::links::{self as link_planner, LinkCertificates};
 use operator_core::cluster::{NamespaceResources, Selection, ValidationResults};
 use operator_core::key_server::events::build_status_change_events;
 use operator_core::key_server::inputs::find_groups_sharing_key_servers;
@@ -30,6 +33,7 @@ use operator_core::key_server::rollout::RolloutStep;
 use operator_core::key_server::status::{
     GroupStatusInputs, KeyServerSetInfo, MemberCounts, PermanentFailure,
 };
+use operator_core::link;
 use operator_core::migration::networks;
 use operator_core::objects::labels;
 use operator_core::resources::deletion::{has_finalizer, is_in_effect};
@@ -54,6 +58,8 @@ use key_server_set::KeyServerSetState;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Polling interval while a rollout or migration is in progress.
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Polling interval with links, so that an eviction soon reaches the other sites.
+const LINKED_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 
@@ -152,6 +158,7 @@ async fn apply_group(
         failure: None,
         transient_error: None,
         migration: None,
+        link_certificates: LinkCertificates::default(),
     };
     let result = reconciliation.run(&mut group_state).await;
     state.save_group_state(&namespace, &name, group_state);
@@ -176,6 +183,7 @@ struct Reconciliation<'a> {
     /// The group's progress in migrating between plaintext and encryption. The policy sent to the
     /// key servers depends on the current step.
     migration: Option<MigrationStatus>,
+    link_certificates: LinkCertificates,
 }
 
 impl Reconciliation<'_> {
@@ -205,7 +213,17 @@ impl Reconciliation<'_> {
         let admitted = self
             .reader
             .read(|view| groups::authorized_namespaces(view, self.group));
-        let mut policy = self.resolve_desired_policy(results, admitted.as_ref());
+        let policy = self.resolve_desired_policy(results, admitted.as_ref());
+        let access = self
+            .reader
+            .read(|view| link_planner::find_access(view, self.group));
+        let mut policy = links::restrict_policy(self.group, policy, access.as_ref());
+        if !self.paused
+            && let Err(error) =
+                links::reconcile(&self.state.context, self.group, &mut self.link_certificates).await
+        {
+            self.transient_error.get_or_insert(error.to_string());
+        }
         self.migration = groups::current_migration_status(self.group, policy.as_deref(), &now());
         if let (Some(policy), Some(migration)) = (&mut policy, &self.migration) {
             networks::apply_step_to_policy(policy.to_mut(), migration.step);
@@ -219,6 +237,7 @@ impl Reconciliation<'_> {
         let desired = DesiredGroup {
             policy,
             namespaces: admitted.as_ref(),
+            link: access.as_ref(),
         };
         let synced = self
             .push_policy(validation, desired, &mut set, group_state)
@@ -247,11 +266,13 @@ impl Reconciliation<'_> {
             return Err(Error::Stalled(message));
         }
         let is_idle = matches!(set.step, Some(RolloutStep::Done) | None) && !is_migrating;
-        Ok(Action::requeue(with_jitter(if is_idle {
-            POLL_INTERVAL
-        } else {
-            FAST_POLL_INTERVAL
-        })))
+        Ok(Action::requeue(with_jitter(
+            match (is_idle, link::list(self.group)) {
+                (false, _) => FAST_POLL_INTERVAL,
+                (true, []) => POLL_INTERVAL,
+                (true, _) => LINKED_POLL_INTERVAL,
+            },
+        )))
     }
 
     /// `rows` is `None` if the key servers did not respond.
@@ -495,12 +516,18 @@ impl Reconciliation<'_> {
         let context = &self.state.context;
         let status = self.reader.read(|view| {
             context.with_topic(GroupKey::from_group(group), |topic| {
+                let links = match self.paused {
+                    true => link::list(group).to_vec(),
+                    false => link_planner::advance(view, topic, group, &self.link_certificates),
+                };
+                let linked = link_planner::build_condition(&links);
                 groups::build_status(
                     view,
                     topic,
                     &inputs,
                     self.migration.as_ref(),
                     synced.rows.as_deref(),
+                    (links, linked),
                 )
             })
         });
@@ -515,6 +542,7 @@ impl Reconciliation<'_> {
             networks::migration_status(group),
             status.migration.as_ref(),
         )
-        .is_some())
+        .is_some()
+            || status.links.iter().any(links::is_changing))
     }
 }

@@ -75,6 +75,7 @@ impl AuthenticatedPod {
             next_hops,
             enforces_network_policies: headers.contains_key(ENFORCES_NETWORK_POLICIES),
             supports_pair_keys: headers.contains_key(crds::pair_keys::SUPPORTS_PAIR_KEYS),
+            supports_links: headers.contains_key(crds::link::SUPPORTS_LINKS),
             follows_feed: headers.contains_key(crds::feed::UPGRADE_PROTOCOL),
         };
         Ok(Self { key, request })
@@ -103,6 +104,7 @@ impl AuthenticatedPod {
             next_hops: parse_next_hops(&join(&watch.next_hops)),
             enforces_network_policies: true,
             supports_pair_keys: watch.supports_pair_keys,
+            supports_links: watch.supports_links,
             follows_feed: true,
         };
         Ok(Self {

@@ -1,4 +1,5 @@
-//! The endpoint for gateways and VMs. It has its own port, because it is exposed outside the cluster.
+//! The endpoint for gateways, VMs and linked clusters. It has its own port, because it is exposed
+//! outside the cluster.
 
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{HeaderMap, StatusCode};
@@ -8,19 +9,21 @@ use axum::{Json, Router};
 use crds::enrolment::{ENROL, EnrolRequest, WATCH, WatchRequest};
 use crds::host::{JOIN, JoinRequest, JoinResponse, NEXT_TOKEN};
 use operator_core::feed::Subscriber;
+use operator_core::link::site_state;
 use operator_core::objects::conditions::{CONDITION_READY, find_condition};
 use operator_core::resources::group_sharing::GroupKey;
 
 use super::caller::StreamOwner;
 use super::host_caller::AuthenticatedHost;
 use super::{
-    EnrolmentError, EnrolmentState, FOLLOWER_POLL_TIMEOUT, MAX_REQUEST_BYTES,
+    EnrolmentError, EnrolmentState, FOLLOWER_POLL_TIMEOUT, MAX_REQUEST_BYTES, linked_sites,
     log_and_count_request, long_poll_timeout, member_config, sign_requests, subscriptions,
 };
 
 pub fn host_router(enrolment: EnrolmentState) -> Router {
     Router::new()
         .route(JOIN, post(join))
+        .route(site_state::PATH, post(linked_sites::serve_state))
         .route(ENROL, post(enrol))
         .route(WATCH, post(watch_config))
         .route(crds::feed::ENDPOINT_PATH, post(subscribe))
@@ -67,7 +70,7 @@ async fn enrol(
     let issue = async {
         host.ensure_finalizer(&enrolment.context).await?;
         let configuration = member_config::build_for_host(&enrolment.context, &host)?;
-        member_config::check_announcement_support(&configuration, &headers)?;
+        member_config::check_support(&configuration, &headers)?;
         let mut response = sign_requests(
             &enrolment,
             configuration,

@@ -21,8 +21,9 @@ impl From<ConfigurationError> for EnrolmentError {
     }
 }
 
-/// Refuses a member that would accept every flow which the network's opening lets through.
-pub(super) fn check_announcement_support(
+/// Refuses a member that would accept every flow which the network's opening lets through, or send
+/// plaintext to a linked cluster.
+pub(super) fn check_support(
     configuration: &Configuration,
     headers: &axum::http::HeaderMap,
 ) -> Result<(), EnrolmentError> {
@@ -30,6 +31,10 @@ pub(super) fn check_announcement_support(
     let step = feed.and_then(|settings| Some(settings.announcements.as_ref()?.step));
     if step > Some(AnnouncementStep::Listening) && !headers.contains_key(SUPPORTS_ANNOUNCEMENTS) {
         let message = "this member is too old for the group's `flowAnnouncements`; upgrade it";
+        return Err(EnrolmentError::forbidden("MemberTooOld", message));
+    }
+    if !configuration.links.is_empty() && !headers.contains_key(crds::link::SUPPORTS_LINKS) {
+        let message = "this member is too old for the group's `links`; upgrade it";
         return Err(EnrolmentError::forbidden("MemberTooOld", message));
     }
     Ok(())

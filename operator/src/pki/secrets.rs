@@ -177,7 +177,7 @@ impl SecretReconciler {
             // Build the CA bundle that key servers use to verify members: the groups' CAs for pods,
             // and user-provided CAs for all other members.
             let mut trust = match certificate {
-                IkeCertificateSource::Internal => String::new(),
+                IkeCertificateSource::Internal => inputs.linked_cas.clone(),
                 IkeCertificateSource::Secret(user_secret) => {
                     self.ca_store
                         .read_user_ca_bundle(namespace, user_secret)

@@ -8,6 +8,7 @@
 //! also pin a standby CA, called the next CA. If the current CA's Secret is deleted, the operator
 //! switches to the next CA.
 
+mod any_client;
 mod ca_secrets;
 
 use std::path::Path;
@@ -17,17 +18,20 @@ use std::time::Duration;
 use anyhow::Context as _;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
+use operator_core::link::site_state;
 use operator_core::objects::names;
 use operator_core::pods::injection::OperatorIdentity;
 use runtime::pem;
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
+use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::ca::CertificateUsage;
 use crate::cli::Arguments;
+use any_client::AnyClient;
 
 /// Lifetime of the serving certificate.
 const CERT_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -40,6 +44,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 pub struct ServingTls {
     /// TLS configuration of the enrolment endpoint.
     pub enrolment_tls: watch::Receiver<Arc<ServerConfig>>,
+    /// TLS configuration of the endpoint for hosts and linked clusters.
+    pub external_tls: watch::Receiver<Arc<ServerConfig>>,
+    /// The client certificate with which this operator polls linked clusters.
+    pub link_client: watch::Receiver<Arc<CertifiedKey>>,
     /// TLS configuration of the webhook.
     pub webhook_tls: watch::Receiver<Arc<ServerConfig>>,
     /// The CA certificate that clients must trust, in PEM.
@@ -54,6 +62,8 @@ pub struct ServingTls {
 /// A snapshot of the operator's TLS server configurations, CA bundle and identity.
 struct ServingCredentials {
     enrolment_tls: Arc<ServerConfig>,
+    external_tls: Arc<ServerConfig>,
+    link_client: Arc<CertifiedKey>,
     webhook_tls: Arc<ServerConfig>,
     ca_bundle: Arc<str>,
     identity: Arc<OperatorIdentity>,
@@ -67,6 +77,8 @@ pub async fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<(
     let arguments = arguments.clone();
     let first = issue_credentials_with_retry(&secrets, &arguments).await;
     let (tls_sender, enrolment_tls) = watch::channel(first.enrolment_tls);
+    let (external_sender, external_tls) = watch::channel(first.external_tls);
+    let (client_sender, link_client) = watch::channel(first.link_client);
     let (webhook_sender, webhook_tls) = watch::channel(first.webhook_tls);
     let (ca_bundle_sender, ca_bundle) = watch::channel(first.ca_bundle);
     let (identity_sender, identity) = watch::channel(first.identity);
@@ -75,6 +87,8 @@ pub async fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<(
             tokio::time::sleep(CERT_RENEWAL_INTERVAL).await;
             let credentials = issue_credentials_with_retry(&secrets, &arguments).await;
             tls_sender.send_replace(credentials.enrolment_tls);
+            external_sender.send_replace(credentials.external_tls);
+            client_sender.send_replace(credentials.link_client);
             webhook_sender.send_replace(credentials.webhook_tls);
             identity_sender.send_replace(credentials.identity);
             ca_bundle_sender.send_if_modified(|current| {
@@ -86,6 +100,8 @@ pub async fn start(client: &Client, arguments: &Arguments, tasks: &mut JoinSet<(
     });
     ServingTls {
         enrolment_tls,
+        external_tls,
+        link_client,
         webhook_tls,
         ca_bundle,
         identity,
@@ -119,7 +135,7 @@ async fn issue_credentials(
     let ca = cas.current;
     let name = names::service_host(names::ENROLMENT_SERVICE, &arguments.namespace);
     let webhook = names::service_host(names::WEBHOOK_SERVICE, &arguments.namespace);
-    let dns_names = vec![name.clone(), webhook];
+    let dns_names = vec![name.clone(), webhook, site_state::SERVER_NAME.to_owned()];
     let (chain, key) =
         ca.issue_operator_certificate(dns_names, CertificateUsage::Server, CERT_LIFETIME)?;
     let enrolment_tls = ServerConfig::builder_with_provider(runtime::tls::crypto_provider())
@@ -127,6 +143,15 @@ async fn issue_credentials(
         .with_no_client_auth()
         .with_single_cert(chain.clone(), key.clone_key())?;
     let enrolment_tls = Arc::new(enrolment_tls);
+    let provider = runtime::tls::crypto_provider();
+    let external_tls = ServerConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_client_cert_verifier(Arc::new(AnyClient(provider.clone())))
+        .with_single_cert(chain.clone(), key.clone_key())?;
+    let external_tls = Arc::new(external_tls);
+    let (client_chain, client_key) =
+        ca.issue_operator_certificate(Vec::new(), CertificateUsage::Client, CERT_LIFETIME)?;
+    let link_client = Arc::new(CertifiedKey::from_der(client_chain, client_key, &provider)?);
     let webhook_tls = match &arguments.webhook_client_authority {
         Some(file) => Arc::new(build_mutual_tls_config(file, chain, key)?),
         None => Arc::clone(&enrolment_tls),
@@ -141,6 +166,8 @@ async fn issue_credentials(
     };
     Ok(ServingCredentials {
         enrolment_tls,
+        external_tls,
+        link_client,
         webhook_tls,
         ca_bundle: Arc::from(ca.certificate()),
         identity: Arc::new(identity),

@@ -11,6 +11,7 @@ use axum::extract::Query;
 use axum::{Json, Router};
 use http::{HeaderMap, Method, StatusCode, Uri};
 use kube::Client;
+use operator_core::objects::list_utils::array_items;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -264,10 +265,6 @@ impl ServerState {
 fn is_list(path: &str) -> bool {
     let within = path.split_once("/namespaces/");
     within.is_none_or(|(_, rest)| rest.matches('/').count() == 1)
-}
-
-fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }
 
 /// Applies a JSON merge patch (RFC 7396) to `target`.

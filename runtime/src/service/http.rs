@@ -82,7 +82,7 @@ impl EndpointLimits {
 #[derive(Clone, Debug)]
 pub struct HttpClientInfo {
     pub address: SocketAddr,
-    /// The client's verified TLS certificate, if the endpoint requests one.
+    /// The client's TLS certificate, if the endpoint requests one. Its verifier has accepted it.
     pub certificate: Option<Arc<CertificateDer<'static>>>,
 }
 

@@ -982,6 +982,73 @@ spec:
                 - fieldPath: .groupRef.namespace
                   message: "may not be set: this object must be in the namespace of the group that it names"
                   rule: "!has(self.groupRef.__namespace__)"
+              links:
+                description: |-
+                  Other clusters with whose members this group's members encrypt. Only a group in the
+                  operator's namespace can have links. `kubectl getvpn link add` writes this field and `site`.
+                items:
+                  description: |-
+                    Another cluster, with whose members this group's members encrypt. That cluster must declare the
+                    link too.
+                  properties:
+                    addresses:
+                      description: >-
+                        The addresses of the other cluster's Service `getvpn-external`, each as
+                        `IP:PORT`.
+                      items:
+                        maxLength: 53
+                        type: string
+                      maxItems: 8
+                      minItems: 1
+                      type: array
+                      x-kubernetes-list-type: atomic
+                    blockedFlows:
+                      default: Wait
+                      description: |-
+                        What happens if encryption would cut flows with the other cluster, such as those with pods
+                        that are not members. `Wait`: the link stays unencrypted until they end. `Cut`: it proceeds.
+                      enum:
+                      - Wait
+                      - Cut
+                      type: string
+                    caBundle:
+                      description: The CA certificate of the other cluster's operator, in PEM.
+                      maxLength: 8192
+                      minLength: 1
+                      type: string
+                    name:
+                      description: The other cluster's `site.name`.
+                      maxLength: 20
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must start with a letter and contain only lower-case letters, digits and '-'
+                        rule: self.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
+                    networks:
+                      description: |-
+                        The other cluster's `site.networks`. Members exchange no plaintext with them, except by
+                        `bypass`.
+                      items:
+                        maxLength: 43
+                        minLength: 1
+                        type: string
+                        x-kubernetes-validations:
+                        - message: must be a CIDR without host bits, for example '10.0.0.0/8'
+                          rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
+                      maxItems: 16
+                      minItems: 1
+                      type: array
+                      x-kubernetes-list-type: atomic
+                  required:
+                  - addresses
+                  - caBundle
+                  - name
+                  - networks
+                  type: object
+                maxItems: 7
+                type: array
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
               migration:
                 description: |-
                   Settings for turning encryption on or off without packet loss. If set, the operator rolls
@@ -1454,6 +1521,35 @@ spec:
                 - fieldPath: .multicast
                   message: "`multicast` must be set when `transport` is 'Multicast' and may not be set otherwise"
                   rule: (self.transport == 'Multicast') == has(self.multicast)
+              site:
+                description: The name and the networks of this cluster, for `links`.
+                properties:
+                  name:
+                    description: The name by which the other clusters' `links` refer to this one.
+                    maxLength: 20
+                    type: string
+                    x-kubernetes-validations:
+                    - message: must start with a letter and contain only lower-case letters, digits and '-'
+                      rule: self.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
+                  networks:
+                    description: |-
+                      The networks from which the cluster's pods get their addresses. Hosts use the links if their
+                      addresses are in one of them.
+                    items:
+                      maxLength: 43
+                      minLength: 1
+                      type: string
+                      x-kubernetes-validations:
+                      - message: must be a CIDR without host bits, for example '10.0.0.0/8'
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
+                    maxItems: 16
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: atomic
+                required:
+                - name
+                - networks
+                type: object
               traffic:
                 default:
                   activationDelaySeconds: 5
@@ -1602,6 +1698,9 @@ spec:
                 other namespaces can be allowed only when `authentication.mode` is
                 'Certificate' and the issuer is 'Internal'
               rule: "!has(self.allowedNamespaces) || self.allowedNamespaces.from == 'Same' || (self.authentication.mode == 'Certificate' && (!has(self.authentication.certificate) || self.authentication.certificate.issuer == 'Internal'))"
+            - fieldPath: .site
+              message: must be set when `links` is set
+              rule: "!has(self.links) || size(self.links) == 0 || has(self.site)"
           status:
             default:
               observedGeneration: -1
@@ -1651,6 +1750,7 @@ spec:
                   SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
                   MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped. Present only
                   if `spec.migration` is set: Migrated. Present only with flow announcements: FlowsChecked.
+                  Present only with links: Linked.
                 items:
                   properties:
                     lastTransitionTime:
@@ -1943,6 +2043,287 @@ spec:
                   values are truncated.
                 maxLength: 256
                 type: string
+              links:
+                description: The state of each link to another cluster.
+                items:
+                  description: |-
+                    The state of a link. It outlasts the link's entry in `spec.links` until both clusters have turned
+                    encryption off.
+                  properties:
+                    keyServers:
+                      description: The link's key servers. They run in the cluster whose name sorts first.
+                      properties:
+                        addresses:
+                          description: The IP addresses of the key servers' pods.
+                          items:
+                            maxLength: 45
+                            type: string
+                          maxItems: 16
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        caBundle:
+                          description: The CA of their certificate, in PEM.
+                          maxLength: 8192
+                          type: string
+                        identity:
+                          description: Their IKE identity.
+                          maxLength: 253
+                          type: string
+                        origin:
+                          description: A value that changes when the key servers start again without their state.
+                          maxLength: 64
+                          type: string
+                      required:
+                      - addresses
+                      - caBundle
+                      - identity
+                      - origin
+                      type: object
+                    link:
+                      description: The entry of `spec.links` that is in effect.
+                      properties:
+                        addresses:
+                          description: >-
+                            The addresses of the other cluster's Service `getvpn-external`, each as
+                            `IP:PORT`.
+                          items:
+                            maxLength: 53
+                            type: string
+                          maxItems: 8
+                          minItems: 1
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        blockedFlows:
+                          description: |-
+                            What happens if encryption would cut flows with the other cluster, such as those with pods
+                            that are not members. `Wait`: the link stays unencrypted until they end. `Cut`: it proceeds.
+                          enum:
+                          - Wait
+                          - Cut
+                          type: string
+                        caBundle:
+                          description: The CA certificate of the other cluster's operator, in PEM.
+                          maxLength: 8192
+                          minLength: 1
+                          type: string
+                        name:
+                          description: The other cluster's `site.name`.
+                          maxLength: 20
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must start with a letter and contain only lower-case letters, digits and '-'
+                            rule: self.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
+                        networks:
+                          description: |-
+                            The other cluster's `site.networks`. Members exchange no plaintext with them, except by
+                            `bypass`.
+                          items:
+                            maxLength: 43
+                            minLength: 1
+                            type: string
+                            x-kubernetes-validations:
+                            - message: must be a CIDR without host bits, for example '10.0.0.0/8'
+                              rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
+                          maxItems: 16
+                          minItems: 1
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - addresses
+                      - caBundle
+                      - name
+                      - networks
+                      type: object
+                    localMembers:
+                      description: Who may register for the link from this cluster.
+                      properties:
+                        caBundle:
+                          description: The CA of their certificates, in PEM. It can certify only names of its own site.
+                          maxLength: 8192
+                          type: string
+                        evicted:
+                          description: The members that the cluster's group has evicted, each as `NAME.NAMESPACE`.
+                          items:
+                            maxLength: 320
+                            type: string
+                          maxItems: 1000
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        namespaces:
+                          description: The namespaces that the cluster's group allows. Absent if it allows all.
+                          items:
+                            maxLength: 63
+                            type: string
+                          maxItems: 1000
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - caBundle
+                      type: object
+                    message:
+                      description: What the link waits for, or the cause of its failure.
+                      maxLength: 8192
+                      type: string
+                    progress:
+                      description: This cluster's progress, which the other cluster follows.
+                      properties:
+                        applied:
+                          description: Whether all members have confirmed `step`.
+                          enum:
+                          - "True"
+                          - "False"
+                          type: string
+                        declared:
+                          description: Whether the cluster's `spec.links` has the link.
+                          enum:
+                          - "True"
+                          - "False"
+                          type: string
+                        maxAnnouncements:
+                          description: >-
+                            A step in turning announcements on. Each starts when all members have taken the
+                            one before.
+                          enum:
+                          - Listening
+                          - Announcing
+                          - Checking
+                          - Enforced
+                          type: string
+                        minAnnouncements:
+                          description: >-
+                            A step in turning announcements on. Each starts when all members have taken the
+                            one before.
+                          enum:
+                          - Listening
+                          - Announcing
+                          - Checking
+                          - Enforced
+                          type: string
+                        ready:
+                          description: Whether the cluster has found nothing that the next step would break.
+                          enum:
+                          - "True"
+                          - "False"
+                          type: string
+                        revision:
+                          description: A number that grows with each change of `declared` and `step`.
+                          format: int64
+                          maximum: 9007199254740991
+                          minimum: 0
+                          type: integer
+                        seenRevision:
+                          description: |-
+                            The last `revision` of the other cluster that this one has seen. A cluster takes a step only
+                            after the other has seen its previous one.
+                          format: int64
+                          maximum: 9007199254740991
+                          minimum: 0
+                          type: integer
+                        step:
+                          description: |-
+                            A step in the rollout of encryption, in order from plaintext to fully encrypted. Two pods at
+                            different steps communicate as if both were at the earlier step.
+                          enum:
+                          - InboundOnly
+                          - InboundOptional
+                          - Bidirectional
+                          - Strict
+                          type: string
+                      required:
+                      - applied
+                      - declared
+                      - ready
+                      - revision
+                      - seenRevision
+                      type: object
+                    reason:
+                      description: "`Established`, `Linking` or `Removing`; or else what keeps the link from working."
+                      maxLength: 64
+                      type: string
+                    remoteMembers:
+                      description: Who may register for the link from the other cluster.
+                      properties:
+                        caBundle:
+                          description: The CA of their certificates, in PEM. It can certify only names of its own site.
+                          maxLength: 8192
+                          type: string
+                        evicted:
+                          description: The members that the cluster's group has evicted, each as `NAME.NAMESPACE`.
+                          items:
+                            maxLength: 320
+                            type: string
+                          maxItems: 1000
+                          type: array
+                          x-kubernetes-list-type: atomic
+                        namespaces:
+                          description: The namespaces that the cluster's group allows. Absent if it allows all.
+                          items:
+                            maxLength: 63
+                            type: string
+                          maxItems: 1000
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - caBundle
+                      type: object
+                    renewedCaBundle:
+                      description: >-
+                        The CAs that the other operator has named since `caBundle` was set. They
+                        replace it.
+                      maxLength: 8192
+                      type: string
+                    sinceTime:
+                      description: Start time of the current step.
+                      format: date-time
+                      type: string
+                    site:
+                      description: The value of `spec.site` that is in effect.
+                      properties:
+                        name:
+                          description: The name by which the other clusters' `links` refer to this one.
+                          maxLength: 20
+                          type: string
+                          x-kubernetes-validations:
+                          - message: must start with a letter and contain only lower-case letters, digits and '-'
+                            rule: self.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
+                        networks:
+                          description: |-
+                            The networks from which the cluster's pods get their addresses. Hosts use the links if their
+                            addresses are in one of them.
+                          items:
+                            maxLength: 43
+                            minLength: 1
+                            type: string
+                            x-kubernetes-validations:
+                            - message: must be a CIDR without host bits, for example '10.0.0.0/8'
+                              rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
+                          maxItems: 16
+                          minItems: 1
+                          type: array
+                          x-kubernetes-list-type: atomic
+                      required:
+                      - name
+                      - networks
+                      type: object
+                    warnings:
+                      description: The shared Services whose traffic over the link a NetworkPolicy blocks.
+                      items:
+                        maxLength: 1024
+                        type: string
+                      maxItems: 16
+                      type: array
+                      x-kubernetes-list-type: atomic
+                  required:
+                  - link
+                  - message
+                  - progress
+                  - reason
+                  - sinceTime
+                  - site
+                  type: object
+                maxItems: 14
+                type: array
+                x-kubernetes-list-type: atomic
               members:
                 description: Member counts.
                 properties:

@@ -359,7 +359,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   {{- include "getvpn.metadata" . | nindent 2 }}
 rules:
-  # Creates the group `cluster` for namespaces that are labelled `protect`.
+  # Creates the group `cluster` for namespaces that are labelled `protect`, and the groups of links.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -367,6 +367,13 @@ rules:
       - securityassociations
     verbs:
       - create
+  # Deletes the group of a link that was removed.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - getvpngroups
+    verbs:
+      - delete
   # Gives members the address of the enrolment endpoint.
   - apiGroups:
       - ""

@@ -77,17 +77,18 @@ spec:
     resourceRules:
       - apiGroups: [getvpn.dev]
         apiVersions: ["*"]
-        operations: [CREATE]
+        operations: [CREATE, DELETE]
         resources: [getvpngroups, groupmembers, securityassociations]
   matchConditions:
     - name: by-the-operator
       expression: request.userInfo.username == '{{ $account }}'
   validations:
     - expression: >-
-        request.resource.resource != 'groupmembers' ? object.metadata.name == 'cluster'
+        request.operation == 'DELETE' ? oldObject.metadata.name.startsWith('link-')
+        : request.resource.resource != 'groupmembers' ? object.metadata.name == 'cluster' || object.metadata.name.startsWith('link-')
         : object.metadata.name == 'protected' && 'getvpn.dev/injection' in namespaceObject.metadata.labels
         && namespaceObject.metadata.labels['getvpn.dev/injection'] == 'protect'
-      message: "the account of getvpn's operator may only create the group `cluster`, and the GroupMember `protected` in namespaces labelled `getvpn.dev/injection=protect`"
+      message: "the account of getvpn's operator may only create the group `cluster`, the groups of links, and the GroupMember `protected` in namespaces labelled `getvpn.dev/injection=protect`"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -12,6 +12,7 @@ use super::super::condition::{
     conditions_schema, date_time_schema, default_observed_generation, observed_generation_schema,
 };
 use super::super::enforcement::{Enforcement, Interruption};
+use super::super::link::LinkStatus;
 use super::super::migration::MigrationStatus;
 use super::network::IpBlockMatching;
 use crate::announcements::AnnouncementStep;
@@ -28,6 +29,7 @@ pub struct GetVpnGroupStatus {
     /// SigningKeyReady, KeysCurrent. Present only while true: Reconciling, Stalled, Paused,
     /// MembersAhead, PodsLeftBehind, SecurityReduced, PlaintextSent, PlaintextDropped. Present only
     /// if `spec.migration` is set: Migrated. Present only with flow announcements: FlowsChecked.
+    /// Present only with links: Linked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions_schema")]
     pub conditions: Vec<Condition>,
@@ -54,6 +56,11 @@ pub struct GetVpnGroupStatus {
     /// The default of `spec.ipBlocks`. The operator detects it once, and never changes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ip_blocks: Option<IpBlockMatching>,
+    /// The state of each link to another cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 14))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub links: Vec<LinkStatus>,
     /// State of the keys, without key material.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<KeysStatus>,

@@ -4,6 +4,7 @@
 mod connections;
 mod flush;
 mod hosts;
+mod links;
 mod monitor;
 #[cfg(test)]
 mod tests;
@@ -13,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use crds::feed::{FeedState, MigrationStep, Response, SubscriptionSettings};
+use crds::feed::{FeedState, LinkState, MigrationStep, Response, SubscriptionSettings};
 use ipnet::IpNet;
 
 use super::key_ring::KeyRing;
@@ -42,7 +43,7 @@ pub struct DesiredState {
     /// Cluster IPs that are left to the node.
     pub passed: Arc<BTreeSet<IpAddr>>,
     pub service_networks: BTreeSet<IpNet>,
-    /// The networks behind other members, each with its gateway's step.
+    /// The networks behind other members and those of linked clusters, each with its step.
     pub host_networks: BTreeMap<IpNet, MigrationStep>,
     /// Whether this is a host whose roster may lack members.
     pub is_stale_host: bool,
@@ -96,6 +97,9 @@ pub struct MemberFeed {
     steps: BTreeMap<IpAddr, MigrationStep>,
     /// [`FeedState::hosts`] of all groups, without this member.
     hosts: BTreeMap<IpNet, IpAddr>,
+    /// [`FeedState::links`] of all groups.
+    links: BTreeMap<String, LinkState>,
+    links_with_keys: BTreeSet<u32>,
     pub keys: KeyRing,
     translations: DnatTable,
     connections: Connections,
@@ -360,6 +364,9 @@ impl MemberFeed {
 
     /// Returns the step that applies to traffic with a member: the earlier of both pods' steps.
     pub fn step_with(&self, address: IpAddr) -> Option<MigrationStep> {
+        if let Some(step) = self.link_step(address) {
+            return Some(self.step.min(step));
+        }
         match self.peers.get(&self.member_for(address))? {
             Peer::Member(step) => Some(self.step.min(*step)),
             Peer::Former | Peer::Released => None,
@@ -418,13 +425,14 @@ impl MemberFeed {
 
         self.keys.update(&self.replicas, changes);
         let was_stale = self.desired.is_stale_host;
+        let has_new_steps = self.derive_links() || old_steps != self.steps;
         self.derive_hosts();
         let has_new_frontend =
             self.derive_services(changes, was_stale != self.desired.is_stale_host);
-        if old_steps != self.steps {
+        if has_new_steps {
             self.schedule_keepalives();
         }
-        if old_steps != self.steps || has_new_frontend || changes.everything {
+        if has_new_steps || has_new_frontend || changes.everything {
             self.connections.revision += 1;
         }
         self.derive_protection();
@@ -454,6 +462,12 @@ impl MemberFeed {
         }
         let default = SubscriptionSettings::default();
         let settings = self.settings.as_ref().unwrap_or(&default);
+        let uses_links = self.step > MigrationStep::InboundOnly && !self.links.is_empty();
+        let everything = ReplicaChanges::new_full_resync();
+        let changes = match std::mem::replace(&mut self.translations.uses_links, uses_links) {
+            before if before == uses_links => changes,
+            _ => &everything,
+        };
         self.translations
             .sync_service_ports(&sources, settings, changes);
         let old = std::mem::replace(

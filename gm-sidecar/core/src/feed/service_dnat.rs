@@ -44,6 +44,9 @@ pub struct DnatTable {
     /// Endpoints that do not respond. They get new connections only if no other endpoint is left. A
     /// change takes effect with the next full resync.
     pub silent_endpoints: BTreeSet<SocketAddr>,
+    /// Whether the member may use endpoints in linked clusters, which accept no plaintext. A change
+    /// takes effect with the next full resync.
+    pub uses_links: bool,
 }
 
 /// The endpoints of one frontend. Without an entry, the pod leaves DNAT to the node.
@@ -165,7 +168,8 @@ impl DnatTable {
                 continue;
             }
             let old_slots = old.map_or(&[][..], |old| &old.slots);
-            let (mut eligible, serving) = select_endpoints(target, port, frontend, settings);
+            let (mut eligible, serving) =
+                select_endpoints(target, port, frontend, settings, self.uses_links);
             if !eligible.is_subset(&self.silent_endpoints) {
                 eligible.retain(|it| !self.silent_endpoints.contains(it));
             }
@@ -270,17 +274,21 @@ fn select_endpoints(
     port: &PortMapping,
     frontend: &Frontend,
     settings: &SubscriptionSettings,
+    uses_links: bool,
 ) -> (BTreeSet<SocketAddr>, BTreeSet<SocketAddr>) {
-    let has_family = |it: &&Endpoint| Family::from_address(it.address.ip()) == target.family;
+    let is_usable = |endpoint: &&Endpoint| {
+        Family::from_address(endpoint.address.ip()) == target.family
+            && (uses_links || !endpoint.is_remote)
+    };
     let mut candidates =
         port.endpoints_for(frontend.local, &settings.node, settings.zone.as_deref());
-    candidates.retain(has_family);
+    candidates.retain(is_usable);
     let any_ready = candidates.iter().any(|it| it.state == EndpointState::Ready);
     let eligible = candidates
         .iter()
         .filter(|it| !any_ready || it.state == EndpointState::Ready);
     let serving = (port.endpoints.iter())
-        .filter(|it| target.protocol == ServiceProtocol::Udp && has_family(it));
+        .filter(|it| target.protocol == ServiceProtocol::Udp && is_usable(it));
     (
         eligible.map(|it| it.address).collect(),
         serving.map(|it| it.address).collect(),

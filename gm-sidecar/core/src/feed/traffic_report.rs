@@ -18,8 +18,8 @@ const UNENCRYPTED_REPORT_WINDOW_SECS: u32 = 2;
 /// Maximum idle time, in seconds, of a flow that a NetworkPolicy would drop and that is reported.
 const DENIED_FLOW_WINDOW_SECS: u32 = 300;
 
-/// Number of outer source ports that a member sends from. A filter may pass only some of them, so
-/// probes test each.
+/// Number of outer source ports that a member may send from. A filter may pass only some of them,
+/// so probes test each.
 pub const SOURCE_PORTS: u8 = 4;
 
 /// A per-peer count of unanswered connectivity probes. The pod reports these counts to the

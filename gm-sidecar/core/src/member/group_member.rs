@@ -253,9 +253,11 @@ impl GroupMember {
             }
             return;
         }
+        let mut scopes = (self.memberships.iter()).flat_map(|link| &link.settings.scope);
+        let is_on_roster = self.has_roster && !scopes.any(|scope| scope.is_remote(source));
         for membership in &mut self.memberships {
             let covers = membership.data_plane_group().rules.iter().any(|rule| {
-                (self.has_roster && rule.selector.is_between_members())
+                (is_on_roster && rule.selector.is_between_members())
                     || (rule.selector.source.contains(source)
                         && rule.selector.destination.contains(destination))
             });
@@ -364,7 +366,8 @@ impl GroupMember {
 
     /// Returns the merged policy that the firewall and routes must enforce.
     pub fn build_traffic_plan(&self) -> TrafficPlan {
-        let all = || self.memberships.iter();
+        // The feed gives the kernel the networks of links.
+        let all = || (self.memberships.iter()).filter(|membership| !membership.is_link());
         let bypass = all().flat_map(|membership| &membership.settings.bypass);
         let local = bypass.map(|selector| KernelPolicyEntry {
             origin: RuleOrigin::Local,
@@ -414,6 +417,9 @@ impl GroupMember {
             plane
                 .associations
                 .extend(membership.keys.build_security_associations(group));
+            if membership.is_link() {
+                continue;
+            }
             let numbers = membership.keys.pair_associations().into_iter();
             plane
                 .pair_associations

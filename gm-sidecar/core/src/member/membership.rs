@@ -53,11 +53,13 @@ use super::active_access_list::ActiveAccessList;
 use super::event::{MemberEvent, MemberEventKind, RegistrationReason};
 use super::jitter;
 use super::policy::GroupPolicy;
+use super::scope;
 use super::settings::GroupSettings;
 use super::traffic_keys::TrafficKeys;
 use super::traffic_plan::KernelPolicyEntry;
 use crate::data_plane;
 use crate::esp::Spi;
+use crate::spd::Rule;
 
 pub struct Membership {
     pub(super) settings: GroupSettings,
@@ -164,6 +166,11 @@ impl Membership {
         self.settings.group_id
     }
 
+    /// Returns whether the group is a link to another cluster. The member works without its keys.
+    pub fn is_link(&self) -> bool {
+        self.settings.scope.is_some()
+    }
+
     /// Returns whether a registration has succeeded since startup, or since the state was last
     /// cleared.
     pub fn is_registered(&self) -> bool {
@@ -188,6 +195,11 @@ impl Membership {
         self.keys.awaited_activation().is_some()
     }
 
+    /// Returns whether the other members can decrypt what this one sends.
+    pub fn can_encrypt(&self) -> bool {
+        self.has_keys() && !self.is_awaiting_key_activation() && !self.is_excluded()
+    }
+
     /// Returns whether `spi` belongs to a current or recently removed SA of the group.
     pub fn is_known_spi(&self, spi: Spi) -> bool {
         self.keys.contains(spi) || self.keys.is_expired_spi(spi)
@@ -196,13 +208,17 @@ impl Membership {
     /// Returns whether all traffic must be dropped (fail-close) because the group's policy is not
     /// yet known.
     pub fn is_failing_closed(&self, mode: FailureMode) -> bool {
-        mode == FailureMode::FailClosed && self.registered.is_none() && !self.added_later
+        mode == FailureMode::FailClosed && self.lacks_policy() && !self.added_later
     }
 
     /// Returns whether the group's traffic can be sent as plaintext (fail-open) because the group's
     /// policy is not yet known.
     pub fn is_failing_open(&self, mode: FailureMode) -> bool {
-        self.registered.is_none() && !self.is_failing_closed(mode)
+        self.lacks_policy() && !self.is_failing_closed(mode)
+    }
+
+    fn lacks_policy(&self) -> bool {
+        self.registered.is_none() && !self.is_link()
     }
 
     /// Runs the timers that have expired by `now`.
@@ -325,16 +341,22 @@ impl Membership {
 
     /// Returns the multicast address and port for rekeys, or `None` if rekeys are unicast.
     pub fn rekey_multicast_address(&self) -> Option<SocketAddr> {
-        self.rekey_sa.multicast_address()
+        self.rekey_sa
+            .multicast_address()
+            .filter(|_| !self.is_link())
     }
 
     /// Returns the group's policy in the form that the data plane uses.
     pub fn data_plane_group(&self) -> data_plane::Group {
+        let limit = |rules: Vec<Rule>| match &self.settings.scope {
+            Some(scope) => scope::build_rules(scope, &rules),
+            None => rules,
+        };
         data_plane::Group {
             group_id: self.settings.group_id,
             direction: self.policy.effective_direction(self.settings.direction),
-            rules: self.list.rules(),
-            transition_rules: self.list.transition_rules.clone(),
+            rules: limit(self.list.rules()),
+            transition_rules: self.list.transition_rules.clone().map(limit),
             pseudotime: self.clock.estimate.get(),
         }
     }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crds::link::Scope;
 use crds::member_config::{KeyProtocol, MemberDirection};
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
@@ -40,6 +41,8 @@ pub struct GroupSettings {
     /// Number of packet queues. Each queue needs its own Sender-ID for sending.
     pub queues: QueueCount,
     pub timing: RetryTiming,
+    /// Present if the group is a link to another cluster.
+    pub scope: Option<Scope>,
 }
 
 /// The key management protocol of a group. A member never falls back to the other protocol, because

@@ -7,6 +7,7 @@ mod group;
 mod inband;
 mod key_order;
 mod keys_over_time;
+mod links;
 mod new_epoch;
 mod policy;
 mod pseudotime;

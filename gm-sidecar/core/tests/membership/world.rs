@@ -109,6 +109,7 @@ pub(crate) fn server_address(index: u8) -> SocketAddr {
 /// Returns the settings for a group with `servers` key servers.
 pub(crate) fn settings(group_id: u32, servers: u8) -> GroupSettings {
     GroupSettings {
+        scope: None,
         gdoi_certificate: None,
         group_id,
         protocol: Protocol::GIkev2,

@@ -76,7 +76,8 @@ pub fn render(report: &Report) -> String {
         let flow = format_flow(&entry.flow);
         lines.push(format!("  {number:<5}{origin:<18}{action:<25}{flow}"));
     }
-    lines.extend(report.groups.iter().flat_map(format_group_section));
+    let groups = report.groups.iter().chain(&report.links);
+    lines.extend(groups.flat_map(format_group_section));
     lines.join("\n") + "\n"
 }
 

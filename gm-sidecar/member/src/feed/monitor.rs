@@ -30,6 +30,8 @@ const FLOW_POLL_INTERVAL_TICKS: u32 = 5;
 const PLAINTEXT_SENDER_WINDOW: Duration = Duration::from_secs(120);
 /// Time after its last packet in which a dropped flow can hold a migration.
 const ACTIVE_DROP_WINDOW: Duration = Duration::from_secs(4);
+/// Time after its last packet in which a peer in a linked cluster is probed.
+const LINK_PEER_WINDOW_SECONDS: u32 = 10;
 
 impl Feed {
     /// Returns the latest report for the operator, unless `last` has its number.
@@ -123,15 +125,28 @@ impl Feed {
     fn read_peers(&self) -> io::Result<BTreeSet<IpAddr>> {
         let running = self.running()?;
         let step = self.lock_state().rules.step;
+        // That set no longer changes at the last step, but the pod may still be held back with some
+        // peers.
+        let is_complete = step == MigrationStep::Bidirectional;
+        let needs_counters = is_complete || self.read(MemberFeed::has_links);
         let mut roster = lock(&running.roster);
         let mut peers = roster.read_peer_addresses()?;
-        if step == MigrationStep::Bidirectional {
-            // That set no longer changes, but the pod may still be held back with some peers.
-            let plaintext =
-                FlowSet::all().filter(|set| set.treatment.verdict() == Verdict::Plaintext);
-            let counters = roster.read_counters(plaintext)?;
-            peers.extend(counters.iter().filter_map(|counter| counter.flow.peer));
-        }
+        let plaintext = FlowSet::all().filter(|set| set.treatment.verdict() == Verdict::Plaintext);
+        let counters = match needs_counters {
+            true => roster.read_counters(plaintext)?,
+            false => Vec::new(),
+        };
+        drop(roster);
+        // An unanswered probe over a link means a flow that would be cut. So only active flows
+        // count there, and not the link's key servers or a peer that has left.
+        let is_over_link = |peer| self.read(|feed| feed.link_step(peer).is_some());
+        peers.retain(|peer| !is_over_link(*peer));
+        peers.extend(counters.iter().filter_map(|counter| {
+            counter.flow.peer.filter(|peer| match is_over_link(*peer) {
+                true => counter.idle_seconds < LINK_PEER_WINDOW_SECONDS,
+                false => is_complete,
+            })
+        }));
         // Probe even from a quiet pod whose routes would cut it off.
         peers.extend(
             running
@@ -183,6 +198,7 @@ impl Feed {
             flows,
             seconds_since_overflow,
             denies_outsiders: rules.pod.denies_outsiders,
+            networks: rules.pod.hosts.networks.clone(),
             network_policies: rules.network_policies.clone().unwrap_or_default(),
             plaintext_senders,
             drops: drops

@@ -1,4 +1,4 @@
-//! Keeps the node from masquerading members' packets to gateways and VMs.
+//! Keeps the node from masquerading members' packets to gateways, VMs and linked clusters.
 //!
 //! A host drops ESP whose source address was rewritten. Plaintext is exempt too, so that a
 //! connection keeps its addresses when a migration encrypts it. The kernel translates each
@@ -48,7 +48,8 @@ impl HostExemption {
     }
 
     fn write(&mut self, state: &FeedState) -> io::Result<()> {
-        let hosts = Vec::from_iter(state.hosts.keys().copied());
+        let linked = state.links.values().flat_map(|link| &link.scope.remote);
+        let hosts = Vec::from_iter(state.hosts.keys().chain(linked).copied());
         let members = if hosts.is_empty() {
             Arc::default()
         } else {

@@ -1,7 +1,7 @@
 //! A member's nftables tables as one value, and the pure functions that render them.
 //!
-//! [`Rules`] change rarely, and a change needs `nft`. [`Elements`] change with every pod, and only
-//! their differences are written. [`crate::kernel::netfilter::layout`] shows the order of the chains.
+//! [`Rules`] change rarely, and a change needs `nft`. `Elements` change with every pod, and only
+//! their differences are written. `crate::kernel::netfilter::layout` shows the order of the chains.
 
 pub(crate) mod announcements;
 pub(crate) mod chained_dnat;

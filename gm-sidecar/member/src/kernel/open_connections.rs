@@ -3,9 +3,9 @@
 //! The node normally applies DNAT to Service connections, but it cannot translate encrypted
 //! packets. A member pod therefore applies DNAT itself, before encryption.
 //!
-//! When a pod joins, [`start_connection_tracking`] pins open connections to their current
+//! When a pod joins, `start_connection_tracking` pins open connections to their current
 //! endpoints. [`take_over_node_nat`] then moves their conntrack entries from the node into the pod.
-//! When the pod leaves, [`stop_connection_tracking`] keeps those entries.
+//! When the pod leaves, `stop_connection_tracking` keeps those entries.
 
 mod keepalive;
 mod sockets;

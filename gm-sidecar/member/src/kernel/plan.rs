@@ -93,10 +93,10 @@ pub(super) trait Backend {
 pub(super) fn plan(installed: &Installed, desired: &Rules) -> Vec<Step> {
     let (inet, netdev): (Vec<_>, Vec<_>) =
         (TableId::ALL.into_iter()).partition(|it| it.family() == TableFamily::Inet);
-    let mut netdev = netdev.into_iter().map(|table| Step::Tables(vec![table]));
+    let mut netdev = Some(Step::Tables(netdev));
     let mut steps = Vec::new();
     if desired.has(Redirect) {
-        steps.extend(netdev.by_ref());
+        steps.extend(netdev.take());
     }
     if !installed.tables.contains_key(&Connections) {
         // Conntrack must know the open connections before any other rule enables it.

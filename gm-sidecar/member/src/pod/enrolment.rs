@@ -253,7 +253,8 @@ impl Enrolment {
         self.subscriptions
             .apply_settings(response.feed.as_ref(), &self.operator);
         self.revision.clone_from(&response.revision);
-        self.group_ids = config.groups.iter().map(|it| it.group_id).collect();
+        let groups = config.groups.iter().filter(|group| group.scope.is_none());
+        self.group_ids = groups.map(|group| group.group_id).collect();
         self.save(response);
         let recreated_groups = self.find_recreated_groups(response);
         // Ignore an empty `origins` list, because older operators do not send this field.
@@ -486,7 +487,7 @@ impl Enrolment {
 /// server failed. This applies even if the member still has valid traffic keys.
 fn should_renew_early(report: &Report, age: Duration) -> bool {
     let rejected = Some(FailureKind::AuthenticationFailed.label());
-    let mut groups = report.groups.iter();
+    let mut groups = report.groups.iter().chain(&report.links);
     age >= MIN_AGE_FOR_EARLY_RENEWAL
         && groups.any(|group| group.last_failure.as_deref() == rejected)
 }

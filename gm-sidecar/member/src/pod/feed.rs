@@ -164,6 +164,7 @@ impl Subscriptions {
             revision: request.revision.clone(),
             report: request.report.clone().within_limits(),
             supports_pair_keys: true,
+            supports_links: true,
         })));
         let (sender, response) = oneshot::channel();
         {

@@ -166,6 +166,7 @@ impl OperatorClient {
                 .header(ENFORCES_NETWORK_POLICIES, "true")
                 .header(crds::pair_keys::SUPPORTS_PAIR_KEYS, "true")
                 .header(crds::host::SUPPORTS_HOSTS, "true")
+                .header(crds::link::SUPPORTS_LINKS, "true")
                 .header(crds::announcements::SUPPORTS_ANNOUNCEMENTS, "true")
                 .header(feed::UPGRADE_PROTOCOL, "true");
             let response = self.send(headers, request.body.to_string().into()).await?;

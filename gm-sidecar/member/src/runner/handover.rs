@@ -21,7 +21,7 @@ use runtime::clock;
 use runtime::entropy;
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::{Runner, sleep_until};
+use super::{LINK_REGISTRATION_TIMEOUT, Runner, sleep_until};
 use crate::datapath::{DatapathFds, Handle};
 use crate::kernel::network::RoutingIdsInUse;
 
@@ -139,16 +139,25 @@ impl Runner {
     /// forwards packets in the meantime.
     pub(super) async fn take_over(&mut self, predecessor: Predecessor) {
         let deadline = clock::now() + REGISTRATION_TIMEOUT;
+        // The key servers of a link may be down for good.
+        let link_deadline = clock::now() + LINK_REGISTRATION_TIMEOUT;
         let has_keys = loop {
             self.process_messages().await;
             // After a key reset, only the previous process has the keys that are still in use.
-            let mut groups = self.member.memberships().iter();
+            let waits_for_links = clock::now() < link_deadline;
+            let mut groups = (self.member.memberships().iter())
+                .filter(|group| waits_for_links || !group.is_link());
             let has_keys = groups.all(|it| it.has_keys() && !it.is_awaiting_key_activation());
             if has_keys || clock::now() >= deadline {
                 break has_keys;
             }
             let due = self.member.poll_timeout();
-            let due = due.map_or(deadline, |(at, _)| at.min(deadline));
+            let limit = if waits_for_links {
+                link_deadline
+            } else {
+                deadline
+            };
+            let due = due.map_or(limit, |(at, _)| at.min(limit));
             tokio::select! {
                 datagram = self.ike.receive() => self.handle_datagram(&datagram),
                 () = sleep_until(Some(due)) => {

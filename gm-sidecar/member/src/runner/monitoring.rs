@@ -22,6 +22,7 @@ const IV_EXHAUSTION_THRESHOLD: u64 = 1 << 24;
 impl Runner {
     pub(super) async fn handle_tick(&mut self, ticks: u64) {
         self.update_forced_open();
+        self.update_links();
         if self.drain_ticks > 0 {
             self.drain_ticks -= 1;
             if self.drain_ticks == 0 {

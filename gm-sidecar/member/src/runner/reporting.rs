@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use crds::member_report::BlockedFlow;
+use crds::member_report::{BlockedFlow, GroupReport};
 use gm_core::feed::MemberFeed;
 use gm_core::recent_drops::DroppedPackets;
 use runtime::clock;
@@ -83,6 +83,10 @@ impl Runner {
             group.last_offenders =
                 drop_sources::build_group_report(group.group_id, &offenders, now);
         }
+        let is_link = |group: &GroupReport| {
+            (self.config.group(group.group_id)).is_some_and(|config| config.scope.is_some())
+        };
+        let (links, groups) = groups.into_iter().partition(is_link);
         Report {
             name: self.config.name.clone(),
             version: runtime::version::number().to_owned(),
@@ -111,6 +115,7 @@ impl Runner {
             replay_windows: build_replay_window_report(self.data_path.replay_window_usage()),
             access_list: build_access_list_report(&self.build_traffic_plan()),
             groups,
+            links,
         }
     }
 }

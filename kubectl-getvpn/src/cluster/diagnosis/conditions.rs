@@ -6,6 +6,7 @@ use operator_core::key_server::status::{
     CONDITION_KEY_SERVERS_AVAILABLE, CONDITION_KEYS_CURRENT, CONDITION_POLICY_ACCEPTED,
     CONDITION_SIGNING_KEY_READY, REASON_KEY_SERVER_MISMATCH,
 };
+use operator_core::link::{self, CONDITION_LINKED};
 use operator_core::migration::announcements::CONDITION_FLOWS_CHECKED;
 use operator_core::migration::plugin_policies::{
     REASON_IGNORED, REASON_NOT_ENFORCED, REASON_UNKNOWN_RESOURCES,
@@ -56,6 +57,7 @@ const POSITIVE_POLARITY_CONDITIONS: &[&str] = &[
     CONDITION_VERSION_CURRENT,
     CONDITION_MIGRATED,
     CONDITION_FLOWS_CHECKED,
+    CONDITION_LINKED,
 ];
 /// Condition types that are reported as errors when unhealthy, rather than as warnings.
 const ERROR_CONDITION_TYPES: &[&str] = &[
@@ -72,6 +74,7 @@ const ERROR_CONDITION_REASONS: &[&str] = &[
     REASON_NODE_NOT_READY,
     REASON_POD_CUT_OFF,
     RELEASED_REASON,
+    link::REASON_KEYS_MISSING,
 ];
 
 /// Pairs of condition reason and runbook name. These reasons always produce a warning, whether the
@@ -80,11 +83,15 @@ const RUNBOOKS_BY_WARNING_REASON: &[(&str, &str)] = &[
     ("QuorumAtRisk", "quorum-at-risk"),
     ("KeyServersCutOff", "quorum-at-risk"),
     ("SenderSpaceLow", "sender-space-low"),
+    (link::REASON_WARNING, "link-broken"),
 ];
 
 /// The suggested fix for a pod that is cut off from other members.
 pub(super) const CUT_OFF_REMEDY: &str =
     "remove the route or firewall rule from the pod, or recreate the pod";
+
+const LINK_REMEDY: &str =
+    "`kubectl getvpn link status` shows both ends; see docs/how-to/runbooks/link-broken.md";
 
 /// Suggested fixes, keyed by condition reason. If a reason is not listed, the suggestion is to read
 /// the Kubernetes Events.
@@ -256,6 +263,7 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
             };
             let message = format!("{type_} is {status}: {message}");
             let remedy = lookup_condition_reason(REMEDIES_BY_CONDITION_REASON, reason)
+                .or((type_ == CONDITION_LINKED).then_some(LINK_REMEDY))
                 .map_or_else(|| default_remedy(kind, name), str::to_owned);
             recorder.add(severity, reason, &message, &remedy);
         }

@@ -1,7 +1,7 @@
 //! Checks each member's status report for missing firewall rules, missing keys and dropped packets.
 
 use crds::member_report::Report;
-use operator_core::objects::list_utils::counted;
+use operator_core::objects::list_utils::{array_items, counted};
 use operator_core::resources::group_member::status::REASON_POD_CUT_OFF;
 use serde::Deserialize;
 
@@ -9,7 +9,6 @@ use super::conditions::CUT_OFF_REMEDY;
 use super::drops;
 use super::finding::{Finding, FindingRecorder};
 use super::snapshot::NamespaceSnapshot;
-use crate::cluster::table::array_items;
 
 /// How long a member may be without the feed before that is reported. It loses the feed for a few
 /// seconds whenever the operator's leader changes.

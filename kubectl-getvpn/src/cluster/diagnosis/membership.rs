@@ -50,7 +50,7 @@ pub(super) fn check(snapshot: &NamespaceSnapshot, findings: &mut Vec<Finding>) {
             .collect();
         if !pods.is_empty() {
             let message = format!(
-                "the GroupMember selects {} without a sidecar, whose traffic is unencrypted: {}",
+                "the GroupMember selects {} without a member, whose traffic is unencrypted: {}",
                 counted(pods.len(), "pod", "pods"),
                 pods.join(", ")
             );
@@ -188,7 +188,7 @@ mod tests {
         );
         assert!(findings[0].2.contains("`web-0`"), "{findings:?}");
         assert_eq!(
-            check_with("1 pod has no sidecar: `web-0`", &json!({})),
+            check_with("1 pod has no member: `web-0`", &json!({})),
             [],
             "already reported by the operator"
         );

@@ -34,7 +34,7 @@ impl OperatorObjects {
                 object: format!("Namespace/{namespace}"),
                 reason: reason.to_owned(),
                 message: format!(
-                    "{message}: conditions may be stale, and new pods may start without a sidecar, unencrypted"
+                    "{message}: conditions may be stale, and new pods may start without a member, unencrypted"
                 ),
                 remedy: remedy.to_owned(),
             })

@@ -34,6 +34,14 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
     {
         names.push("Flannel");
     }
+    if names.is_empty() && state.has_list_permission("daemonsets") {
+        report.finding_recorder("Cluster", "network").add(
+            Severity::Warning,
+            "UnknownNetworkPlugin",
+            "the network plugin is not recognised, so its MTU, its CNI directories and its handling of Services were not checked",
+            "run `protect --rehearse` first; it shows whether encrypted packets pass, and changes no traffic",
+        );
+    }
     report.cluster.network_plugins = names;
     report.cluster.proxy_mode = detect_proxy_mode(state);
     if state.find_daemon_set("multus").is_some() {
@@ -52,7 +60,7 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
             "set `cni.exclusive=false` in Cilium's chart, or use sidecars",
         );
     }
-    if translates_services_per_packet(state) {
+    if state.find_daemon_set("cilium").is_some() && !translates_services_in_sockets(state) {
         report.finding_recorder("Cluster", "network").add(
             Severity::Note,
             "OpenConnections",
@@ -80,14 +88,14 @@ pub(super) fn check(state: &ClusterState, report: &mut Report) {
     }
 }
 
-/// Returns whether this is Cilium without its socket load balancer in pods.
-fn translates_services_per_packet(state: &ClusterState) -> bool {
+/// Returns whether this is Cilium with its socket load balancer in pods.
+pub fn translates_services_in_sockets(state: &ClusterState) -> bool {
     let is_set = |key| {
         let value = state.config_map_value("cilium-config", key);
         matches!(value, Some("true" | "strict"))
     };
     let in_sockets = is_set("kube-proxy-replacement") || is_set("bpf-lb-sock");
-    state.find_daemon_set("cilium").is_some() && (!in_sockets || is_set("bpf-lb-sock-hostns-only"))
+    state.find_daemon_set("cilium").is_some() && in_sockets && !is_set("bpf-lb-sock-hostns-only")
 }
 
 fn detect_proxy_mode(state: &ClusterState) -> Option<String> {

@@ -11,9 +11,12 @@ fn parse<T: DeserializeOwned>(value: Value) -> T {
 fn cluster(version: &str, runtime: &str) -> ClusterState {
     let info = json!({ "operatingSystem": "linux", "containerRuntimeVersion": runtime });
     let default = json!({ "storageclass.kubernetes.io/is-default-class": "true" });
+    let flannel = json!({ "flannel.alpha.coreos.com/backend-type": "vxlan" });
     ClusterState {
         version: version.to_owned(),
-        nodes: parse(json!([{ "status": { "nodeInfo": info } }])),
+        nodes: parse(
+            json!([{ "metadata": { "annotations": flannel }, "status": { "nodeInfo": info } }]),
+        ),
         storage_classes: parse(json!([{ "metadata": { "annotations": default } }])),
         namespaces: parse(json!([{ "metadata": { "name": "shop" } }])),
         ..ClusterState::default()
@@ -131,6 +134,15 @@ fn agents_get_the_directories_of_the_network_plugin() {
     );
     state.daemon_sets = vec![daemon_set("kube-flannel-ds", "/$(id)/bin")];
     expect(&state, &[], &json!({}));
+}
+
+#[test]
+fn an_unknown_network_plugin_is_a_warning() {
+    let mut state = cluster("v1.34.1", "containerd://1.7.0");
+    state.nodes[0].metadata.annotations = None;
+    expect(&state, &["Warning UnknownNetworkPlugin"], &json!({}));
+    state.forbidden.push("daemonsets".to_owned());
+    expect(&state, &["Warning Forbidden"], &json!({}));
 }
 
 #[test]

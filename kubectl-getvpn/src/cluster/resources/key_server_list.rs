@@ -5,12 +5,13 @@ use crds::admin::status::{PeerStatus, ServerStatus};
 use crds::v1alpha1::GetVpnGroup;
 use kube::ResourceExt;
 use operator_core::objects::names;
+use operator_core::resources::group_sharing::key_server_owner_group_name;
 use serde_json::{Value, json};
 
 use super::{list_groups, to_json};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{KeyServerClients, key_server_owner_group_name};
+use crate::cluster::key_servers::KeyServerClients;
 use crate::cluster::table::{Column, format_duration};
 
 pub const KEY_SERVER_COLUMNS: &[Column] = &[

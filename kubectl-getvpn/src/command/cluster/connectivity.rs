@@ -101,7 +101,7 @@ impl ClusterSession {
         all.extend_from_slice(&hosts);
         if members.len() + hosts.len() < 2 {
             return Err(CommandError::usage_error(format!(
-                "group {group} has {} with a running sidecar in namespace {}; the test needs at least two",
+                "group {group} has {} with a running member in namespace {}; the test needs at least two",
                 counted(members.len(), "pod", "pods"),
                 connection.namespace
             )));

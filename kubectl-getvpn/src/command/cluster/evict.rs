@@ -4,11 +4,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use crds::v1alpha1::EvictedStatus;
+use operator_core::resources::group_sharing::key_server_owner_group_name;
 use runtime::clock;
 
 use super::ClusterSession;
 use super::protect::progress::wait_until_or_advise;
-use crate::cluster::key_servers::key_server_owner_group_name;
 use crate::cluster::resources::get_group;
 use crate::command::{CommandError, admin, exit_code_for_checks};
 

@@ -4,9 +4,10 @@
 use std::net::IpAddr;
 use std::process::ExitCode;
 
-use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt;
+use operator_core::pods::services::sites::SITES_ANNOTATION;
 use operator_core::pods::services::{PodLocation, build_pod_dnat_table, cluster_ips_of_service};
 use operator_core::resources::group_member::pods::{group_members_for_pod, pod_ip_addresses};
 use operator_core::resources::group_sharing::GroupKey;
@@ -19,9 +20,11 @@ use crate::cluster::addresses::{find_pod_by_ip, list_services, namespaced_name, 
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::render_structured;
-use crate::cluster::{hosts, object_reference, protected_flows};
+use crate::cluster::{hosts, object_reference, protected_flows, resources};
 use crate::command::CommandError;
-use crate::explain::{PacketEndpoint, PacketQuery, explain_packet_between};
+use crate::explain::{
+    PacketEndpoint, PacketQuery, explain_packet_between, explain_packet_over_link,
+};
 
 /// Default source port for a connection to a Service: the start of Linux's ephemeral port range.
 const DEFAULT_SOURCE_PORT: u16 = 32_768;
@@ -43,6 +46,11 @@ impl ClusterSession {
         let mut targets = Vec::new();
         if let Some(service) = resolve_service(to, &packet.destination).await? {
             let namespaced = to.with_namespace(&service.namespace().unwrap_or_default());
+            if service.annotations().contains_key(SITES_ANNOTATION) {
+                runtime::print_error!(
+                    "note: the Service is shared, so members can also reach its endpoints in linked clusters, under the link's group key"
+                );
+            }
             let place = pod.as_ref().map(pod_location).unwrap_or_default();
             for (name, query) in simulate_service_dnat(
                 &namespaced,
@@ -63,12 +71,18 @@ impl ClusterSession {
             targets.push((None, packet.to_query(source, destination), pod));
         }
         let mut explanations = Vec::new();
+        let mut listed_groups = None;
         for (service, query, pod) in targets {
             query.validate()?;
             let receiver = load_packet_endpoint(to, query.destination, pod.as_ref()).await?;
             let result = match query.destination == source {
                 true => "the packet does not leave the pod".to_owned(),
-                false => explain_packet_between(&sender, &receiver, &query),
+                false => {
+                    let ends = [&sender, &receiver];
+                    let groups = list_groups_for_links(to, ends, &mut listed_groups).await?;
+                    explain_packet_over_link(&sender, &receiver, &query, &groups)
+                        .unwrap_or_else(|| explain_packet_between(&sender, &receiver, &query))
+                }
             };
             explanations.push(PacketExplanation {
                 from: sender.name.clone(),
@@ -93,6 +107,44 @@ impl ClusterSession {
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Returns the groups whose links may lead to the end that this cluster does not know. `listed`
+/// keeps the cluster's groups for the next call.
+async fn list_groups_for_links(
+    connection: &Connection,
+    ends: [&PacketEndpoint; 2],
+    listed: &mut Option<Vec<GetVpnGroup>>,
+) -> Result<Vec<GetVpnGroup>, ClusterError> {
+    if ends.iter().all(|end| !end.is_unknown) {
+        return Ok(Vec::new());
+    }
+    if listed.is_none() {
+        *listed = match resources::list_groups(&connection.with_all_namespaces(), None).await {
+            Err(error) if error.is_forbidden() => Some(Vec::new()),
+            groups => Some(groups?),
+        };
+    }
+    let listed = listed.get_or_insert_default();
+    let mut groups = Vec::new();
+    for (member, _) in ends.iter().flat_map(|end| &end.groups) {
+        let key = GroupKey::from_member(member);
+        if !listed
+            .iter()
+            .any(|group| GroupKey::from_group(group) == key)
+        {
+            let namespaced = connection.with_namespace(key.namespace);
+            listed.push(resources::get_group(&namespaced, key.name).await?);
+        }
+        groups.extend(
+            listed
+                .iter()
+                .find(|group| GroupKey::from_group(group) == key)
+                .cloned(),
+        );
+    }
+    groups.extend_from_slice(listed);
+    Ok(groups)
 }
 
 /// Splits the namespace off `NAMESPACE/KIND/NAME`.

@@ -5,9 +5,8 @@ use std::process::ExitCode;
 
 use crds::feed::Treatment;
 use crds::v1alpha1::{Edge, ExposureReason, ExposureStatus, FlowDirection, GroupMember};
-use k8s_openapi::api::core::v1::Node;
+use kube::ResourceExt;
 use kube::api::ListParams;
-use kube::{Api, ResourceExt};
 use operator_core::objects::list_utils::sorted_unique;
 use serde_json::json;
 
@@ -15,7 +14,7 @@ use super::ClusterSession;
 use crate::cli::OutputFormat;
 use crate::cluster::addresses::namespaced_name;
 use crate::cluster::exposure::{PeerIndex, UnencryptedFlowRow, build_bypass_entries};
-use crate::cluster::hosts::list_hosts;
+use crate::cluster::hosts::{list_hosts, list_nodes};
 use crate::cluster::table::{align_columns, format_age, render_structured};
 use crate::command::CommandError;
 use crate::report::traffic::{describe_reason, format_port};
@@ -99,15 +98,9 @@ impl ClusterSession {
             .list_in_accessible_namespaces(&params, "list Services")
             .await
             .unwrap_or_default();
-        let nodes = Api::<Node>::all(connection.client.clone())
-            .list(&params)
-            .await;
-        PeerIndex::new(
-            &pods,
-            &services,
-            &nodes.map(|it| it.items).unwrap_or_default(),
-        )
-        .with_hosts(list_hosts(connection).await.unwrap_or_default())
+        let nodes = list_nodes(connection).await.unwrap_or_default();
+        PeerIndex::new(&pods, &services, &nodes)
+            .with_hosts(list_hosts(connection).await.unwrap_or_default())
     }
 }
 

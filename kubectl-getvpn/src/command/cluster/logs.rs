@@ -10,13 +10,12 @@ use kube::api::{Api, LogParams};
 use operator_core::key_server::build as key_server;
 use operator_core::objects::labels;
 use operator_core::resources::group_member::pods::uses_node_agent;
+use operator_core::resources::group_sharing::key_server_owner_group_name;
 
 use super::ClusterSession;
 use crate::cli::LogsArgs;
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{
-    key_server_owner_group_name, list_pods, require_managed_key_servers,
-};
+use crate::cluster::key_servers::{list_pods, require_managed_key_servers};
 use crate::cluster::{member, object_reference, resources};
 use crate::command::CommandError;
 

@@ -14,6 +14,7 @@ use crate::cluster::connection::list_valid;
 use crate::cluster::error::{ClusterError, is_forbidden};
 use crate::cluster::installation::{Installation, scan_plugin_policies};
 use crate::cluster::preflight::{self, ClusterState, NETWORK_CONFIG_MAPS};
+use crate::cluster::protect_preflight::is_platform_namespace;
 use crate::cluster::protect_preflight::{find_plugin_policies, get_namespace};
 use crate::cluster::table::render_structured;
 use crate::command::{CommandError, exit_code_for_checks};
@@ -32,6 +33,20 @@ impl ClusterSession {
         Ok(exit_code_for_checks(report.passed))
     }
 
+    /// Reads only the DaemonSets and ConfigMaps, which describe the network plugin.
+    pub(super) async fn read_network_state(&self) -> Result<ClusterState, ClusterError> {
+        let mut state = ClusterState::default();
+        for name in NETWORK_CONFIG_MAPS {
+            let selector = format!("metadata.name={name}");
+            let found = self.list_cluster_wide(&selector, &mut state.forbidden);
+            state.config_maps.extend(found.await?);
+        }
+        state.daemon_sets = self.list_cluster_wide("", &mut state.forbidden).await?;
+        let installation = Installation::find(&self.connection).await?;
+        state.remove_untrusted_objects(&installation.namespaced.namespace);
+        Ok(state)
+    }
+
     pub(super) async fn read_cluster_state(
         &self,
         names: &[String],
@@ -39,14 +54,9 @@ impl ClusterSession {
         let version = self.connection.client.apiserver_version().await;
         let version =
             version.map_err(ClusterError::wrap_api_error("read the Kubernetes version"))?;
-        let (mut config_maps, mut namespaces, mut forbidden) =
-            (Vec::new(), Vec::<Namespace>::new(), Vec::new());
-        for name in NETWORK_CONFIG_MAPS {
-            config_maps.extend(
-                self.list_cluster_wide(&format!("metadata.name={name}"), &mut forbidden)
-                    .await?,
-            );
-        }
+        let mut network = self.read_network_state().await?;
+        let mut forbidden = std::mem::take(&mut network.forbidden);
+        let mut namespaces = Vec::<Namespace>::new();
         for name in names {
             namespaces.push(get_namespace(&self.connection, name).await?);
         }
@@ -54,9 +64,7 @@ impl ClusterSession {
             namespaces = self.list_cluster_wide("", &mut forbidden).await?;
             namespaces.retain(|namespace| {
                 let name = namespace.name_any();
-                !["kube-", "openshift", "getvpn-system"]
-                    .iter()
-                    .any(|prefix| name.starts_with(prefix))
+                !is_platform_namespace(&name) && name != "getvpn-system"
             });
         }
         let mut policies = scan_plugin_policies(&self.connection).await?;
@@ -69,23 +77,19 @@ impl ClusterSession {
                 (found.describe_bypass(false)).map(|bypass| (namespace.name_any(), bypass)),
             );
         }
-        let mut state = ClusterState {
+        Ok(ClusterState {
             plugin_policies,
             version: version.git_version,
             nodes: self.list_cluster_wide("", &mut forbidden).await?,
-            daemon_sets: self.list_cluster_wide("", &mut forbidden).await?,
             webhooks: self.list_cluster_wide("", &mut forbidden).await?,
             storage_classes: self.list_cluster_wide("", &mut forbidden).await?,
             quotas: self.list_cluster_wide("", &mut forbidden).await?,
             limit_ranges: self.list_cluster_wide("", &mut forbidden).await?,
             default_pod_security: self.detect_default_pod_security(&namespaces).await,
-            config_maps,
             namespaces,
             forbidden,
-        };
-        let installation = Installation::find(&self.connection).await?;
-        state.remove_untrusted_objects(&installation.namespaced.namespace);
-        Ok(state)
+            ..network
+        })
     }
 
     /// Lists objects across the cluster. If RBAC denies the request, adds the resource type to

@@ -376,7 +376,7 @@ async fn create_if_missing<K: NamespacedResource>(
 
 /// Applies a merge patch to a group, retrying on conflict. The `change` callback computes the
 /// patch. Returns the resulting group, or `None` if it does not exist.
-async fn patch_group(
+pub(super) async fn patch_group(
     group_connection: &Connection,
     name: &str,
     mut change: impl FnMut(&GetVpnGroup) -> Option<Value>,

@@ -74,7 +74,7 @@ impl ClusterSession {
         names.sort();
         if names.is_empty() {
             return Err(CommandError::usage_error(format!(
-                "group {group} has no pods with a running sidecar in namespace {}",
+                "group {group} has no running member pods in namespace {}",
                 connection.namespace
             )));
         }

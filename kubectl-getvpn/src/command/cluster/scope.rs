@@ -91,7 +91,8 @@ impl ClusterSession {
     /// group.
     pub(super) async fn default_group(&self) -> Result<(String, String), ClusterError> {
         let connection = &self.connection;
-        let groups = resources::list_groups(connection, None).await?;
+        let mut groups = resources::list_groups(connection, None).await?;
+        groups.retain(|group| !operator_core::link::is_link_group(group));
         let mut members: Vec<GroupMember> = Vec::new();
         if groups.is_empty() {
             members = connection.list(None, "list GroupMembers").await?;

@@ -29,10 +29,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 impl ClusterSession {
     pub(super) async fn run_signing_key_command(
         &self,
+        group: String,
         command: RsaCommand,
     ) -> Result<ExitCode, CommandError> {
         match command {
-            RsaCommand::Show { group } => {
+            RsaCommand::Show { .. } => {
                 let servers = self.connect_to_key_servers(&group).await?;
                 let status = servers
                     .request(async |client| client.group(&group).await)
@@ -66,7 +67,7 @@ impl ClusterSession {
                     render_section(&format!("Signing key of {group}"), &lines)
                 );
             }
-            RsaCommand::Export { group } => {
+            RsaCommand::Export { .. } => {
                 let servers = self.connect_to_key_servers(&group).await?;
                 let mut request = SigningKeyExportRequest {
                     passphrase: read_passphrase(true)?.to_string(),
@@ -79,7 +80,7 @@ impl ClusterSession {
                 runtime::print_error!("label {}, {}", export.label, export.fingerprint);
                 try_print!("{}", export.encrypted_pem);
             }
-            RsaCommand::Rotate { group, label } => {
+            RsaCommand::Rotate { label, .. } => {
                 let servers = self.connect_to_key_servers(&group).await?;
                 let request = SigningKeyRotationRequest { label };
                 let status = servers
@@ -89,10 +90,10 @@ impl ClusterSession {
                     .await?;
             }
             RsaCommand::Import {
-                group,
                 file,
                 label,
                 overwrite,
+                ..
             } => {
                 let encrypted_pem = runtime::text::read(&file)
                     .map_err(ClusterError::wrap_io_error("read", &file))?;

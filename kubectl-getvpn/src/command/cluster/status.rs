@@ -3,18 +3,20 @@
 use std::process::ExitCode;
 
 use crds::member_report::format_flow;
-use crds::v1alpha1::{GroupMember, Keying};
+use crds::v1alpha1::{GroupMember, Keying, LinkStatus};
 use kube::ResourceExt;
-use operator_core::objects::list_utils::sorted_unique;
+use operator_core::link::is_link_group;
+use operator_core::objects::list_utils::{array_items, sorted_unique};
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::traffic::verdict::Answer;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::ClusterSession;
+use super::{ClusterSession, link};
 use crate::cluster::diagnosis::diagnose_group;
 use crate::cluster::error::ClusterError;
 use crate::cluster::keying;
-use crate::cluster::table::{self, Column, array_items, render, render_section, render_structured};
+use crate::cluster::table::{self, Column, render, render_section, render_structured};
 use crate::cluster::{addresses, member, object_reference, resources};
 use crate::command::CommandError;
 use crate::report::list_associations;
@@ -52,7 +54,8 @@ impl ClusterSession {
     ) -> Result<ExitCode, CommandError> {
         let (mut groups, mut objects) = (Vec::new(), Vec::new());
         if self.connection.all_namespaces && name.is_none() {
-            for group in resources::list_groups(&self.connection, None).await? {
+            let all = resources::list_groups(&self.connection, None).await?;
+            for group in all.iter().filter(|group| !is_link_group(group)) {
                 groups.push((
                     self.in_namespace(&group.namespace().unwrap_or_default()),
                     group.name_any(),
@@ -190,6 +193,11 @@ impl ClusterSession {
                 text("/status/members/summary"),
                 render(self.output, &members, resources::MEMBER_COLUMNS)
             ),
+        }
+        let links = Vec::<LinkStatus>::deserialize(&object["status"]["links"]).unwrap_or_default();
+        if !links.is_empty() {
+            let rows = Vec::from_iter(links.iter().map(link::build_row));
+            try_println!("Links\n{}", render(self.output, &rows, link::COLUMNS));
         }
         let findings = diagnose_group(object, servers);
         try_println!("Needs attention");

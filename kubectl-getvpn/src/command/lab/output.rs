@@ -1,9 +1,10 @@
 //! Output formatting for `lab status` and `lab capture`.
 
+use operator_core::objects::list_utils::array_items;
 use serde_json::{Value, json};
 
 use crate::cli::OutputFormat;
-use crate::cluster::table::{align_columns, array_items, format_json_value, render_structured};
+use crate::cluster::table::{align_columns, format_json_value, render_structured};
 use testbed::admin::LabAdminClient;
 use testbed::capture::AuditReport;
 use testbed::control;

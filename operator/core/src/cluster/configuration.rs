@@ -3,7 +3,7 @@
 mod environment;
 mod host;
 mod membership;
-mod network_policies;
+pub(super) mod network_policies;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,13 +12,14 @@ use std::sync::Arc;
 use crds::enrolment::WatchResponse;
 use crds::feed::{SubscribedGroup, SubscriptionSettings};
 use crds::member_config::network_policies::NetworkPolicies;
-use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, NetworkPolicyMode};
+use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, LinkStatus, NetworkPolicyMode};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
 use super::groups;
 use super::index::View;
 use super::services::{list_dnat_candidates, networks_matched_by_rules};
+use crate::link;
 use crate::migration::announcements;
 use crate::migration::pods::denies_non_members;
 use crate::objects::fingerprint;
@@ -51,6 +52,7 @@ pub struct Caller {
     /// Whether the pod receives Service updates through the feed.
     pub follows_feed: bool,
     pub supports_pair_keys: bool,
+    pub supports_links: bool,
 }
 
 #[derive(Debug)]
@@ -58,6 +60,8 @@ pub struct Configuration {
     pub response: WatchResponse,
     /// The member's groups that use certificate authentication.
     pub certificate_groups: Vec<GetVpnGroup>,
+    /// The links that the member takes part in, whether it supports them or not.
+    pub links: Vec<LinkStatus>,
     /// All groups that the member belongs to.
     pub groups: Vec<SubscribedGroup>,
     /// If this is set, the configuration allows no traffic between members.
@@ -113,9 +117,16 @@ pub fn build_for_pod(
     let (mut environment, location) = resolve_pod_environment(view, pod, &caller.next_hops);
     let node_addresses =
         |name: &str| source_addresses_of_node(view, &location, &caller.next_hops, name);
-    let resolved = (joined.iter())
+    let mut resolved = (joined.iter())
         .map(|(member, group)| membership::resolve(view, member, group, &node_addresses))
         .collect::<Result<Vec<_>, _>>()?;
+    for membership in resolved.iter_mut().filter(|_| caller.supports_links) {
+        membership.links.extend(link::list_active(membership.group));
+    }
+    let links = joined
+        .iter()
+        .flat_map(|(_, group)| link::list_active(group));
+    let links = Vec::from_iter(links.cloned());
     let members = Vec::from_iter(resolved.iter().map(|membership| &*membership.member));
 
     let settings = view.settings(namespace);
@@ -145,6 +156,7 @@ pub fn build_for_pod(
     {
         let has_hosts = || {
             !networks.is_empty()
+                || !links.is_empty()
                 || keys
                     .iter()
                     .any(|key| !groups::list_hosts(view, *key).is_empty())
@@ -211,6 +223,7 @@ pub fn build_for_pod(
     Ok(Configuration {
         response,
         certificate_groups: certificate_groups.cloned().collect(),
+        links,
         groups,
         policies_too_large,
     })

@@ -4,12 +4,13 @@ use std::cell::LazyCell;
 
 use crds::feed::{CountedFlow, FlowDirection, TrafficCounts, Treatment, Verdict};
 use crds::policy::{Action, GroupPolicy};
-use crds::v1alpha1::{Edge, GroupMember, Preset, Relation};
+use crds::v1alpha1::{Edge, GroupMember, PeerKind, Preset, Relation};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::configuration::find_dns_endpoints;
 use super::index::{Selection, View};
 use crate::feed::Subscriber;
+use crate::link;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::rule_expansion::covers_ports;
 use crate::traffic::edges::{Owner, build_edge, preset_label};
@@ -53,6 +54,13 @@ pub fn record(view: &View<'_>, ledgers: &mut Ledgers, counted: &Counted) -> Opti
         let seen = now - i64::from(*idle);
         let owner = flow.peer.and_then(|address| view.find_owner(address));
         let mut edge = build_edge(&sender, &members, policy, (flow, *bytes), owner);
+        let link = (view.group(group).zip(flow.peer))
+            .and_then(|(group, address)| link::find_by_address(group, address));
+        let remote_name = |link| view.contact(link)?.state.as_ref()?.members.get(&flow.peer?);
+        if let Some((link, workload)) = link.zip(link.and_then(remote_name)) {
+            edge.peer_kind = PeerKind::Workload;
+            edge.peer = link::qualify_workload(&link.link.name, workload);
+        }
         // A socket load balancer gives a query the address of a DNS pod.
         if (flow.treatment, flow.direction) == (Treatment::Outsider, FlowDirection::Outbound)
             && (flow.peer).is_some_and(|address| dns_pods.contains(&(address, flow.port)))
@@ -68,6 +76,7 @@ pub fn record(view: &View<'_>, ledgers: &mut Ledgers, counted: &Counted) -> Opti
             || matches!(flow.treatment, Treatment::NoRule | Treatment::Migrating)
             || peer.is_some_and(|peer| was_in_scope(view, peer, seen));
         let is_excluded = sender.has_opted_out()
+            || link.is_some()
             || peer.is_some_and(Identity::has_opted_out)
             || edge.exception == Some(preset_label(Preset::ClusterDns));
         edge.relation = match flow.treatment.verdict() {

@@ -11,7 +11,7 @@ use kube::ResourceExt;
 
 use super::counts::Counted;
 use super::index::{Index, Reads, Selection};
-use super::{Now, groups};
+use super::{Now, groups, links};
 use crate::feed::{ClusterState, KeyWarning, MembershipTopic, Subscriber, is_node_ready};
 use crate::pods::node_context::pod_location_for_node;
 use crate::resources::group_sharing::GroupKey;
@@ -240,6 +240,7 @@ impl Feeds {
             if groups::requests_pair_keys(&view, key) || groups::has_lost_rules(&view, key) {
                 topic.enable_pair_keys();
             }
+            topic.set_links(links::build_feed(&view, group));
             topic.set_locked_namespaces(locked_namespaces(group));
             topic.publish(cluster, &groups::list_namespaces(&view, key), now.instant);
             true

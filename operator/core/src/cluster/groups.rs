@@ -4,8 +4,10 @@ mod network;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crds::admin::status::MemberRow;
+use crds::link::Scope;
 use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember, Keying, MigrationStep};
 use kube::ResourceExt;
 
@@ -21,7 +23,7 @@ use crate::pods::injection::injecting_operator_version;
 use crate::resources::deletion::{ALLOW_DELETION_ANNOTATION, is_held, is_in_effect};
 use crate::resources::group_member::pods::{MemberPod, is_orphaned};
 use crate::resources::group_sharing::{self, GroupKey};
-use crate::workload::{Identity, Kind};
+use crate::workload::{Identity, Kind, Workload};
 
 pub use network::{default_ip_blocks, has_address_rules};
 pub use status::{build_status, current_migration_status};
@@ -67,6 +69,23 @@ pub fn list_hosts<'a>(view: &View<'a>, key: GroupKey<'_>) -> Vec<&'a Identity> {
         .filter(|(member, _)| GroupKey::from_member(member) == key)
         .map(|(_, host)| &host.identity)
         .collect()
+}
+
+/// Returns the hosts that have joined, and whose addresses are within their site's networks.
+pub(super) fn list_linked_hosts<'a>(
+    view: &View<'a>,
+    key: GroupKey<'_>,
+    scope: &Scope,
+) -> impl Iterator<Item = &'a Workload> {
+    let is_linked = move |(member, host): &(&GroupMember, &Arc<Workload>)| {
+        GroupKey::from_member(member) == key
+            && host.is_running
+            && host
+                .networks
+                .iter()
+                .all(|network| scope.is_local(network.addr()))
+    };
+    (view.hosts(key.namespace).filter(is_linked)).map(|(_, host)| &**host)
 }
 
 fn refers_to(members: &[&GroupMember], key: GroupKey<'_>) -> bool {

@@ -21,6 +21,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::{Now, Options};
+use crate::link::site_state::Contact;
 use crate::migration::plugin_policies::PluginPolicies;
 use crate::objects::labels::{self, Labels};
 use crate::pods::node_context::node_source_addresses;
@@ -117,6 +118,8 @@ pub struct Index {
     reports: Reports,
     plugin_policies: Option<Arc<PluginPolicies>>,
     service_networks: BTreeSet<IpNet>,
+    /// By the name of a link's group. Only the leader has any.
+    contacts: ByName<Arc<Contact>>,
 }
 
 #[derive(Default)]
@@ -222,6 +225,7 @@ impl Index {
             reports: Reports::default(),
             plugin_policies: None,
             service_networks: BTreeSet::new(),
+            contacts: ByName::new(),
         }
     }
 
@@ -314,6 +318,13 @@ impl Index {
     pub fn set_service_networks(&mut self, networks: BTreeSet<IpNet>) {
         if std::mem::replace(&mut self.service_networks, networks) != self.service_networks {
             self.counters.record_change(Key::ServiceNetworks);
+        }
+    }
+
+    /// `link` is the name of the link's group.
+    pub fn set_contact(&mut self, link: &str, contact: Option<Contact>) {
+        if replace(&mut self.contacts, link, contact).is_some() {
+            self.counters.record_change(Key::Contact(link));
         }
     }
 

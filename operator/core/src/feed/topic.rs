@@ -23,8 +23,8 @@ use crds::pair_keys::PublicKey;
 use crds::v1alpha1::MigrationStep;
 use ipnet::IpNet;
 
-use super::ClusterState;
 use super::former_members::FormerMembers;
+use super::{ClusterState, FeedLinks};
 use crate::resources::host::OFFLINE_TIMEOUT;
 use contact::Contact;
 pub use pair_keys::KeyWarning;
@@ -71,6 +71,7 @@ pub struct MembershipTopic {
     former_members: FormerMembers,
     encrypting_namespaces: BTreeSet<String>,
     tenants: tenants::Tenants,
+    links: FeedLinks,
     /// `None` until the group needs pair keys.
     keys: Option<pair_keys::Keys>,
     /// UIDs of the pods with unpublished changes to their addresses or migration step. The flag is
@@ -153,6 +154,7 @@ impl MembershipTopic {
             former_members: FormerMembers::new(elected + POD_START_DELAY_AFTER_ELECTION),
             encrypting_namespaces: BTreeSet::new(),
             tenants: tenants::Tenants::default(),
+            links: FeedLinks::default(),
             keys: None,
             changed: Vec::new(),
             joins: BTreeMap::new(),
@@ -240,6 +242,11 @@ impl MembershipTopic {
         false
     }
 
+    /// Takes effect with the next [`Self::publish`].
+    pub fn set_links(&mut self, links: FeedLinks) {
+        self.links = links;
+    }
+
     /// Publishes cluster state changes to all subscribers. `participants` holds the namespaces that
     /// use the group.
     pub fn publish(
@@ -261,6 +268,7 @@ impl MembershipTopic {
         let mut items = FeedState {
             members: members.collect(),
             hosts: self.list_host_networks(),
+            links: self.links.states.clone(),
             ..FeedState::default()
         };
         self.add_keys(&mut items);
@@ -272,8 +280,13 @@ impl MembershipTopic {
             now,
         );
         let published = self.publisher.published_state();
-        let mut ports =
-            cluster.add_services(&mut items, published, participants, &self.tenants.locked);
+        let mut ports = cluster.add_services(
+            &mut items,
+            published,
+            participants,
+            &self.tenants.locked,
+            &self.links.endpoints,
+        );
         let host_ports = self.namespaces.values().flat_map(|it| &it.host_ports);
         ports.extend(host_ports.map(|(key, port)| (key.as_str(), Cow::Borrowed(port))));
         if self.namespaces.values().any(|it| it.has_migrating_pods) {

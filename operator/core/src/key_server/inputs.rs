@@ -74,6 +74,8 @@ pub struct KeyServerInputs {
     /// Names of the groups whose CAs the key servers trust. Includes every served group that uses
     /// certificate authentication.
     pub trusted_groups: Vec<String>,
+    /// The CAs of both sites' members if the group is that of a link, in PEM.
+    pub linked_cas: String,
     /// The `caSecretRef` of each of those groups that has one.
     pub ca_secrets: BTreeMap<String, String>,
     /// Lifetime of operator-issued certificates in seconds.
@@ -171,6 +173,7 @@ impl KeyServerInputs {
             expired_members: source.expired_members,
             pre_shared_keys: all.iter().find_map(|group| pre_shared_key_secret(group)),
             trusted_groups,
+            linked_cas: String::new(),
             ca_secrets: (all.iter())
                 .filter_map(|group| {
                     let secret = certificate_settings(group).ca_secret_ref?;

@@ -71,6 +71,7 @@ pub fn compute_status_with_conditions(
     let key_server_view = inputs.group_status_from_primary();
     GetVpnGroupStatus {
         on_deletion: Some(crds::v1alpha1::OnGroupDeletion::WaitForPods),
+        links: previous.links.clone(),
         observed_generation: generation,
         conditions: build_conditions(&updates, &previous.conditions, generation, &now),
         key_servers: build_key_servers_status(inputs, previous.key_servers.as_ref()),

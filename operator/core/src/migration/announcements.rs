@@ -2,23 +2,18 @@
 
 use crds::announcements::AnnouncementSettings;
 use crds::announcements::AnnouncementStep::{self, Announcing, Checking, Enforced, Listening};
-use crds::enrolment::MemberReport;
 use crds::member_config::Protocol;
 use crds::v1alpha1::GetVpnGroup;
 
 use crate::objects::conditions::ConditionUpdate;
-use crate::objects::list_utils::join_truncated;
+use crate::objects::list_utils::{join_truncated, sorted_unique};
+pub use crate::pods::network_policies::transport::enforces_announcements as is_enforced;
 
 /// Condition type of a group: all members drop the flows that the network has not admitted.
 pub const CONDITION_FLOWS_CHECKED: &str = "FlowsChecked";
 
 pub fn current_step(group: &GetVpnGroup) -> Option<AnnouncementStep> {
     group.status.as_ref()?.flow_announcements
-}
-
-/// Returns whether the network's own policies decide about the flows between the group's members.
-pub fn is_enforced(group: &GetVpnGroup) -> bool {
-    group.spec.flow_announcements.is_some() && current_step(group) == Some(Enforced)
 }
 
 /// Returns the settings for the members of `group`.
@@ -33,16 +28,17 @@ pub fn build_settings(group: &GetVpnGroup) -> Option<AnnouncementSettings> {
     Some(settings)
 }
 
-/// A running pod or a host of the group.
-pub struct Member<'a> {
+/// A running pod or a host of the group, or a linked site.
+pub struct Member {
     pub name: String,
-    pub report: Option<&'a MemberReport>,
+    /// `None` without a report.
+    pub step: Option<Option<AnnouncementStep>>,
     pub has_other_groups: bool,
 }
 
 pub struct AnnouncementInputs<'a> {
     pub group: &'a GetVpnGroup,
-    pub members: Vec<Member<'a>>,
+    pub members: Vec<Member>,
     /// Whether the group also encrypts unicast with peers that are not on its roster.
     pub has_address_rules: bool,
 }
@@ -62,24 +58,22 @@ impl AnnouncementInputs<'_> {
             Some(Announcing) => Some(Checking),
             Some(_) => Some(Enforced),
         };
-        let (reason, message) = match (blocker, next) {
-            (Some(blocker), _) => blocker,
-            (None, Some(Enforced)) => (
+        let is_enforced = blocker.is_none() && next == Some(Enforced);
+        let (reason, message) = match blocker {
+            Some(blocker) => blocker,
+            None if is_enforced => (
                 "Enforced",
                 "the network's policies decide about the flows between members".to_owned(),
             ),
-            (None, _) => ("Starting", "members take the next step".to_owned()),
+            None => ("Starting", "members take the next step".to_owned()),
         };
-        let is_enforced = reason == "Enforced";
         let condition = ConditionUpdate::new(CONDITION_FLOWS_CHECKED, is_enforced, reason, message);
         (next, Some(condition))
     }
 
     /// Senders stop when no receiver checks, and receivers stop listening when no sender announces.
     fn step_back(&self, step: AnnouncementStep) -> Option<AnnouncementStep> {
-        let has_followed = |member: &Member<'_>| {
-            (member.report).is_some_and(|report| report.announcements <= Some(step))
-        };
+        let has_followed = |member: &Member| member.step.is_some_and(|taken| taken <= Some(step));
         match step {
             _ if step > Announcing => Some(Announcing),
             _ if !self.members.iter().all(has_followed) => Some(step),
@@ -90,9 +84,11 @@ impl AnnouncementInputs<'_> {
 
     /// Returns the reason and the message that keep the group at `step`.
     fn find_blocker(&self, step: Option<AnnouncementStep>) -> Option<(&'static str, String)> {
-        let name = |matches: &dyn Fn(&Member<'_>) -> bool| {
+        let name = |matches: &dyn Fn(&Member) -> bool| {
             let found = self.members.iter().filter(|member| matches(member));
-            join_truncated(found.map(|member| format!("`{}`", member.name)))
+            join_truncated(sorted_unique(
+                found.map(|member| format!("`{}`", member.name)),
+            ))
         };
         if self.has_address_rules {
             let message = "only members on the roster can announce flows; give each Permit rule for unicast `between: Members`";
@@ -105,8 +101,8 @@ impl AnnouncementInputs<'_> {
         }
         let required = Some(step?.min(Checking));
         // A new member starts at the group's step, so one that has yet to report undoes nothing.
-        let is_behind = |member: &Member<'_>| match member.report {
-            Some(report) => report.announcements < required,
+        let is_behind = |member: &Member| match member.step {
+            Some(taken) => taken < required,
             None => step != Some(Enforced),
         };
         let message = format!(

@@ -24,6 +24,7 @@ use super::{
     format_problem_and_affected_objects, is_released, networks,
 };
 use crate::feed::PodState;
+use crate::link;
 use crate::objects::list_utils::sorted_unique;
 use crate::resources::deletion::desired_direction;
 use crate::workload::Workload;
@@ -228,8 +229,9 @@ impl MemberMigrationInputs<'_> {
         let reports = own.states.iter().filter_map(|it| it.report);
         let observed = reports.map(|(it, _)| i64::from(it.observed_seconds)).max();
         let is_short = observed.is_some_and(|it| it.min(self.seconds_in_step()) < duration.into());
-        let may_drop =
-            findings.has_network_policies || self.group.spec.flow_announcements.is_some();
+        let may_drop = findings.has_network_policies
+            || self.group.spec.flow_announcements.is_some()
+            || link::list_active(self.group).next().is_some();
         let watching = (is_short && (may_drop || self.is_rehearsal))
             .then(|| format!("watching the unencrypted traffic for {duration} s"));
         let plugin_policies = self.plugin_policies.map(str::to_owned);

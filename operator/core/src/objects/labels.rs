@@ -157,21 +157,21 @@ pub fn parse_membership_label_key(label: &str) -> Option<&str> {
     label.strip_prefix(MEMBERSHIP_LABEL_PREFIX)
 }
 
+/// The label that all objects of getvpn carry.
+pub const APP_NAME: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
+
 /// Returns the labels that every object of `group` carries.
 pub fn for_group(group: &str) -> Labels {
     from_pairs(&[
         ("app.kubernetes.io/managed-by", FIELD_MANAGER),
-        ("app.kubernetes.io/name", "getvpn"),
+        APP_NAME,
         (GROUP_LABEL, group),
     ])
 }
 
 /// Returns the labels of the operator's own objects.
 pub fn for_operator() -> Labels {
-    from_pairs(&[
-        ("app.kubernetes.io/managed-by", FIELD_MANAGER),
-        ("app.kubernetes.io/name", "getvpn"),
-    ])
+    from_pairs(&[("app.kubernetes.io/managed-by", FIELD_MANAGER), APP_NAME])
 }
 
 /// Returns the labels that select exactly the key server pods of `group`.

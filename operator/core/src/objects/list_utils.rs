@@ -2,6 +2,13 @@
 
 use std::fmt::Display;
 
+use serde_json::Value;
+
+/// Iterates over a JSON array. Yields nothing if `value` is not an array.
+pub fn array_items(value: &Value) -> impl Iterator<Item = &Value> + Clone {
+    value.as_array().into_iter().flatten()
+}
+
 /// Returns `items` sorted and deduplicated.
 pub fn sorted_unique<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut items: Vec<T> = items.into_iter().collect();

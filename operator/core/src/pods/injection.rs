@@ -428,7 +428,7 @@ fn skip_or_reject_unsupported_pod(
     const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
     if annotations.contains_key(MIRROR_ANNOTATION) {
         let message = format!(
-            "no sidecar: this is a static pod; its traffic is not encrypted (GroupMember {})",
+            "not a member: this is a static pod; its traffic is not encrypted (GroupMember {})",
             member_names(members).join(", ")
         );
         let (notice, patch) = (
@@ -439,7 +439,7 @@ fn skip_or_reject_unsupported_pod(
     }
     if bool_field_equals(pod, "/spec/hostNetwork", true) {
         let message = format!(
-            "no sidecar: the pod uses its node's network; its traffic is not encrypted (GroupMember {})",
+            "not a member: the pod uses its node's network; its traffic is not encrypted (GroupMember {})",
             member_names(members).join(", ")
         );
         let patch = patch::build_uninjectable_label_patch(pod, members);
@@ -449,7 +449,7 @@ fn skip_or_reject_unsupported_pod(
     let windows = |pointer: &str| pod.pointer(pointer).and_then(Value::as_str) == Some("windows");
     if windows("/spec/os/name") || windows("/spec/nodeSelector/kubernetes.io~1os") {
         let message = format!(
-            "there is no sidecar for Windows; label the pod `{}: {}` to run it without encryption",
+            "Windows pods cannot be members; label the pod `{}: {}` to run it without encryption",
             labels::POD_INJECT_LABEL,
             labels::INJECT_DISABLED
         );

@@ -11,6 +11,7 @@
 //! GroupMember or the group allows it.
 
 mod common;
+pub mod links;
 
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,16 +24,19 @@ use crds::member_config::{
 use crds::pod as pod_layout;
 use crds::services::Services;
 use crds::v1alpha1::{
-    AuthenticationMode, Flow, GetVpnGroup, GroupMember, GroupMemberSpec, KeyProtocol, Preset,
+    AuthenticationMode, Flow, GetVpnGroup, GroupMember, GroupMemberSpec, KeyProtocol, LinkStatus,
+    Preset,
 };
 
+use crate::link;
 use crate::objects::fingerprint;
 use crate::objects::list_utils::sorted_unique;
 use crate::pods::presets::{
-    MemberEnvironment, allows_kubelet_probes, expand_all_presets, expand_preset,
-    flows_allowed_before_registration, registration_service_port,
+    MemberEnvironment, expand_all_presets, expand_preset, flows_allowed_before_registration,
+    registration_service_port,
 };
 use crate::resources::flow::FlowParseError;
+use crate::resources::group_member::warnings::allows_kubelet_probes;
 use crate::resources::group_sharing::GroupKey;
 pub use common::{
     LocalGroupSettings, build_group_config, build_host_config, external_key_servers,
@@ -42,9 +46,7 @@ use common::{
     are_all_fail_closed, build_base_member_config, extend_unique, fqdn_identity, group_name,
     to_config_entries,
 };
-
-/// Maximum number of entries that `gm-sidecar` accepts in `groups[].keyServers`.
-const MAX_KEY_SERVERS: usize = 8;
+use links::MAX_KEY_SERVERS;
 
 #[derive(Clone, Copy, Debug)]
 pub struct PodIdentity<'a> {
@@ -77,6 +79,8 @@ pub struct Membership<'a> {
     pub service_addresses: Vec<IpAddr>,
     /// Addresses of all member pods of `group`. May include this pod's addresses.
     pub receivers: Vec<IpAddr>,
+    /// The links of `group` that the member takes part in.
+    pub links: Vec<&'a LinkStatus>,
 }
 
 /// The reason why a member's configuration cannot be built yet.
@@ -164,6 +168,14 @@ pub fn build_pod_config(
             }
         }
     }
+    let member = (pod.name, pod.namespace, *primary);
+    for membership in memberships {
+        groups.extend(links::build_configs(
+            member,
+            membership.group,
+            &membership.links,
+        ));
+    }
     let unspecified = match primary {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
@@ -222,12 +234,14 @@ pub fn build_joined_host_config(
         server.set_port(registration_service_port(server.port(), spec.nat_traversal));
     }
     let identity = member_ike_identity(membership.group, host.name, host.namespace);
+    let member = (host.name, host.namespace, *primary);
+    let links = links::build_configs(member, membership.group, &membership.links);
     let document = build_host_config(
         crds::host::MEMBER_NAME,
         identity,
         &[spec],
         &transit,
-        vec![group],
+        [vec![group], links].concat(),
     )?;
     Ok(build_response(&document, std::slice::from_ref(membership)))
 }
@@ -250,7 +264,14 @@ fn build_response(document: &MemberConfig, memberships: &[Membership<'_>]) -> Wa
             origin: fingerprint::hash_hex(&origin),
         })
     });
-    let origins: Vec<GroupOrigin> = origins.collect();
+    let links = memberships.iter().flat_map(|membership| &membership.links);
+    let links = links.filter_map(|link| {
+        Some(GroupOrigin::new(
+            link::group_id(link),
+            &link.key_servers.as_ref()?.origin,
+        ))
+    });
+    let origins: Vec<GroupOrigin> = origins.chain(links).collect();
     WatchResponse {
         revision: format!(
             "{}.{}",

@@ -93,6 +93,24 @@ pub struct NamespaceProtection {
     pub group_namespaces: Vec<String>,
 }
 
+impl GroupName {
+    /// Returns the group that `protect` uses unless it is given another.
+    pub fn default_in(operator_namespace: &str) -> Self {
+        Self {
+            namespace: operator_namespace.to_owned(),
+            name: DEFAULT_GROUP_NAME.to_owned(),
+        }
+    }
+}
+
+/// Returns whether `member` already claims pods that `protect` would make members of `group`.
+pub fn conflicts_with_protect(member: &GroupMember, group: &GroupName) -> bool {
+    match pod_selection::group_member_name(member) == DEFAULT_GROUP_MEMBER_NAME {
+        true => GroupKey::from_member(member).to_string() != group.to_string(),
+        false => member.spec.pod_selector.is_some(),
+    }
+}
+
 impl NamespaceProtection {
     /// Checks whether encryption can be enabled for a whole namespace. `members` lists the
     /// namespace's existing GroupMembers. Returns one message per problem, including the remedy.
@@ -143,14 +161,10 @@ impl NamespaceProtection {
                 problems.push(format!("GetVpnGroup `{group}` allows `{name}` only through node agents; use those, or change its `spec.allowedNamespaces.placement`"));
             }
         }
-        let conflicts = |member: &&GroupMember| match pod_selection::group_member_name(member)
-            == DEFAULT_GROUP_MEMBER_NAME
-        {
-            true => {
-                GroupKey::from_member(member).to_string() != group.to_string()
-                    || member.spec.placement != self.placement
-            }
-            false => member.spec.pod_selector.is_some(),
+        let conflicts = |member: &&GroupMember| {
+            conflicts_with_protect(member, group)
+                || (pod_selection::group_member_name(member) == DEFAULT_GROUP_MEMBER_NAME
+                    && member.spec.placement != self.placement)
         };
         if let Some(other) = members.into_iter().find(conflicts) {
             problems.push(format!(

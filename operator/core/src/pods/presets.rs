@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use crate::objects::list_utils::sorted_unique;
 
 /// UDP port for registration with NAT traversal.
-const NAT_TRAVERSAL_PORT: u16 = 4500;
+pub(crate) const NAT_TRAVERSAL_PORT: u16 = 4500;
 pub(crate) const DNS_PORT: u16 = 53;
 
 /// The addresses and ports needed to turn presets into flows. A preset is a named exemption from
@@ -78,13 +78,6 @@ pub fn expand_all_presets(member: &GroupMember, environment: &MemberEnvironment)
         .into_iter()
         .flat_map(|preset| expand_preset(preset, environment))
         .collect()
-}
-
-/// Returns whether the GroupMember exempts kubelet probes from encryption (the `KubeletProbes`
-/// preset).
-pub(crate) fn allows_kubelet_probes(member: &GroupMember) -> bool {
-    let fail_closed = member.spec.fail_closed.clone().unwrap_or_default();
-    fail_closed.presets.contains(&Preset::KubeletProbes)
 }
 
 /// Expands one preset (a named encryption exemption) into flows. The generated flow names contain a

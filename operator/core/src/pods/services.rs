@@ -11,6 +11,8 @@ mod node_ports;
 mod other_groups;
 mod ports;
 mod rules;
+pub mod shared;
+pub mod sites;
 mod stale_endpoints;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +38,7 @@ pub use node_ports::build_node_port_bypass_flows;
 pub(crate) use ports::with_optional_frontends;
 pub use ports::{StreamedService, build_streamed_services};
 pub use rules::{ALL_NETWORKS, dnat_exempt_addresses, rule_networks};
+pub use sites::SITES_ANNOTATION;
 pub use stale_endpoints::find_stale_endpoints;
 
 /// The label that links an EndpointSlice to its Service.
@@ -334,6 +337,7 @@ fn parse_endpoint(endpoint: &SliceEndpoint, port: u16) -> Option<feed::Endpoint>
         state,
         node: endpoint.node_name.as_deref().map(Box::from),
         hints,
+        is_remote: false,
     })
 }
 

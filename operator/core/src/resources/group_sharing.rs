@@ -11,10 +11,18 @@ use crds::v1alpha1::{
     LabelSelector, MemberPlacement, NamespacesFrom, SecurityAssociation,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::ResourceExt as _;
 use kube::core::SelectorExt;
 
 use crate::objects::labels::Labels;
 use crate::resources::rejection::{Rejectable as _, Rejection, RejectionReason};
+
+/// Returns the name of the group that runs the key servers for `group`. This is `group` itself,
+/// unless it shares another group's key servers through `keyServersFrom`.
+pub fn key_server_owner_group_name(group: &GetVpnGroup) -> String {
+    let from = group.spec.key_servers_from.as_ref();
+    from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
+}
 
 /// The namespace and name of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,7 +17,7 @@ const FOR_PODS: [&str; 6] = [
 /// The fields of a GroupMember that need a connection to the operator.
 const FOR_FEED: [&str; 3] = ["host", "outsiders", "rehearsal"];
 /// The fields of a GetVpnGroup that the operator carries out.
-const FOR_OPERATOR: [&str; 23] = [
+const FOR_OPERATOR: [&str; 25] = [
     "allowedNamespaces",
     "authentication.certificate.caSecretRef",
     "authentication.certificate.durationSeconds",
@@ -33,6 +33,7 @@ const FOR_OPERATOR: [&str; 23] = [
     "ipBlocks",
     "keyServers",
     "keyServersFrom",
+    "links",
     "migration",
     "optOut",
     "registration.keyServerLifetimeSeconds",
@@ -41,6 +42,7 @@ const FOR_OPERATOR: [&str; 23] = [
     "rekey.signingKey.secretRef",
     "rekey.signingKey.source",
     "externalKeyServers",
+    "site",
 ];
 /// The fields of a GetVpnGroup that only getvpn's own key servers read.
 const FOR_KEY_SERVERS: [&str; 8] = [

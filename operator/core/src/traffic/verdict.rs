@@ -100,6 +100,10 @@ pub fn judge<'a>(members: impl IntoIterator<Item = &'a GroupMember>, now: i64) -
             message: "no member has reported its traffic".to_owned(),
         });
     }
+    // One GroupMember's period can begin after another's last update.
+    if judgement.until_time < judgement.since_time {
+        (judgement.since_time, judgement.until_time) = (None, None);
+    }
     (judgement.reasons).sort_by_key(|reason| std::cmp::Reverse(reason.answer));
     judgement.answer = (judgement.reasons.first()).map_or(Answer::Yes, |worst| worst.answer);
     judgement
@@ -207,7 +211,9 @@ fn find_reasons(
         (evidence.missing.iter()).partition(|finding| finding.treatment.is_none());
     if !silent.is_empty() {
         let names = silent.iter().map(|finding| finding.name.as_str());
-        reasons.push((Answer::Unknown, describe_silence(names, silent.len())));
+        // The list may have been cut.
+        let count = silent.len().max(traffic.silent.unsigned_abs() as usize);
+        reasons.push((Answer::Unknown, describe_silence(names, count)));
     }
     reasons.extend(overflows.iter().map(|Finding { name, .. }| {
         let text = format!("{name} had too many exempt connections to record their peers");

@@ -1,12 +1,12 @@
 //! Tests the steps in which a group turns flow announcements on and off.
 
 use crds::announcements::AnnouncementStep::{self, Announcing, Checking, Enforced, Listening};
-use crds::enrolment::MemberReport;
-use crds::v1alpha1::GetVpnGroup;
+use crds::v1alpha1::{GetVpnGroup, GroupMember, NetworkPolicyMode};
 use operator_core::migration::announcements::{AnnouncementInputs, Member, build_settings};
+use operator_core::pods::network_policies::filters_encrypted_flows;
 use serde_json::json;
 
-use crate::index::parse;
+use crate::index::{group_member, parse};
 
 type Step = Option<AnnouncementStep>;
 
@@ -25,13 +25,9 @@ fn advance(
     reported: Option<Step>,
     change: fn(&mut AnnouncementInputs<'_>),
 ) -> (Step, &'static str) {
-    let report = reported.map(|announcements| MemberReport {
-        announcements,
-        ..MemberReport::default()
-    });
     let member = Member {
         name: "shop/web".to_owned(),
-        report: report.as_ref(),
+        step: reported,
         has_other_groups: false,
     };
     let mut inputs = AnnouncementInputs {
@@ -42,6 +38,20 @@ fn advance(
     change(&mut inputs);
     let (step, condition) = inputs.advance();
     (step, condition.map_or("", |condition| condition.reason))
+}
+
+#[test]
+fn esp_is_no_longer_opened_once_announcements_are_turned_off() {
+    let mut member: GroupMember = parse(group_member(|_| ()));
+    member.spec.network_policies = NetworkPolicyMode::Ignore;
+    for (is_on, step, expected) in [
+        (true, Enforced, true),
+        (true, Checking, false),
+        (false, Enforced, false),
+    ] {
+        let group = group(is_on, Some(step));
+        assert_eq!(filters_encrypted_flows(&member, Some(&group)), expected);
+    }
 }
 
 #[test]

@@ -30,6 +30,7 @@ fn pod_config(objects: &Manifests, member_index: usize, pod: usize) -> WatchResp
         key_servers,
         service_addresses: service_addresses.into(),
         receivers: Vec::new(),
+        links: Vec::new(),
     };
     let name = format!("web-{pod}");
     let identity = PodIdentity {

@@ -128,6 +128,7 @@ fn render_configuration(view: &View<'_>) -> String {
         enforces_network_policies: true,
         follows_feed: true,
         supports_pair_keys: true,
+        supports_links: true,
     };
     let built = build_for_pod(view, &caller, &[]).expect("a configuration");
     built.response.configuration.to_string()

@@ -17,6 +17,7 @@ mod injection;
 mod key_servers;
 mod leaving;
 mod ledgers;
+mod links;
 mod member;
 mod member_certificate;
 mod member_configuration;

@@ -367,13 +367,13 @@ fn a_member_whose_pods_have_no_sidecar_is_not_ready() {
         (condition_status.as_str(), reason.as_str()),
         ("False", "NoSidecar")
     );
-    let expected = "2 pods have no sidecar and send unencrypted: `old-1`, `old-2`; restart them";
+    let expected = "2 pods have no member and send unencrypted: `old-1`, `old-2`; restart them";
     assert!(message.starts_with(expected), "{message}");
     // The message still includes the problems of the pods that have a sidecar.
     let (_, reason, message) = evaluate(&[pod(1)], &["old-1"]);
     assert_eq!(reason, "NoSidecar");
     let expected =
-        "1 of 1 pods are not registered; 1 pod has no sidecar and sends unencrypted: `old-1`";
+        "1 of 1 pods are not registered; 1 pod has no member and sends unencrypted: `old-1`";
     assert!(message.starts_with(expected), "{message}");
     assert_eq!(evaluate(&[], &[]).0, "True");
 }

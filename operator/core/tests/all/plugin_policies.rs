@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use kube::core::Status;
 use operator_core::migration::plugin_policies::{
     Dialect, NamespacePods, Opening, PluginPolicies, Scan,
 };
@@ -19,26 +18,31 @@ pub(crate) fn scan(resource: &str, objects: Option<&[Value]>) -> PluginPolicies 
     let mut scan = Scan::default();
     while let Some(request) = scan.next_request() {
         let uri = request.uri();
-        let response = if uri.path() == "/apis" {
+        if uri.path() == "/apis" {
             let served = json!({ "version": "v1", "resources": [{ "resource": plural }] });
             let versions = json!([{ "version": "v2", "resources": [] }, served]);
-            Ok(json!({ "items": [{ "metadata": { "name": group }, "versions": versions }] }))
+            let group = json!({ "metadata": { "name": group }, "versions": versions });
+            scan.handle_response(&json!({ "items": [group] }));
         } else if let Some(objects) = objects {
             assert_eq!(uri.path(), format!("/apis/{group}/v1/{plural}"));
             let token = uri.to_string();
             let token = token.rsplit('=').next();
             let page = token.and_then(|token| token.parse().ok()).unwrap_or(0);
             let next = (page + 1 < objects.len()).then(|| (page + 1).to_string());
-            Ok(json!({ "metadata": { "continue": next }, "items": [objects[page]] }))
+            let page = json!({ "metadata": { "continue": next }, "items": [objects[page]] });
+            scan.handle_response(&page);
         } else {
-            Err(kube::Error::Api(Box::new(Status {
-                code: 403,
-                ..Status::default()
-            })))
-        };
-        scan.handle_response(response).expect("handled");
+            assert!(scan.handle_error_status(403));
+        }
     }
     scan.finish()
+}
+
+#[test]
+fn failed_discovery_stops_the_scan() {
+    let mut scan = Scan::default();
+    assert!(!scan.handle_error_status(503));
+    assert!(scan.next_request().is_some(), "the scan is not complete");
 }
 
 /// Returns the reason and the message of the condition in `shop`. The group has `spec`.

@@ -12,7 +12,7 @@ use operator_core::cluster::member::{MemberInputs, plan_member};
 use operator_core::feed::Subscriber;
 use operator_core::traffic::ledgers::Ledgers;
 use operator_core::traffic::verdict::Answer::{No, Unknown, Yes};
-use operator_core::traffic::verdict::{Judgement, judge};
+use operator_core::traffic::verdict::{Judgement, Reason, judge};
 use serde_json::{Value, json};
 
 use crate::index::{Change, Cluster, group_member, parse, pod};
@@ -171,6 +171,17 @@ fn a_pod_that_ends_without_last_counts_is_missing() {
         leader.send(3, "node-1", |_| ());
         assert_eq!(leader.judge(0).answer, Yes);
     }
+}
+
+#[test]
+fn silent_members_are_counted_beyond_the_list_of_their_names() {
+    let mut leader = Leader::new();
+    (10..30).for_each(|host| leader.apply(host, |_| ()));
+    leader.judge(1);
+    leader.judge(200);
+    let judgement = leader.judge(200);
+    let counts_all = |reason: &Reason| reason.message.starts_with("22 members did not report");
+    assert!(judgement.reasons.iter().any(counts_all), "{judgement:?}");
 }
 
 #[test]

@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use operator_core::key_server::observed_state::ObservedKeyServers;
 use operator_core::key_server::status::{is_signing_key_rotation_due, truncate_rekey_annotation};
+use operator_core::link::key_servers::Access;
 use operator_core::objects::{labels, names};
 use operator_core::resources::deletion::is_in_effect;
 use operator_core::resources::policy;
@@ -42,6 +43,8 @@ pub(super) struct DesiredGroup<'a> {
     pub(super) policy: Option<&'a GroupPolicy>,
     /// The namespaces from which members may register, or `None` if there is no restriction.
     pub(super) namespaces: Option<&'a BTreeSet<String>>,
+    /// Present if the group is that of a link.
+    pub(super) link: Option<&'a Access>,
 }
 
 /// The result of synchronizing a group with its primary key server.
@@ -139,6 +142,9 @@ pub(super) async fn sync_group(
         rows = primary
             .evict_disallowed_members(rows, admitted, active)
             .await?;
+    }
+    if let Some(access) = desired.link.filter(|_| outcome.policy_active == Some(true)) {
+        primary.follow_evictions(access, &rows).await?;
     }
     outcome.rows = Some(rows);
     Ok(())

@@ -10,6 +10,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::DeleteParams;
 use kube::{Api, Client, ResourceExt};
+use operator_core::cluster::links::find_access;
 use operator_core::key_server::build::{
     self, build_objects, with_existing_volume_claim_templates, with_replicas,
 };
@@ -95,6 +96,9 @@ pub(super) async fn reconcile(
     let observe_result = fetch_key_server_state(state, &namespace, &group, set_state).await;
     let mut inputs = KeyServerInputs::new(owner, sharing_groups, &state.defaults)
         .map_err(KeyServerSetError::Rejected)?;
+    if let Some(access) = (state.context.cache.index).read(|view| find_access(view, owner)) {
+        inputs.linked_cas = access.ca_bundle;
+    }
     // The CRD of an earlier release removes the field, but a StatefulSet cannot gain claims.
     if (set_state.observed.set.as_ref()).is_some_and(|set| set.storage_size.is_none()) {
         inputs.key_servers.storage.kind = Some(StorageType::EmptyDir);

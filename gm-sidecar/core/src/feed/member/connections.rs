@@ -30,7 +30,7 @@ pub struct OpenConnection {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Adoption {
     pub to_services: Vec<SocketPair>,
-    /// The addresses at or behind hosts, for which the node may masquerade.
+    /// The addresses at or behind hosts and in linked clusters, for which the node may masquerade.
     pub hosts: BTreeSet<IpAddr>,
     /// Whether the node agent has anything to do.
     pub is_needed: bool,
@@ -184,7 +184,9 @@ impl MemberFeed {
             .iter()
             .filter(|connection| self.tcp_endpoints(connection.destination).is_some());
         let to_services = Vec::from_iter(to_services.copied());
-        let hosts = BTreeSet::from_iter(peers().filter(|peer| self.host_for(*peer).is_some()));
+        let is_outside =
+            |peer: &IpAddr| self.host_for(*peer).is_some() || self.link_step(*peer).is_some();
+        let hosts = BTreeSet::from_iter(peers().filter(is_outside));
         let has_member = peers().any(|peer| {
             self.replicas
                 .values()
@@ -224,7 +226,13 @@ impl MemberFeed {
     /// Nodes cannot track a connection while it is encrypted. If connections may switch to
     /// plaintext, keepalives make the nodes create conntrack entries for the idle ones.
     pub(super) fn schedule_keepalives(&mut self) {
-        if self.steps.values().any(|step| *step == InboundOnly) {
+        let links = self.links.values().map(|link| &link.step);
+        if self
+            .steps
+            .values()
+            .chain(links)
+            .any(|step| *step == InboundOnly)
+        {
             self.connections.remaining_keepalive_rounds = KEEPALIVE_ROUNDS;
         }
     }

@@ -14,7 +14,7 @@ const PROBE_SAMPLE_LEN: usize = 32;
 
 impl MemberFeed {
     /// Returns nothing in a pod.
-    fn own_networks(&self) -> &[IpNet] {
+    pub(super) fn own_networks(&self) -> &[IpNet] {
         let host = self
             .settings
             .as_ref()
@@ -39,7 +39,7 @@ impl MemberFeed {
             Some(Peer::Member(step)) => (*network, *step),
             _ => (*network, MigrationStep::Bidirectional),
         });
-        self.desired.host_networks = with_step.collect();
+        self.desired.host_networks = with_step.chain(self.linked_networks()).collect();
         self.desired.is_stale_host = !self.own_networks().is_empty() && self.stale_since.is_some();
     }
 

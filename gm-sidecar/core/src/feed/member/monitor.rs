@@ -1,6 +1,6 @@
 //! Chooses the members to probe, and builds the [`TrafficReport`] for the operator.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -8,6 +8,7 @@ use crds::feed::{
     DroppedFlow, Flow, FlowDirection, MigrationProblem, MigrationStep, TrafficReport,
 };
 use crds::member_config::network_policies::NetworkPolicies;
+use ipnet::IpNet;
 
 use super::MemberFeed;
 use crate::feed::traffic_report::{ProbeTracker, report_unencrypted_flows};
@@ -26,6 +27,7 @@ pub struct Observation {
     /// What the kernel enforces.
     pub denies_outsiders: bool,
     pub network_policies: NetworkPolicies,
+    pub networks: BTreeMap<IpNet, MigrationStep>,
     /// The members whose plaintext was recently dropped.
     pub plaintext_senders: BTreeSet<IpAddr>,
     /// The flows of this pod that are being dropped.
@@ -48,15 +50,15 @@ impl MemberFeed {
     }
 
     pub fn is_migrating(&self) -> bool {
-        self.settings
-            .as_ref()
-            .is_some_and(|settings| settings.is_migrating)
+        (self.settings.iter()).any(|settings| settings.is_migrating)
+            || (self.links.values()).any(|link| link.step < MigrationStep::Bidirectional)
     }
 
     /// Returns whether to test the encrypted path to other members. Probing requires that this pod
-    /// can encrypt and that some member is still migrating from plaintext to encryption.
+    /// can encrypt and that some member is still migrating from plaintext to encryption. The
+    /// members of a linked cluster may migrate at any time.
     pub fn should_exchange_probes(&self) -> bool {
-        self.can_send_control_datagrams && !self.steps.is_empty()
+        self.can_send_control_datagrams && !(self.steps.is_empty() && self.links.is_empty())
     }
 
     /// Returns whether to repeat the adoption of connections, because it holds a migration.
@@ -82,8 +84,9 @@ impl MemberFeed {
                 .unwrap_or(&direct);
             peers.extend(endpoints.iter().map(|endpoint| endpoint.ip()));
         }
-        let members =
-            (peers.into_iter().map(|peer| self.member_for(peer))).chain(self.sample_pods());
+        let members = (peers.into_iter().map(|peer| self.member_for(peer)))
+            .chain(self.sample_pods())
+            .chain(self.sample_linked_members());
         let migrating = members.filter(|peer| {
             self.step_with(*peer)
                 .is_some_and(|step| step < MigrationStep::Bidirectional)
@@ -108,6 +111,7 @@ impl MemberFeed {
         let is_same = |(old, created_at): &(TrafficReport, Instant)| {
             old.has_same_flows(&report)
                 && old.problems == report.problems
+                && old.links == report.links
                 && old.has_network_policies == report.has_network_policies
                 && now < *created_at + REPORT_INTERVAL
         };
@@ -136,6 +140,7 @@ impl MemberFeed {
             drops: seen.drops,
             supports_held_back: true,
             supports_hosts: true,
+            links: Some(self.report_links(&seen.networks)),
             ..TrafficReport::default()
         };
         self.monitor.probes.set_migration_step(self.step);

@@ -41,7 +41,9 @@ impl Membership {
             || ike_settings_changed
             || old.key_server_identities != settings.key_server_identities
             || credentials_changed;
-        let policy_changed = old.bypass != settings.bypass || old.direction != settings.direction;
+        let policy_changed = old.bypass != settings.bypass
+            || old.direction != settings.direction
+            || old.scope != settings.scope;
         if identity_changed {
             // Leave the group, so that the key server can remove the old identity.
             self.leave(now, entropy);

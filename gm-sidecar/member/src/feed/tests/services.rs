@@ -7,6 +7,8 @@ use std::time::Duration;
 use crds::services::ServiceProtocol;
 
 use super::*;
+use crate::kernel::netfilter::connect;
+use crate::kernel::netfilter::messages::read_packet_counts;
 use crate::test_support::test_netns::nft_list;
 
 impl TestPod {
@@ -151,5 +153,30 @@ fn an_unanswered_attempt_moves_when_its_endpoint_is_removed() {
             pod.feed.forget_attempts_to_removed_endpoints();
             attempt.join().expect("no panic").expect("connected");
         });
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_open_flow_is_marked_before_dnat_and_still_follows_the_roster() {
+    in_new_netns(|| {
+        let mut pod = TestPod::start(&["10.1.0.2"]);
+        let server = address("10.1.0.2");
+        pod.set_service(Udp, Some("10.96.0.7"), [(server, 5300).into()]);
+        nft("table inet early { counter marked { }; chain c { \
+             type filter hook output priority -105; meta mark 0x4b counter name marked; }; }");
+        let client = socket();
+        let send = |pod: &TestPod| {
+            let fate = pod.send(&client, "10.96.0.7");
+            let counts = connect().and_then(|socket| read_packet_counts(&socket, "early"));
+            (fate, counts.expect("counters")["marked"])
+        };
+        assert_eq!(send(&pod), (Encrypted, 0));
+        assert_eq!(send(&pod), (Encrypted, 1));
+        pod.change(|items| items.steps = [(server, InboundOnly)].into());
+        assert_eq!(send(&pod), (Plaintext, 1));
+        pod.change(|items| items.steps.clear());
+        assert_eq!(send(&pod), (Encrypted, 1));
+        assert_eq!(send(&pod), (Encrypted, 2));
     });
 }

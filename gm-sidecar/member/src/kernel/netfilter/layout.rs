@@ -166,7 +166,9 @@ impl Hook {
     // Packets of local sockets.
     pub(crate) const FIRST_OUT: Self = Self("filter", "output", -1000);
     pub(crate) const BEFORE_CONNTRACK_OUT: Self = Self("filter", "output", -300);
-    // -200: conntrack; -100: the redirects of a service mesh
+    // -200: conntrack
+    pub(crate) const ROSTER_BEFORE_DNAT: Self = Self("filter", "output", -110);
+    // -100: the redirects of a service mesh
     pub(crate) const SERVICES_OUT: Self = Self("nat", "output", -99);
     pub(crate) const CHAINED_PICK_OUT: Self = Self("route", "output", -98);
     pub(crate) const CHAINED_REQUESTS_OUT: Self = Self("route", "output", -97);

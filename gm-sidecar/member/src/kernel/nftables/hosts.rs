@@ -14,7 +14,7 @@ use crate::kernel::netfilter::layout::{Hook, Mark};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostRules {
-    /// The networks behind other members, each with its gateway's step.
+    /// The networks behind other members and those of linked clusters, each with its step.
     pub(crate) networks: BTreeMap<IpNet, MigrationStep>,
     /// Empty in a pod.
     pub(crate) own: HostSettings,

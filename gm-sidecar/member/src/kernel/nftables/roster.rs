@@ -61,10 +61,31 @@ pub(super) fn render(rules: &Rules) -> String {
         rules.skip_unprotected("iif"),
     );
     text.extend(announcements::render(rules));
+    text.extend(render_translated_flows_chain(rules));
     text.extend(render_forwarding_chains(rules));
     text.extend(render_relay_chain(rules));
     text.extend(masqueraded_connections::render(rules));
     text + &counting::render_chains(rules)
+}
+
+/// Renders the chain that saves the packets of an encrypted flow to a Service one route lookup.
+///
+/// The kernel reroutes a packet after DNAT, and again if the chain `route` changes its mark. That
+/// chain would set the same mark, and still sees the packet. If DNAT changes only the port, nothing
+/// reroutes the packet, and the redirect diverts it.
+fn render_translated_flows_chain(rules: &Rules) -> Option<String> {
+    let interface = rules.firewall.redirect.as_ref()?;
+    let applies =
+        rules.pod.step >= Bidirectional && rules.has(TableId::Services) && !rules.has_dnat;
+    applies.then(|| {
+        format!(
+            "chain translated_flows {{ {}\nct status dnat ct mark & {ENCRYPTED_FLOW:#x} != 0 \
+             ct direction original oifname \"{interface}\" {} {}\n}}\n",
+            Hook::ROSTER_BEFORE_DNAT,
+            rules.firewall.mark.is_absent(),
+            Mark::MEMBER.set(),
+        )
+    })
 }
 
 /// Renders the chains that learn members and encrypted flows from decrypted packets.
@@ -79,6 +100,8 @@ fn render_decrypted_chains(rules: &Rules) -> String {
             false => format!("{ip} saddr @accepts_plain_{version}"),
         };
         // Mark incoming probes, because the NetworkPolicy rules exempt only marked probes.
+        let accept_probe = format!("udp length != 8 {} accept", Mark::MEMBER.set());
+        hellos += &rules.pod.hosts.network_rule(ip, "saddr", .., &accept_probe);
         let _ = writeln!(
             hellos,
             "udp length != 8 {is_migrating} {} accept\n{is_member} {consume}\nudp length 8 {update}",

@@ -7,15 +7,15 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::objects::labels;
 use operator_core::objects::list_utils::counted;
-use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::pods::namespace_protection::cold_start::Infrastructure;
+use operator_core::pods::namespace_protection::{GroupName, conflicts_with_protect};
 use runtime::print_error;
 
 use crate::cli::ProtectArgs;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::installation::Installation;
-use crate::cluster::protect_preflight::get_namespace;
+use crate::cluster::protect_preflight::{get_namespace, is_platform_namespace};
 
 /// Lists the namespaces, and asks the user. This goes to standard error, because `--dry-run` prints
 /// manifests.
@@ -28,6 +28,7 @@ pub(super) async fn choose_namespaces(
         get_namespace(connection, name).await?;
     }
     let system = Installation::find(connection).await?.namespaced.namespace;
+    let group = (arguments.group.clone()).unwrap_or_else(|| GroupName::default_in(&system));
     let cluster = connection.with_all_namespaces();
     let (client, all) = (&connection.client, ListParams::default());
     let wrap = |kind: &str| ClusterError::wrap_api_error(format!("list {kind}"));
@@ -48,12 +49,11 @@ pub(super) async fn choose_namespaces(
         let name = namespace.name_any();
         let has_own_member = members.iter().any(|member| {
             member.metadata.namespace.as_ref() == Some(&name)
-                && member.name_any() != DEFAULT_GROUP_MEMBER_NAME
-                && member.spec.pod_selector.is_some()
+                && conflicts_with_protect(member, &group)
         });
         let reason = if arguments.except.contains(&name) {
             "is named in --except"
-        } else if name == system || name.starts_with("kube-") || name.starts_with("openshift") {
+        } else if name == system || is_platform_namespace(&name) {
             "is a system namespace"
         } else if let Some(reason) = needed.get(&name) {
             reason

@@ -9,7 +9,7 @@ use gikev2::wire::AddressRange;
 use ipnet::IpNet;
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
-use operator_core::objects::list_utils::join;
+use operator_core::objects::list_utils::{array_items, join};
 use operator_core::pods::namespace_protection::{GroupName, build_manifest};
 use operator_core::pods::services::ALL_NETWORKS;
 use operator_core::resources::group_member::pods::{is_finished_or_terminating, runs_member};
@@ -22,7 +22,6 @@ use super::workloads::{is_stuck_without_network, list_eligible_pods};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::member::fetch_status_report;
-use crate::cluster::table::array_items;
 use crate::command::CommandError;
 
 pub(super) fn association_name(group: &str) -> String {

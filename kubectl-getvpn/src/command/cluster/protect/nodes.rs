@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::ListParams;
-use kube::{Api, ResourceExt};
-use operator_core::feed::is_node_ready;
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
 use runtime::clock;
 
 use crate::cluster::connection::Connection;
-use crate::cluster::error::{ClusterError, is_forbidden};
+use crate::cluster::diagnosis_context::list_unready_nodes;
+use crate::cluster::error::ClusterError;
 
 /// Minimum interval between two lists of all nodes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3);
@@ -27,17 +26,7 @@ impl UnreadyNodes {
         if (self.listed_at).is_some_and(|it| clock::now() < it + REFRESH_INTERVAL) {
             return Ok(());
         }
-        let api = Api::<Node>::all(connection.client.clone());
-        let nodes = match api.list(&ListParams::default().match_any()).await {
-            Err(error) if is_forbidden(&error) => Vec::new(),
-            listed => {
-                listed
-                    .map_err(ClusterError::wrap_api_error("list nodes"))?
-                    .items
-            }
-        };
-        let unready = nodes.iter().filter(|it| !is_node_ready(it));
-        self.names = unready.map(ResourceExt::name_any).collect();
+        self.names = list_unready_nodes(connection).await?;
         self.listed_at = Some(clock::now());
         Ok(())
     }

@@ -13,6 +13,7 @@ use operator_core::key_server::status::{
 };
 use operator_core::migration::{REASON_REHEARSAL_FAILED, REASON_REHEARSAL_PASSED};
 use operator_core::objects::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED};
+use operator_core::objects::list_utils::array_items;
 use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::resources::deletion;
 use operator_core::resources::group_member::pods::{
@@ -29,7 +30,7 @@ use crate::cluster::addresses::replace_ips_with_pod_names;
 use crate::cluster::connection::{Connection, NamespacedResource};
 use crate::cluster::diagnosis_context::{fetch_latest_event_message, fetch_operator_objects};
 use crate::cluster::error::ClusterError;
-use crate::cluster::table::{array_items, format_json_value};
+use crate::cluster::steps;
 use crate::command::CommandError;
 use crate::command::rekey_progress::POLL_INTERVAL;
 
@@ -141,6 +142,7 @@ pub(super) async fn wait_for_migrations(
                 try_println!("{subject}: done");
                 continue;
             };
+            let state = steps::describe_in(&state);
             let has_reason =
                 |reason: &str| array_items(&status["conditions"]).any(|it| it["reason"] == reason);
             if goal == Goal::Rehearsed
@@ -172,7 +174,8 @@ pub(super) async fn wait_for_migrations(
                 has_succeeded = false;
                 continue;
             } else if migration["step"] != printed {
-                try_println!("{subject}: {}", format_json_value(&migration["step"]));
+                let step = serde_json::from_value(migration["step"].clone());
+                try_println!("{subject}: {}", step.map_or("a new step", steps::describe));
             } else if now >= next_reminder {
                 try_println!(
                     "{subject}: {}",

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use kube::ResourceExt;
+use operator_core::objects::list_utils::array_items;
 use operator_core::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use operator_core::resources::group_member::node_limitations::CONDITION_PLAINTEXT_AFTER_REBOOT;
 use operator_core::resources::group_member::pods::is_adopted;
@@ -16,7 +17,6 @@ use super::workloads::{
     describe_pod_recreation, list_eligible_pods, restart_workloads, restartable_workload,
 };
 use crate::cluster::connection::Connection;
-use crate::cluster::table::array_items;
 use crate::command::CommandError;
 
 /// Returns `false` on timeout.

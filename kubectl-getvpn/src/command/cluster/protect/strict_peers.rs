@@ -1,12 +1,15 @@
-//! Keeps `unprotect` from cutting pods off from namespaces that refuse outsiders.
+//! Keeps `unprotect` from cutting pods off from namespaces and clusters that refuse outsiders.
 
 use crds::v1alpha1::GroupMember;
+use operator_core::link;
 use operator_core::migration::is_released;
 use operator_core::objects::list_utils::join_truncated;
 use operator_core::resources::deletion::StrictPeers;
+use operator_core::resources::group_sharing::GroupKey;
 
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
+use crate::cluster::resources;
 
 /// Finds nothing if the user may not list the GroupMembers of all namespaces.
 pub(super) async fn find(
@@ -28,6 +31,27 @@ pub(super) fn describe_outage(peers: &StrictPeers) -> Option<String> {
     let connections = join_truncated(peers.connections.iter().cloned())?;
     Some(format!(
         "`outsiders: Deny` would refuse connections that were used in the last hour: {connections}. Set `outsiders: Allow` in the servers' GroupMember, unprotect their namespace too, or add `bypassPods` there and pass `--force`"
+    ))
+}
+
+/// Finds nothing if the user may not read the groups. The operator checks this too.
+pub(super) async fn describe_outage_over_links(
+    connection: &Connection,
+    leaving: &[&GroupMember],
+) -> Option<String> {
+    let mut connections = Vec::new();
+    for member in leaving {
+        let key = GroupKey::from_member(member);
+        let group = resources::get_group(&connection.with_namespace(key.namespace), key.name).await;
+        connections.extend(
+            group
+                .iter()
+                .flat_map(|group| link::list_connections(member, group)),
+        );
+    }
+    Some(format!(
+        "linked clusters would drop connections that were used in the last hour: {}. Run `kubectl getvpn link remove` first, or pass `--force`",
+        join_truncated(connections)?
     ))
 }
 

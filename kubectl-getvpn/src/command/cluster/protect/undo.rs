@@ -103,6 +103,14 @@ impl ClusterSession {
             }
         };
         check_strict_peers("Nothing was changed").await?;
+        if !force
+            && let Some(outage) =
+                strict_peers::describe_outage_over_links(connection, &leaving).await
+        {
+            return Err(CommandError::usage_error(format!(
+                "{outage}.\nNothing was changed."
+            )));
+        }
         let first = remaining.iter().find(|it| it.has_pods_to_remove());
         let warn_if_operator_is_missing = async || {
             if let Some(work) = first

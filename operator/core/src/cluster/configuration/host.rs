@@ -5,6 +5,7 @@ use crds::host::{HostName, HostSettings};
 
 use super::{Configuration, NotReady, add_feed_settings, membership};
 use crate::cluster::index::View;
+use crate::link;
 use crate::migration::announcements;
 use crate::migration::pods::denies_non_members;
 use crate::pods::member_configuration::{PodIdentity, build_joined_host_config};
@@ -25,7 +26,13 @@ pub fn build_for_host(view: &View<'_>, name: &HostName) -> Result<Configuration,
     let (member, spec, key, group) = accepted().ok_or_else(|| {
         NotReady::new("the host's GroupMember is not accepted; see its conditions")
     })?;
-    let membership = membership::resolve(view, member, group, &|_| Vec::new())?;
+    let mut membership = membership::resolve(view, member, group, &|_| Vec::new())?;
+    membership
+        .links
+        .extend(link::list_active(group).filter(|link| {
+            let scope = link::scope(link);
+            (host::networks(member).iter()).all(|network| scope.is_local(network.addr()))
+        }));
     let addresses = host::addresses(member);
     let identity = PodIdentity {
         name: &name.unique_name(),
@@ -63,6 +70,7 @@ pub fn build_for_host(view: &View<'_>, name: &HostName) -> Result<Configuration,
         policies_too_large: None,
         response,
         certificate_groups: vec![issuer],
+        links: membership.links.into_iter().cloned().collect(),
         groups,
     })
 }

@@ -16,7 +16,7 @@ use crate::objects::{labels, names};
 use crate::pods::bypass_pods::{convert_bypass_pods_to_cidrs, selects_namespace, selects_pod};
 use crate::pods::member_configuration::{KeyServerPod, Membership};
 use crate::pods::services::cluster_ips_of_service;
-use crate::resources::group_sharing::GroupKey;
+use crate::resources::group_sharing::{GroupKey, key_server_owner_group_name};
 
 /// `node_addresses` returns the addresses from which a node sends to the member.
 pub(super) fn resolve<'a>(
@@ -26,11 +26,8 @@ pub(super) fn resolve<'a>(
     node_addresses: &dyn Fn(&str) -> Vec<IpAddr>,
 ) -> Result<Membership<'a>, NotReady> {
     let key = GroupKey::from_group(group);
-    let from = group.spec.key_servers_from.as_ref();
-    let owner = GroupKey {
-        name: from.map_or(key.name, |from| &from.group_ref.name),
-        ..key
-    };
+    let name = &key_server_owner_group_name(group);
+    let owner = GroupKey { name, ..key };
     let host = (view.group(owner))
         .ok_or_else(|| NotReady::new(format!("GetVpnGroup `{owner}` does not exist")))?;
     let selector = labels::for_key_server_pods(owner.name);
@@ -62,6 +59,7 @@ pub(super) fn resolve<'a>(
         member,
         group,
         host,
+        links: Vec::new(),
         key_servers: key_servers.collect(),
         service_addresses: service
             .map_or_else(Vec::new, |(service, _)| cluster_ips_of_service(service)),

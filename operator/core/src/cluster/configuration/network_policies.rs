@@ -17,7 +17,7 @@ use crate::resources::group_sharing::GroupKey;
 use crate::workload::Identity;
 
 /// Computes the traffic that NetworkPolicies allow for `pod`, which is in `groups`.
-pub(super) fn resolve_policies(
+pub(in crate::cluster) fn resolve_policies(
     view: &View<'_>,
     pod: &Identity,
     groups: &[GroupKey<'_>],

@@ -4,6 +4,7 @@ use crds::v1alpha1::{Action, GetVpnGroup, IpBlockMatching, TrafficRule};
 
 use super::{list_hosts, list_pods};
 use crate::cluster::index::View;
+use crate::link;
 use crate::migration::announcements::{AnnouncementInputs, Member, current_step};
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::rule_expansion::multicast_destination;
@@ -56,13 +57,29 @@ pub(super) fn observe_announcements<'a>(
         let joined = member.group_members(&view.settings(&member.namespace).catalog().members);
         Member {
             name: format!("{}/{}", member.namespace, member.name),
-            report: view.report(&member.uid),
+            step: view.report(&member.uid).map(|report| report.announcements),
             has_other_groups: (joined.iter()).any(|other| GroupKey::from_member(other) != key),
         }
     };
+    let mut members = Vec::from_iter(running.chain(list_hosts(view, key)).map(describe));
+    // A linked site counts as its two members that are furthest apart.
+    for link in link::list_active(group) {
+        let state = view
+            .contact(link)
+            .and_then(|contact| contact.state.as_ref());
+        let steps = [
+            state.map(|state| state.progress.min_announcements),
+            state.map(|state| state.progress.max_announcements),
+        ];
+        members.extend(steps.map(|step| Member {
+            name: format!("site {}", link.link.name),
+            step,
+            has_other_groups: false,
+        }));
+    }
     Some(AnnouncementInputs {
         group,
-        members: running.chain(list_hosts(view, key)).map(describe).collect(),
+        members,
         has_address_rules: has_address_rules(view, group),
     })
 }

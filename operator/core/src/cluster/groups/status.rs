@@ -1,7 +1,7 @@
 //! Completes a group's status. The group's own migration is that of its rules with CIDRs.
 
 use crds::policy::GroupPolicy;
-use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
+use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, LinkStatus, MigrationStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::network::{default_ip_blocks, observe_announcements};
@@ -41,13 +41,14 @@ pub fn current_migration_status(
 }
 
 /// Builds the group's status, including its next migration status. `current` is the migration
-/// status before this update.
+/// status before this update. The last argument has the next links, and their condition.
 pub fn build_status(
     view: &View<'_>,
     topic: Option<&MembershipTopic>,
     inputs: &GroupStatusInputs<'_>,
     current: Option<&MigrationStatus>,
     rows: Option<&RegisteredMembers>,
+    (links, linked): (Vec<LinkStatus>, Option<ConditionUpdate>),
 ) -> GetVpnGroupStatus {
     let group = inputs.group;
     let (mut migration, mut conditions) = (None, Vec::new());
@@ -80,7 +81,7 @@ pub fn build_status(
     }
     let announcements = observe_announcements(view, group).map(|observed| observed.advance());
     let (flow_announcements, flows_checked) = announcements.unwrap_or_default();
-    conditions.extend(flows_checked);
+    conditions.extend(flows_checked.into_iter().chain(linked));
     let is_allowed = |name: &str| {
         let exists =
             !view.options().watch_namespaces.is_empty() || view.namespace_labels(name).is_some();
@@ -89,6 +90,7 @@ pub fn build_status(
     let mut status = GetVpnGroupStatus {
         migration,
         flow_announcements,
+        links,
         ip_blocks: default_ip_blocks(view, group),
         encrypted_namespaces: next_encrypted_namespaces(group, members, is_allowed),
         ..compute_status_with_conditions(inputs, conditions)

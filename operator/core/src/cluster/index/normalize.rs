@@ -4,7 +4,7 @@
 
 use crds::v1alpha1::{
     GetVpnGroup, GetVpnGroupStatus, GroupMember, GroupMemberStatus, HostStatus, KeyServersStatus,
-    MigrationStatus, SecurityAssociation,
+    LinkStatus, MigrationStatus, SecurityAssociation,
 };
 use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeStatus};
 
@@ -22,6 +22,7 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
             observed_generation: status.observed_generation.min(0),
             flow_announcements: status.flow_announcements,
             ip_blocks: status.ip_blocks,
+            links: status.links.into_iter().map(link).collect(),
             conditions: status.conditions,
             key_servers: (status.key_servers)
                 .filter(|servers| servers.formations_lost > 0)
@@ -55,6 +56,12 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
         }
     });
     group
+}
+
+fn link(mut link: LinkStatus) -> LinkStatus {
+    link.message.clear();
+    link.warnings.clear();
+    link
 }
 
 pub(super) fn association(mut association: SecurityAssociation) -> SecurityAssociation {

@@ -46,6 +46,8 @@ pub(super) enum Key<'a> {
     Node(&'a str),
     PluginPolicies,
     ServiceNetworks,
+    /// By the name of a link's group.
+    Contact(&'a str),
 }
 
 impl Key<'_> {

@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock, PoisonError};
 
 use crds::enrolment::MemberReport;
 use crds::feed::FORMER_MEMBER_TIMEOUT;
-use crds::v1alpha1::{GetVpnGroup, GroupMember};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, LinkStatus};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -19,6 +19,7 @@ use super::settings::ValidatedNamespace;
 use super::{Index, NamespaceIndex};
 use crate::cluster::{Now, Options};
 use crate::feed::{VacantAddress, is_node_ready};
+use crate::link::{self, site_state::Contact};
 use crate::migration::plugin_policies::PluginPolicies;
 use crate::objects::labels::{self, Labels};
 use crate::pods::services::{DnatCandidateService, SERVICE_NAME_LABEL};
@@ -368,6 +369,13 @@ impl<'a> View<'a> {
             .values()
             .map(AsRef::as_ref)
             .collect()
+    }
+
+    /// Returns `None` until this replica has tried to reach the link's other site.
+    pub fn contact(&self, link: &LinkStatus) -> Option<&'a Contact> {
+        let name = link::group_name(link);
+        self.read(Key::Contact(&name));
+        self.index.contacts.get(&name).map(AsRef::as_ref)
     }
 
     /// Returns `None` before the first scan.

@@ -5,6 +5,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStep};
 use kube::ResourceExt;
 
 use crate::cluster::index::View;
+use crate::link;
 use crate::migration::{format_problem_and_affected_objects, networks};
 use crate::objects::conditions::ConditionUpdate;
 use crate::resources::deletion::{
@@ -124,12 +125,22 @@ impl Departure<'_> {
             })
     }
 
-    /// Names only namespaces, because a tenant can read the message.
+    /// Names only the namespaces of other tenants, because a tenant can read the message.
     fn describe_strict_peers(&self) -> Option<String> {
         if unprotect_request(self.member) == Some(UNPROTECT_FORCE)
             || self.list_pods().next().is_none()
         {
             return None;
+        }
+        let over_links =
+            (self.group.iter()).flat_map(|group| link::list_connections(self.member, group));
+        if let Some(outage) = format_problem_and_affected_objects(
+            "linked clusters would drop connections that were used in the last hour",
+            over_links,
+        ) {
+            return Some(format!(
+                "{outage}; remove the link, or annotate this GroupMember `{UNPROTECT_ANNOTATION}={UNPROTECT_FORCE}`"
+            ));
         }
         let staying = self
             .peers

@@ -16,6 +16,7 @@ use crate::cluster::index::{Selection, View};
 use crate::cluster::node_agents::has_node_placement;
 use crate::cluster::services::networks_matched_by_rules;
 use crate::feed::{MembershipTopic, PodState, is_node_ready};
+use crate::link;
 use crate::migration::plugin_policies::{NamespacePods, REASON_NOT_ENFORCED};
 use crate::migration::{self, MigrationPlanner, pods};
 use crate::objects::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
@@ -120,6 +121,8 @@ impl AcceptedMember<'_> {
         };
         let hosts = self.view.hosts(GroupKey::from_group(self.group).namespace);
         (pods.peer_networks).extend(hosts.flat_map(|(member, _)| host::networks(member)));
+        (pods.peer_networks)
+            .extend(link::list_active(self.group).flat_map(|link| link::scope(link).remote));
         policies.build_condition(self.group, &pods)
     }
 

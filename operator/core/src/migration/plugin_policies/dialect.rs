@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use crate::objects::list_utils::array_items;
+
 pub(super) const CILIUM: &str = "cilium.io";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,11 +30,7 @@ impl Dialect {
     }
 }
 
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> + Clone {
-    list.as_array().into_iter().flatten()
-}
-
 /// Returns a policy's `spec`, and the `specs` that Cilium allows beside it.
 pub(super) fn specs(policy: &Value) -> impl Iterator<Item = &Value> {
-    (items(&policy["specs"]).chain([&policy["spec"]])).filter(|spec| spec.is_object())
+    (array_items(&policy["specs"]).chain([&policy["spec"]])).filter(|spec| spec.is_object())
 }

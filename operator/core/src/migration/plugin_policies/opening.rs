@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crds::pod::IKE_PORT;
+use crds::pod::{IKE_PORT, STANDARD_IKE_PORT};
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use ipnet::IpNet;
 use kube::ResourceExt;
@@ -12,11 +12,13 @@ use serde_json::{Value, json};
 
 use super::dialect::Dialect;
 use crate::key_server::build::{ADMIN_PORT, RAFT_PORT};
+use crate::link::{self, site_state::POD_PORT};
 use crate::objects::fingerprint;
 use crate::objects::labels::{self, Labels, NAMESPACE_NAME_LABEL};
 use crate::pods::namespace_protection::DEFAULT_GROUP_MEMBER_NAME;
 use crate::pods::network_policies::OperatorPods;
-use crate::pods::network_policies::transport::{NAT_T_PORT, OPERATOR_POD_LABELS};
+use crate::pods::network_policies::transport::OPERATOR_POD_LABELS;
+use crate::pods::presets::NAT_TRAVERSAL_PORT;
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::host;
 
@@ -107,9 +109,15 @@ impl Opening {
         let namespaces = namespaces.collect();
         let pods = Vec::from_iter(subjects.iter().cloned().map(Peer::Pods));
         let networks = IpNet::aggregate(&hosts.into_iter().flat_map(host::networks).collect());
+        // The opening must be in place before a link starts, so this includes those that wait.
+        let linked = link::list(group)
+            .iter()
+            .flat_map(|link| link::scope(link).remote);
+        let linked = Vec::from_iter(linked.map(Peer::Network));
         let members = [
             pods.clone(),
             networks.into_iter().map(Peer::Network).collect(),
+            linked.clone(),
         ]
         .concat();
 
@@ -131,10 +139,26 @@ impl Opening {
                 .flat_map(|spec| [spec.service.port, spec.service.nat_traversal_port])
                 .filter_map(|port| u16::try_from(port).ok()),
         );
-        let table: [(&[Peer], &[Peer], _, &[u16]); 6] = [
-            (&members, &members, "UDP", &[NAT_T_PORT]),
+        let served = link::list(group)
+            .iter()
+            .filter(|link| link::runs_key_servers(link));
+        let link_servers = Vec::from_iter(served.map(link::group_name).flat_map(|name| {
+            add_subject(&name, key.namespace, labels::for_key_server_pods(&name))
+        }));
+        let (local, remote) = ([&pods[..], &link_servers].concat(), &linked[..]);
+        let link_ports = [STANDARD_IKE_PORT, NAT_TRAVERSAL_PORT, IKE_PORT];
+        let table: [(&[Peer], &[Peer], _, &[u16]); 14] = [
+            (&local, remote, "UDP", &link_ports),
+            (remote, &local, "UDP", &link_ports),
+            (&pods, &link_servers, "UDP", &link_ports),
+            (&link_servers, &pods, "UDP", &link_ports),
+            (&link_servers, &link_servers, "TCP", &[RAFT_PORT]),
+            (&operators, &link_servers, "TCP", &[ADMIN_PORT]),
+            (&operators, remote, "TCP", &[POD_PORT]),
+            (remote, &operators, "TCP", &[POD_PORT]),
+            (&members, &members, "UDP", &[NAT_TRAVERSAL_PORT]),
             (&pods, &key_servers, "UDP", &registration_ports),
-            (&key_servers, &pods, "UDP", &[NAT_T_PORT, IKE_PORT]),
+            (&key_servers, &pods, "UDP", &[NAT_TRAVERSAL_PORT, IKE_PORT]),
             (&pods, &operators, "TCP", &[operator.port]),
             (&key_servers, &key_servers, "TCP", &[RAFT_PORT]),
             (&operators, &key_servers, "TCP", &[ADMIN_PORT]),
@@ -201,7 +225,7 @@ impl Opening {
                 "kind": kind,
                 "metadata": {
                     "name": format!("{prefix}-{}", pods.name),
-                    "labels": { "app.kubernetes.io/name": "getvpn" },
+                    "labels": labels::from_pairs(&[labels::APP_NAME]),
                     "annotations": { GROUP_ANNOTATION: self.group, NAMESPACES_ANNOTATION: namespaces },
                 },
                 "spec": self.build_spec(dialect, kind, pods),

@@ -3,12 +3,13 @@
 use ipnet::IpNet;
 use serde_json::Value;
 
-use super::dialect::{Dialect, items, specs};
+use super::dialect::{Dialect, specs};
+use crate::objects::list_utils::array_items;
 
 const DIRECTIONS: [&str; 4] = ["ingress", "ingressDeny", "egress", "egressDeny"];
 
 fn rules(policy: &Value) -> impl Iterator<Item = &Value> {
-    specs(policy).flat_map(|spec| DIRECTIONS.iter().flat_map(|key| items(&spec[key])))
+    specs(policy).flat_map(|spec| DIRECTIONS.iter().flat_map(|key| array_items(&spec[key])))
 }
 
 /// Returns whether the policy reads the payload of flows that may be between members.
@@ -21,7 +22,7 @@ pub(super) fn has_layer_7_rules(dialect: Option<Dialect>, policy: &Value) -> boo
     };
     rules(policy).any(|rule| match dialect {
         Some(Dialect::Cilium) => {
-            find_cilium_networks(rule).is_none() && items(&rule["toPorts"]).any(uses_proxy)
+            find_cilium_networks(rule).is_none() && array_items(&rule["toPorts"]).any(uses_proxy)
         }
         Some(Dialect::Calico) => has_any(rule, &["http"]),
         Some(Dialect::Antrea) => has_any(rule, &["l7Protocols"]),
@@ -62,10 +63,10 @@ fn find_cilium_networks(rule: &Value) -> Option<Vec<IpNet>> {
     for (key, peers) in rule.as_object()? {
         match key.trim_start_matches("from").trim_start_matches("to") {
             "Ports" | "icmps" => {}
-            "CIDR" => networks.extend(items(peers).map(parse_network)),
-            "CIDRSet" => networks.extend(items(peers).map(|set| parse_network(&set["cidr"]))),
+            "CIDR" => networks.extend(array_items(peers).map(parse_network)),
+            "CIDRSet" => networks.extend(array_items(peers).map(|set| parse_network(&set["cidr"]))),
             "FQDNs" => networks.extend(everywhere),
-            "Entities" if items(peers).all(is_outside) => networks.extend(everywhere),
+            "Entities" if array_items(peers).all(is_outside) => networks.extend(everywhere),
             _ => return None,
         }
     }

@@ -7,9 +7,10 @@ use http::Request;
 use http::header::ACCEPT;
 use serde_json::Value;
 
-use super::dialect::{CILIUM, Dialect, items};
+use super::dialect::{CILIUM, Dialect};
 use super::opening::{self, AppliedOpening};
 use super::{PluginPolicies, PluginPolicy, rules, subject};
+use crate::objects::list_utils::array_items;
 
 /// Requests the resources of all API groups in one response.
 const AGGREGATED_DISCOVERY: &str =
@@ -71,36 +72,39 @@ impl Scan {
         request.body(Vec::new()).ok()
     }
 
-    /// Handles the response to [`Self::next_request`]. Fails if the API server is unavailable.
-    pub fn handle_response(&mut self, response: kube::Result<Value>) -> kube::Result<()> {
-        let response = match response {
-            Err(kube::Error::Api(status)) if status.code == 404 => Ok(Value::Null),
-            Err(kube::Error::Api(status)) => Err(status),
-            other => Ok(other?),
-        };
+    /// Handles the response to [`Self::next_request`].
+    pub fn handle_response(&mut self, page: &Value) {
         let Some(lists) = &mut self.lists else {
-            self.handle_discovery(&response.map_err(kube::Error::Api)?);
-            return Ok(());
+            return self.handle_discovery(page);
         };
         let Some(mut list) = lists.pop_front() else {
-            return Ok(());
+            return;
         };
-        let Ok(page) = response else {
-            self.found.add_unreadable(&list);
-            return Ok(());
-        };
-        for object in items(&page["items"]) {
+        for object in array_items(&page["items"]) {
             self.found.add_object(&list, object);
         }
         list.continue_token = text(&page["metadata"]["continue"]);
         if !list.continue_token.is_empty() {
             lists.push_front(list);
         }
-        Ok(())
+    }
+
+    /// Handles an HTTP error status in response to [`Self::next_request`]. Returns whether the scan
+    /// can continue.
+    pub fn handle_error_status(&mut self, code: u16) -> bool {
+        if code == 404 {
+            self.handle_response(&Value::Null);
+            return true;
+        }
+        let Some(list) = self.lists.as_mut().and_then(VecDeque::pop_front) else {
+            return false;
+        };
+        self.found.add_unreadable(&list);
+        true
     }
 
     fn handle_discovery(&mut self, response: &Value) {
-        let groups = items(&response["items"]);
+        let groups = array_items(&response["items"]);
         let mut lists = VecDeque::new();
         for entry in groups.clone() {
             let group = text(&entry["metadata"]["name"]);
@@ -108,11 +112,11 @@ impl Scan {
             let crds = format!("crd.{group}");
             let is_view = (groups.clone()).any(|other| other["metadata"]["name"] == crds);
             // The preferred version comes first.
-            for version in items(&entry["versions"]) {
+            for version in array_items(&entry["versions"]) {
                 if version["freshness"] == "Stale" && Dialect::find(&group).is_some() && !is_view {
                     self.found.unreadable.push(group.clone());
                 }
-                for resource in items(&version["resources"]) {
+                for resource in array_items(&version["resources"]) {
                     let list = List {
                         group: group.clone(),
                         version: text(&version["version"]),
@@ -155,7 +159,7 @@ impl PluginPolicies {
         let name = text(&object["metadata"]["name"]);
         let dialect = Dialect::find(&list.group);
         if list.plural == CILIUM_NODES {
-            let addresses = items(&object["spec"]["addresses"])
+            let addresses = array_items(&object["spec"]["addresses"])
                 .filter(|address| address["type"] == "CiliumInternalIP")
                 .filter_map(|address| address["ip"].as_str()?.parse::<IpAddr>().ok());
             self.node_addresses.insert(name, addresses.collect());

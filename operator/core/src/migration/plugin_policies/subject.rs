@@ -2,10 +2,11 @@
 
 use serde_json::Value;
 
-use super::dialect::{Dialect, items, specs};
+use super::dialect::{Dialect, specs};
 use super::label::Label;
 use super::{NamespacePods, calico};
 use crate::objects::labels::{Labels, NAMESPACE_NAME_LABEL};
+use crate::objects::list_utils::array_items;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
@@ -29,11 +30,12 @@ pub(super) fn parse(dialect: Option<Dialect>, policy: &Value) -> Vec<Subject> {
         Some(Dialect::Cilium) => (specs(policy).filter(is_for_pods))
             .map(|it| labels(&it["endpointSelector"], &Value::Null))
             .collect(),
-        Some(Dialect::Antrea) => (items(&spec["ingress"]).chain(items(&spec["egress"])))
-            .chain([spec])
-            .flat_map(|it| items(&it["appliedTo"]).filter(is_for_pods))
-            .map(peer)
-            .collect(),
+        Some(Dialect::Antrea) => (array_items(&spec["ingress"])
+            .chain(array_items(&spec["egress"])))
+        .chain([spec])
+        .flat_map(|it| array_items(&it["appliedTo"]).filter(is_for_pods))
+        .map(peer)
+        .collect(),
         // An ApplicationNetworkPolicy selects pods like a NetworkPolicy.
         Some(Dialect::Eks) if spec["subject"].is_null() => vec![peer(spec)],
         Some(Dialect::Admin | Dialect::Eks) => vec![match &spec["subject"]["pods"] {
@@ -107,9 +109,9 @@ impl Subject {
 fn may_match<'a>(selector: &Value, lookup: &dyn Fn(&str) -> Label<'a>) -> bool {
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
     let labels = labels.map(|(key, value)| lookup(key).satisfies(|it| value == it));
-    let expressions = items(&selector["matchExpressions"]).map(|expression| {
+    let expressions = array_items(&selector["matchExpressions"]).map(|expression| {
         let label = lookup(expression["key"].as_str()?);
-        let is_listed = |value: &str| items(&expression["values"]).any(|it| it == value);
+        let is_listed = |value: &str| array_items(&expression["values"]).any(|it| it == value);
         match expression["operator"].as_str()? {
             "In" => label.satisfies(is_listed),
             "NotIn" => label.satisfies(is_listed).map(|it| !it),

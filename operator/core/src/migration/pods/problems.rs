@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crds::feed::{Flow, FlowDirection, MigrationProblem};
-use crds::member_config::Protocol;
+use crds::feed::{Flow, FlowDirection, MigrationProblem, TrafficReport};
 use crds::v1alpha1::MigrationStep::{self, InboundOnly};
-use crds::v1alpha1::OpenConnections;
+use crds::v1alpha1::{BlockedFlows, OpenConnections};
 
 use super::{MemberMigrationInputs, OwnPods};
 use crate::feed::PodState;
+use crate::link;
+use crate::migration::links::{describe_flow, describe_service, has_only_exceptions};
 use crate::migration::{announcements, format_problem_and_affected_objects};
 use crate::objects::list_utils::join_truncated;
 use crate::pods::network_policies;
@@ -30,6 +31,8 @@ enum Problem {
     Denied,
     /// The same, because the connection's protocol cannot be announced.
     NotAnnounced,
+    /// The peer is in a linked cluster, and would not get the pod's encrypted packets.
+    CutByLink,
     /// A member drops its pod's packets.
     Dropping,
     /// A member has not acknowledged the step.
@@ -97,6 +100,8 @@ impl MemberMigrationInputs<'_> {
             found.push(problems.describe(text, |it| *it == Problem::Denied));
             let text = "members would drop protocols that cannot be announced; add them to the group's `flowAnnouncements.allowedProtocols`";
             found.push(problems.describe(text, |problem| *problem == Problem::NotAnnounced));
+            let text = "flows with a linked cluster would be cut; protect their other ends, exempt them with `bypass`, or set `blockedFlows: Cut` in the group's link";
+            found.push(problems.describe(text, |problem| *problem == Problem::CutByLink));
             if self.controller.spec.open_connections == OpenConnections::Wait {
                 let text = "open connections would break; close them, or set `migration.openConnections: Reset` (`protect --reset-connections`)";
                 found.push(problems.describe(text, |it| {
@@ -183,6 +188,11 @@ impl MemberMigrationInputs<'_> {
                     Problem::Reported(discount_silence(*problem, peer)),
                 );
             }
+            if is_own && self.status.step == InboundOnly {
+                for (flow, problem) in self.list_link_problems(&name(), report) {
+                    record(self.namespace(), flow, problem);
+                }
+            }
             for flow in report.drops.iter().filter(|_| is_own) {
                 if let Some(kind) = find_outbound_fault(flow) {
                     let pods = format!("{} {} ({})", name(), flow.describe_peer(), kind.summary);
@@ -205,6 +215,32 @@ impl MemberMigrationInputs<'_> {
             }
         }
         findings
+    }
+
+    /// Finds the flows of `pod` with linked clusters that would not survive encryption. Only members
+    /// there respond to probes.
+    fn list_link_problems(&self, pod: &str, report: &TrafficReport) -> Vec<(String, Problem)> {
+        let waits = |peer: IpAddr| {
+            link::find_by_address(self.group, peer)
+                .is_some_and(|link| link.link.blocked_flows == BlockedFlows::Wait)
+        };
+        let denied = report.denied_flows.iter().filter(|flow| waits(flow.peer));
+        let mut found =
+            Vec::from_iter(denied.map(|flow| (describe_flow(pod, flow), Problem::Denied)));
+        for (peer, problem) in &report.problems {
+            if waits(*peer) && !has_only_exceptions(report, *peer) {
+                let flow = report.flows.iter().find(|(flow, _)| flow.peer == *peer);
+                let text = flow.map_or_else(
+                    || format!("{pod} with {peer}"),
+                    |(flow, _)| describe_flow(pod, flow),
+                );
+                found.push(match problem {
+                    MigrationProblem::Unanswered(2..) => (text, Problem::CutByLink),
+                    _ => (text, Problem::Reported(*problem)),
+                });
+            }
+        }
+        found
     }
 
     /// Lists the GroupMember's pods, and the peers that will encrypt with them after the next step.
@@ -274,11 +310,7 @@ impl MemberMigrationInputs<'_> {
             FlowDirection::Inbound => (peer, pod),
             FlowDirection::Outbound => (pod, peer),
         };
-        let service = match (Protocol::name_of(flow.protocol), flow.port) {
-            (None, _) => format!("protocol {}", flow.protocol),
-            (Some(name), 0) => name.to_owned(),
-            (Some(name), port) => format!("{name} {port}"),
-        };
+        let service = describe_service(flow);
         let [client, server] = [client, server].map(|it| self.display_name(it));
         format!("{client} to {server} {service}")
     }

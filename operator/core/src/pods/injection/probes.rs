@@ -4,7 +4,7 @@ use crds::pod;
 use crds::v1alpha1::GroupMember;
 use serde_json::{Value, json};
 
-use crate::pods::presets::allows_kubelet_probes;
+use crate::resources::group_member::warnings::allows_kubelet_probes;
 
 /// Maximum time that one startup probe attempt waits for the sidecar to get keys. The value must
 /// allow for a normal start on a busy node, because each failed attempt emits a warning Event.

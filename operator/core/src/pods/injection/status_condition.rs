@@ -88,7 +88,7 @@ pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> Condit
         let value = |label: &str| namespace.get(label).map(String::as_str);
         if !labels::is_injection_enabled(namespace) {
             let message = format!(
-                "the namespace has no label `{}: {}`: its pods get no sidecar",
+                "the namespace has no label `{}: {}`: its pods do not become members",
                 labels::NAMESPACE_INJECTION_LABEL,
                 labels::INJECTION_ENABLED
             );
@@ -121,7 +121,7 @@ pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> Condit
     }
     if inputs.host_network > 0 {
         let message = format!(
-            "{} on the host network, without a sidecar: their traffic is not encrypted; if this is intended, label them `{}: {}`",
+            "{} on the host network, without a member: their traffic is not encrypted; if this is intended, label them `{}: {}`",
             counted(inputs.host_network, "pod", "pods"),
             labels::POD_INJECT_LABEL,
             labels::INJECT_DISABLED
@@ -132,7 +132,7 @@ pub fn build_injection_allowed_condition(inputs: &InjectionInputs<'_>) -> Condit
         let message = "the admission webhook is disabled: only pods whose manifests include the sidecar become members";
         return allow("Manual", message);
     }
-    allow("Allowed", "new pods get a sidecar")
+    allow("Allowed", "new pods become members")
 }
 
 #[cfg(test)]

@@ -93,6 +93,7 @@ pub fn build_group_config(
             .rekey_sources
             .filter(|_| source_specific)
             .unwrap_or_default(),
+        scope: None,
     };
     if let Some(external) = &spec.external_key_servers {
         let name = |name: &String| IdentityConfig {

@@ -93,7 +93,7 @@ impl ControlPlane<'_> {
     fn pods(&self) -> [(&ObjectMeta, Labels); 3] {
         let from_chart = |component| {
             labels::from_pairs(&[
-                ("app.kubernetes.io/name", "getvpn"),
+                labels::APP_NAME,
                 ("app.kubernetes.io/part-of", "getvpn"),
                 ("app.kubernetes.io/component", component),
             ])

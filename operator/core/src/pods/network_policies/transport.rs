@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use crds::announcements::AnnouncementStep;
 use crds::pod::{IKE_PORT, STANDARD_IKE_PORT};
 use crds::v1alpha1::{
-    GetVpnGroup, GroupMember, NamespacesFrom, NetworkPolicyMode, SecurityAssociation,
+    GetVpnGroup, GroupMember, LinkStatus, NamespacesFrom, NetworkPolicyMode, SecurityAssociation,
 };
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{
@@ -19,18 +19,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::{Labels, policy_types};
+use crate::link;
 use crate::objects::labels;
 use crate::pods::member_configuration::external_key_servers;
+use crate::pods::presets::NAT_TRAVERSAL_PORT;
 use crate::resources::group_sharing::GroupKey;
 
 /// Name prefix of the generated NetworkPolicies.
 const GENERATED_POLICY_NAME_PREFIX: &str = "getvpn-";
-/// The label that marks all getvpn objects.
-const GETVPN_APP_NAME_LABEL: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
-/// The NAT-T port, which carries UDP-encapsulated ESP (RFC 3948) and rekeys.
-pub(crate) const NAT_T_PORT: u16 = 4500;
 pub(crate) const OPERATOR_POD_LABELS: [(&str, &str); 2] = [
-    GETVPN_APP_NAME_LABEL,
+    labels::APP_NAME,
     ("app.kubernetes.io/component", "operator"),
 ];
 
@@ -109,6 +107,9 @@ impl VpnTrafficPolicyOptions {
                 }
             };
             extend_unique(&mut options.key_servers, rules);
+            for link in group.into_iter().flat_map(link::list_active) {
+                options.add_link(key.namespace, link);
+            }
         }
         if members.is_empty() {
             options
@@ -116,6 +117,27 @@ impl VpnTrafficPolicyOptions {
                 .push(allow_key_servers(operator.namespace, None));
         }
         options
+    }
+
+    /// `namespace` is that of the group.
+    fn add_link(&mut self, namespace: &str, link: &LinkStatus) {
+        let remote = Vec::from_iter(link::scope(link).remote.into_iter().map(select_network));
+        if let Some(peers) = &mut self.members {
+            extend_unique(peers, remote.clone());
+        }
+        let key_servers = match link::runs_key_servers(link) {
+            true => {
+                let pods = labels::for_key_server_pods(&link::group_name(link));
+                vec![select_pods(select_namespace(namespace), pods)]
+            }
+            false => remote,
+        };
+        let ports =
+            [STANDARD_IKE_PORT, NAT_TRAVERSAL_PORT].map(|port| build_policy_port("UDP", port));
+        extend_unique(
+            &mut self.key_servers,
+            [allow_egress(Some(key_servers), ports)],
+        );
     }
 
     /// Allows encrypted packets to and from those `hosts` that are in a group of the `members`.
@@ -147,8 +169,16 @@ impl VpnTrafficPolicyOptions {
 /// must not pass that ESP otherwise.
 pub fn filters_encrypted_flows(member: &GroupMember, group: Option<&GetVpnGroup>) -> bool {
     member.spec.network_policies == NetworkPolicyMode::Enforce
-        || group.and_then(|group| group.status.as_ref()?.flow_announcements)
-            == Some(AnnouncementStep::Enforced)
+        || group.is_some_and(enforces_announcements)
+}
+
+/// Returns whether the network's own policies decide about the flows between the group's members.
+pub fn enforces_announcements(group: &GetVpnGroup) -> bool {
+    let step = group
+        .status
+        .as_ref()
+        .and_then(|status| status.flow_announcements);
+    group.spec.flow_announcements.is_some() && step == Some(AnnouncementStep::Enforced)
 }
 
 fn extend_unique<T: PartialEq>(list: &mut Vec<T>, items: impl IntoIterator<Item = T>) {
@@ -271,7 +301,7 @@ pub fn build_vpn_traffic_policy(
         metadata: ObjectMeta {
             name: Some(format!("{GENERATED_POLICY_NAME_PREFIX}{name}")),
             namespace: policy.metadata.namespace.clone(),
-            labels: Some(labels::from_pairs(&[GETVPN_APP_NAME_LABEL])),
+            labels: Some(labels::from_pairs(&[labels::APP_NAME])),
             ..ObjectMeta::default()
         },
         spec: Some(NetworkPolicySpec {
@@ -288,7 +318,7 @@ pub fn build_vpn_traffic_policy(
 }
 
 pub(crate) fn is_getvpn_policy(policy: &NetworkPolicy) -> bool {
-    let (label, product) = GETVPN_APP_NAME_LABEL;
+    let (label, product) = labels::APP_NAME;
     labels::get(&policy.metadata, label) == Some(product)
 }
 
@@ -304,7 +334,10 @@ fn build_ingress_rules(options: &VpnTrafficPolicyOptions) -> Vec<NetworkPolicyIn
     };
     // A rekey may come from another address of an external key server.
     if options.has_external_key_servers {
-        return vec![allow(None, &[NAT_T_PORT, IKE_PORT, STANDARD_IKE_PORT])];
+        return vec![allow(
+            None,
+            &[NAT_TRAVERSAL_PORT, IKE_PORT, STANDARD_IKE_PORT],
+        )];
     }
     let key_servers = options
         .key_servers
@@ -312,15 +345,15 @@ fn build_ingress_rules(options: &VpnTrafficPolicyOptions) -> Vec<NetworkPolicyIn
         .flat_map(|it| it.to.clone())
         .flatten();
     vec![
-        allow(options.members.clone(), &[NAT_T_PORT]),
-        allow(Some(key_servers.collect()), &[NAT_T_PORT, IKE_PORT]),
+        allow(options.members.clone(), &[NAT_TRAVERSAL_PORT]),
+        allow(Some(key_servers.collect()), &[NAT_TRAVERSAL_PORT, IKE_PORT]),
     ]
 }
 
 fn build_egress_rules(options: &VpnTrafficPolicyOptions) -> Vec<NetworkPolicyEgressRule> {
     let esp = allow_egress(
         options.members.clone(),
-        [build_policy_port("UDP", NAT_T_PORT)],
+        [build_policy_port("UDP", NAT_TRAVERSAL_PORT)],
     );
     let others = options.key_servers.iter().chain([&options.operator]);
     [esp].into_iter().chain(others.cloned()).collect()

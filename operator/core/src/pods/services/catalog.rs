@@ -92,6 +92,12 @@ impl ServiceCatalog {
                         let address = it.address.ip();
                         !may_have_new_members || is_member(&address) || known.contains(&address)
                     });
+                    let earlier = stale
+                        .ports
+                        .get(&key)
+                        .into_iter()
+                        .flat_map(|port| &port.endpoints);
+                    (port.endpoints).extend(earlier.filter(|endpoint| endpoint.is_remote).cloned());
                 } else {
                     port = with_optional_frontends(port);
                 }

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use super::budget::{MAX_FRONTENDS, find_services_over_budget};
+use super::sites::{SharedPort, Sites};
 use super::{
     DnatCandidateService, cluster_ips_of_service, endpoint_addresses, group_slices_by_service,
     parse_protocol, parse_service, port_number,
@@ -33,6 +34,9 @@ pub struct StreamedService {
     /// The Service's name if it exceeds the namespace's budget. `ports` then blocks its addresses.
     pub over_budget: Option<String>,
     pub(super) refusal: Option<PlaintextRefusal>,
+    pub(super) sites: Option<Sites>,
+    /// By the keys of `ports`. Empty without `sites`.
+    pub(super) shared_ports: BTreeMap<String, SharedPort>,
 }
 
 /// The networks whose plaintext all endpoints drop, and the port that blocks callers in them.
@@ -78,6 +82,8 @@ pub fn build_streamed_services(
         let listed = index.ok().and_then(|index| candidates.get(index));
         let cluster_addresses = cluster_ips_of_service(service);
         let mut unready = Vec::new();
+        let sites = Sites::parse(service);
+        let mut shared_ports = BTreeMap::new();
         let ports = parsed.ports.iter().map(|port| {
             let addresses = parsed.addresses.iter().map(|it| (Some(*it), port.port));
             let address_ports = addresses.chain(port.node_port.map(|number| (None, number)));
@@ -98,6 +104,14 @@ pub fn build_streamed_services(
                 port.protocol,
                 port.port,
             ));
+            if sites.is_some() {
+                let shared = SharedPort {
+                    service: parsed.name.clone(),
+                    protocol: port.protocol,
+                    port: port.port,
+                };
+                shared_ports.insert(key.clone(), shared);
+            }
             if port.backends.endpoints.is_empty() {
                 // Without a selector, it is not the pod that decides whether its endpoint is ready.
                 if service.spec.iter().any(|spec| spec.selector.is_some()) {
@@ -121,6 +135,8 @@ pub fn build_streamed_services(
         Some(StreamedService {
             over_budget: is_over_budget.then(|| name.to_owned()),
             refusal: None,
+            sites,
+            shared_ports,
             is_candidate: listed.is_some(),
             targets_members: listed.is_some_and(|it| it.targets_members),
             endpoints: endpoint_addresses(slices),

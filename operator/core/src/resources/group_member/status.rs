@@ -337,7 +337,7 @@ fn build_policy_in_sync_condition(
 fn build_version_current_condition(pods: &[PodHealth<'_>]) -> ConditionUpdate {
     let outdated = pods.iter().filter(|pod| pod.outdated).count();
     if outdated == 0 {
-        let message = "all sidecars run the current version";
+        let message = "all members run the current version";
         return ConditionUpdate::new(CONDITION_VERSION_CURRENT, true, "Current", message);
     }
     let message = format!(

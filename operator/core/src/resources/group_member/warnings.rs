@@ -31,13 +31,18 @@ pub fn collect_member_warnings(member: &GroupMember) -> Vec<String> {
     warnings
 }
 
+/// Returns whether the GroupMember exempts kubelet probes from encryption (the `KubeletProbes`
+/// preset).
+pub(crate) fn allows_kubelet_probes(member: &GroupMember) -> bool {
+    let fail_closed = member.spec.fail_closed.clone().unwrap_or_default();
+    fail_closed.presets.contains(&Preset::KubeletProbes)
+}
+
 /// Only a node agent can tell the kubelet from the clients that the node masquerades.
 fn build_open_probe_ports_warning(member: &GroupMember) -> Option<String> {
     let spec = &member.spec;
     let has_sidecars = spec.pod_selector.is_some() && spec.placement == MemberPlacement::Sidecar;
-    let presets = spec.fail_closed.clone().unwrap_or_default().presets;
-    let allows_probes = presets.contains(&Preset::KubeletProbes);
-    (has_sidecars && spec.outsiders == Outsiders::Deny && allows_probes).then(|| {
+    (has_sidecars && spec.outsiders == Outsiders::Deny && allows_kubelet_probes(member)).then(|| {
         "with sidecars, the preset `KubeletProbes` lets clients of node ports and load balancers pass `outsiders: Deny` on every port that has a probe; set `placement: Node`, or probe a port that no Service exposes".to_owned()
     })
 }

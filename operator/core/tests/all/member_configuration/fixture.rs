@@ -88,6 +88,7 @@ impl ConfigFixture {
                     key_servers: self.key_servers.clone(),
                     service_addresses: self.service_addresses.clone(),
                     receivers: self.receivers.clone(),
+                    links: Vec::new(),
                 }
             })
             .collect();

@@ -6,6 +6,7 @@ use kube::ResourceExt;
 use operator_core::key_server::inputs::KeyServerInputs;
 use operator_core::key_server::recovery::{RecoveryStep, plan_recovery};
 use operator_core::key_server::rollout::RolloutGoal;
+use operator_core::resources::group_sharing::key_server_owner_group_name;
 
 use super::{KeyServerSetState, delete_pod};
 use crate::controllers::shared_state::ControllerState;
@@ -33,8 +34,7 @@ pub(super) async fn recover_lost_majority(
     };
     let groups = state.context.cache.groups.in_namespace(&inputs.namespace);
     let evictions = groups.iter().filter_map(|group| {
-        let owner = group.spec.key_servers_from.as_ref();
-        let owner = owner.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone());
+        let owner = key_server_owner_group_name(group);
         let identities = &group.status.as_ref()?.evicted.as_ref()?.identities;
         (owner == inputs.group && !identities.is_empty())
             .then(|| (group.name_any(), identities.clone()))

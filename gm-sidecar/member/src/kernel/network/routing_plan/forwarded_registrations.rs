@@ -4,11 +4,11 @@
 //! same port and would be intercepted too. This module exempts the key servers that are in the
 //! local bypass list.
 
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use gm_core::ip::protocol::UDP;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{FlowAction, RuleOrigin, TrafficPlan};
 
-use super::transit_esp::ESP_IN_UDP_PORT;
 use super::{HostNetwork, MAIN_TABLE_ID, RoutingParams, RoutingRule};
 
 /// Builds the routing rules that forward registration traffic to key servers. These rules must
@@ -25,7 +25,7 @@ pub(super) fn build_rules(
             && entry.treatment == FlowAction::Plaintext
             && responses.protocol == Some(UDP)
             && responses.source_ports != ANY_PORT
-            && responses.source_ports.contains(&ESP_IN_UDP_PORT)
+            && responses.source_ports.contains(&NAT_TRAVERSAL_PORT)
             && !responses.source.matches_all_addresses()
             && host.forwarding_families.contains(&responses.family());
         if !is_key_server_bypass {
@@ -37,7 +37,7 @@ pub(super) fn build_rules(
                     input_interface: Some(interface.clone()),
                     destination: Some(network),
                     protocol: Some(UDP),
-                    destination_ports: Some((ESP_IN_UDP_PORT, ESP_IN_UDP_PORT)),
+                    destination_ports: Some((NAT_TRAVERSAL_PORT, NAT_TRAVERSAL_PORT)),
                     ..RoutingRule::new(responses.family(), MAIN_TABLE_ID)
                 });
             }

@@ -1,6 +1,7 @@
 //! Routing for ESP that passes through a gateway. The gateway decrypts packets for the hosts behind
 //! it and forwards all other ESP unchanged.
 
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use gm_core::ip::Family;
 use gm_core::ip::protocol::{ESP, UDP};
 use gm_core::member::traffic_plan::{RuleOrigin, TrafficPlan};
@@ -13,8 +14,6 @@ use super::{
 };
 use crate::kernel::netfilter::layout::Mark;
 
-/// Port of UDP-encapsulated ESP (RFC 3948 §2.1).
-pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
 /// Maximum number of source prefixes from which a gateway intercepts ESP. Each prefix adds two
 /// routing rules that the kernel checks for every packet.
 const MAX_SOURCE_PREFIXES: usize = 8;
@@ -62,9 +61,10 @@ pub(super) fn build_rules(
                 ..intercepted.clone()
             });
         }
-        for (protocol, destination_ports) in
-            [(UDP, Some((ESP_IN_UDP_PORT, ESP_IN_UDP_PORT))), (ESP, None)]
-        {
+        for (protocol, destination_ports) in [
+            (UDP, Some((NAT_TRAVERSAL_PORT, NAT_TRAVERSAL_PORT))),
+            (ESP, None),
+        ] {
             let protocol = Some(protocol);
             // Intercept only ESP from protected sources. Hosts behind this gateway may have IPsec
             // connections of their own.

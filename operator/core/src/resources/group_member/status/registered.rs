@@ -31,8 +31,8 @@ pub(super) fn build_registered_condition(
         return injected;
     };
     let (subject, pronoun) = match inputs.without_sidecar.len() {
-        1 => ("1 pod has no sidecar and sends".to_owned(), "it"),
-        count => (format!("{count} pods have no sidecar and send"), "them"),
+        1 => ("1 pod has no member and sends".to_owned(), "it"),
+        count => (format!("{count} pods have no member and send"), "them"),
     };
     let remedy = match inputs.member.spec.placement {
         _ if inputs.injection.reason == "WebhookDisabled" => format!(
@@ -62,7 +62,7 @@ fn build_injected_pods_registered_condition(
 ) -> ConditionUpdate {
     let unregistered: Vec<&PodHealth<'_>> = pods.iter().filter(|pod| !pod.registered).collect();
     if pods.is_empty() {
-        let message = "no pod has a sidecar for this GroupMember";
+        let message = "no pod is a member through this GroupMember";
         return ConditionUpdate::new(CONDITION_REGISTERED, true, REASON_NO_PODS, message);
     }
     if unregistered.is_empty() {

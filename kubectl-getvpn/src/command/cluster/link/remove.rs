@@ -1,0 +1,103 @@
+//! The command `link remove`. It is safe to rerun.
+
+use std::process::ExitCode;
+
+use kube::ResourceExt;
+use operator_core::link::{self, ABANDON_ANNOTATION};
+use runtime::clock;
+use serde_json::json;
+
+use super::add::derive_site_name;
+use super::{End, describe_ends, find_status};
+use crate::cli::{ClusterArguments, ClusterPair};
+use crate::cluster::error::ClusterError;
+use crate::command::cluster::protect::patch_group;
+use crate::command::cluster::protect::progress::wait_until_or_advise;
+use crate::command::{CommandError, exit_code_for_checks};
+
+pub(super) async fn run(
+    arguments: &ClusterArguments,
+    pair: &ClusterPair,
+    now: bool,
+) -> Result<ExitCode, CommandError> {
+    let deadline = clock::now() + pair.timeout;
+    let first = End::open(arguments, &pair.first, &pair.group).await?;
+    let second = match End::open(arguments, &pair.second, &pair.group).await {
+        Ok(second) => Some(second),
+        Err(error) if now => {
+            runtime::print_error!("note: {} keeps its end of the link: {error}", pair.second);
+            None
+        }
+        Err(error) => {
+            let problem = format!("{error}. If that cluster is lost, add --now");
+            return Err(first.refuse(problem));
+        }
+    };
+    // An interrupted run can leave a cluster that has forgotten its name.
+    let name = |end: Option<&End>, context: &str| {
+        (end.and_then(End::site_name)).or_else(|| derive_site_name(context).ok())
+    };
+    let names = [
+        name(second.as_ref(), &pair.second),
+        name(Some(&first), &pair.first),
+    ];
+    let ends = [Some(&first), second.as_ref()].into_iter().zip(&names);
+    let ends = ends.filter_map(|(end, name)| end.zip(name.as_deref()));
+    let ends = Vec::from_iter(ends.filter(|(end, name)| end.has_link(name)));
+    if ends.is_empty() {
+        let problem = format!(
+            "it has no link to `{}`; `kubectl getvpn link status` lists its links",
+            pair.second
+        );
+        return Err(first.refuse(problem));
+    }
+    for (end, name) in &ends {
+        end.set_abandoned(now.then_some(name)).await?;
+        end.write_link(name, None).await?;
+    }
+    let is_gone = async || {
+        let mut links = Vec::new();
+        for (end, name) in &ends {
+            match find_status(&end.read_group().await?, name) {
+                Ok(link) => links.extend(link.cloned()),
+                Err(state) => return Ok(Err(format!("{state} of {}", end.context))),
+            }
+        }
+        Ok(match links.is_empty() {
+            true => Ok(()),
+            false => Err(describe_ends(&Vec::from_iter(&links))),
+        })
+    };
+    let subject = format!(
+        "removal of the link between {} and {}",
+        pair.first, pair.second
+    );
+    let advice = "The operators continue by themselves; --now skips the remaining steps";
+    if !wait_until_or_advise(&subject, deadline, advice, is_gone).await? {
+        return Ok(exit_code_for_checks(false));
+    }
+    for (end, _) in &ends {
+        end.set_abandoned(None).await?;
+    }
+    try_println!("Traffic between the two clusters is no longer encrypted.");
+    Ok(ExitCode::SUCCESS)
+}
+
+impl End {
+    fn site_name(&self) -> Option<String> {
+        let leaving = link::list(&self.group).first().map(|link| &link.site);
+        Some(self.group.spec.site.as_ref().or(leaving)?.name.clone())
+    }
+
+    fn has_link(&self, name: &str) -> bool {
+        let known = link::list(&self.group).iter().map(|link| &link.link);
+        (self.group.spec.links.iter().chain(known)).any(|link| link.name == name)
+    }
+
+    async fn set_abandoned(&self, site: Option<&str>) -> Result<(), ClusterError> {
+        let patch = json!({ "metadata": { "annotations": { ABANDON_ANNOTATION: site } } });
+        let name = self.group.name_any();
+        let patched = patch_group(&self.connection, &name, |_| Some(patch.clone())).await;
+        patched.map(drop)
+    }
+}

@@ -1,0 +1,300 @@
+//! Evaluates the reports of this site's members about one link.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crds::announcements::AnnouncementStep;
+use crds::feed::{ExposureReason, Flow, LinkReport, MigrationProblem, TrafficReport};
+use crds::link::Scope;
+use crds::v1alpha1::MigrationStep::{InboundOnly, InboundOptional};
+use crds::v1alpha1::{BlockedFlows, GetVpnGroup, LinkStatus};
+
+use super::Finding;
+use crate::cluster::groups;
+use crate::cluster::index::View;
+use crate::feed::MembershipTopic;
+use crate::link::site_state::SiteState;
+use crate::link::{
+    self, REASON_KEYS_MISSING, REASON_MEMBERS_UNFIT, REASON_MIGRATING, REASON_PROBES_LOST,
+    REASON_WOULD_CUT,
+};
+use crate::migration::format_problem_and_affected_objects as describe;
+use crate::migration::links::{describe_flow, has_only_exceptions};
+use crate::objects::list_utils::join;
+use crate::resources::group_sharing::GroupKey;
+use crate::workload::Identity;
+
+/// Time in which every member reports its flows, and its probes' results.
+const MIN_STEP_SECONDS: i64 = 10;
+/// Number of unanswered probes after which the path counts as blocked.
+const MAX_LOST_PROBES: u32 = 8;
+/// Age up to which a pod may still be registering.
+const NEW_POD_SECONDS: i64 = 30;
+
+struct Member<'a> {
+    identity: &'a Identity,
+    report: Option<&'a TrafficReport>,
+    /// Whether it has missed a heartbeat, or has never connected.
+    is_silent: bool,
+}
+
+impl Member<'_> {
+    fn name(&self) -> String {
+        format!("`{}/{}`", self.identity.namespace, self.identity.name)
+    }
+}
+
+pub(super) struct Members<'a> {
+    view: &'a View<'a>,
+    group: &'a GetVpnGroup,
+    link: &'a LinkStatus,
+    scope: Scope,
+    remote: Option<&'a SiteState>,
+    all: Vec<Member<'a>>,
+}
+
+impl<'a> Members<'a> {
+    pub(super) fn new(
+        view: &'a View<'a>,
+        topic: Option<&'a MembershipTopic>,
+        group: &'a GetVpnGroup,
+        link: &'a LinkStatus,
+        remote: Option<&'a SiteState>,
+    ) -> Self {
+        let (key, scope) = (GroupKey::from_group(group), link::scope(link));
+        let pods = (groups::list_pods(view, key).into_iter())
+            .filter(|pod| pod.is_active() && !view.is_released(&pod.namespace));
+        let hosts = groups::list_linked_hosts(view, key, &scope).map(|host| &host.identity);
+        let observe = |identity: &'a Identity| {
+            let state = topic.and_then(|topic| topic.pod_state(&identity.uid, view.now.instant));
+            Member {
+                identity,
+                report: state.and_then(|state| Some(state.report?.0)),
+                is_silent: state.is_none_or(|state| state.is_silent()),
+            }
+        };
+        let all = pods.chain(hosts).map(observe).collect();
+        Self {
+            view,
+            group,
+            link,
+            scope,
+            remote,
+            all,
+        }
+    }
+
+    fn name_all(&self, text: &str, matches: impl Fn(&Member<'_>) -> bool) -> Option<String> {
+        let found = self.all.iter().filter(|member| matches(member));
+        describe(text, found.map(Member::name))
+    }
+
+    fn link_report(&self, member: &Member<'_>) -> Option<LinkReport> {
+        member
+            .report?
+            .links
+            .as_ref()?
+            .get(&self.link.link.name)
+            .copied()
+    }
+
+    fn age(&self, member: &Member<'_>) -> i64 {
+        let created = member.identity.created.as_ref();
+        created.map_or(i64::MAX, |created| {
+            self.view.now.seconds() - created.0.as_second()
+        })
+    }
+
+    fn seconds_in_step(&self) -> i64 {
+        self.view.now.seconds() - self.link.since_time.0.as_second()
+    }
+
+    /// Names the members that keep the link from starting.
+    pub(super) fn describe_unfit(&self) -> Option<Finding> {
+        let is_old =
+            |member: &Member<'_>| member.report.is_some_and(|report| report.links.is_none());
+        let is_outside = |member: &Member<'_>| {
+            let is_linked = |address: &&IpAddr| {
+                (self.scope.remote.iter())
+                    .any(|network| network.addr().is_ipv4() == address.is_ipv4())
+            };
+            (member.identity.addresses.iter().filter(is_linked))
+                .any(|address| !self.scope.is_local(*address))
+        };
+        let text = "these members are too old for links; upgrade the node agents, and restart the pods that have a sidecar";
+        let unfit = (self.name_all(text, is_old)).or_else(|| {
+            self.name_all(
+                "`site.networks` lacks the addresses of these pods",
+                is_outside,
+            )
+        });
+        let is_unknown =
+            |member: &Member<'_>| member.report.is_none() && self.age(member) > NEW_POD_SECONDS;
+        let unknown = || self.name_all("waiting for the reports of", is_unknown);
+        (unfit.map(|message| (REASON_MEMBERS_UNFIT, message)))
+            .or_else(|| Some((REASON_MIGRATING, unknown()?)))
+    }
+
+    /// Names the members that lack the current step. Only a removal skips those that are down,
+    /// because they would return with plaintext.
+    pub(super) fn describe_unconfirmed(&self, is_declared: bool) -> Option<String> {
+        let step = self.link.progress.step?;
+        self.name_all("waiting for members to take the step", |member| {
+            // A pod gets the step before it starts.
+            let is_newer = self.age(member) < self.seconds_in_step();
+            let is_down = member.is_silent
+                && !self.view.is_on_ready_node(member.identity)
+                && self.seconds_in_step() > MIN_STEP_SECONDS;
+            match self.link_report(member) {
+                Some(report) if report.step == step => false,
+                None if is_newer && member.report.is_none() => false,
+                _ => is_declared || !is_down,
+            }
+        })
+    }
+
+    /// Returns what the next step would break, or what is wrong with an established link.
+    pub(super) fn find_blocker(&self, has_key_servers: bool) -> Option<Finding> {
+        let waiting = |message: String| Some((REASON_MIGRATING, message));
+        let Some(step) = self.link.progress.step else {
+            return waiting("waiting for the link's key servers".to_owned())
+                .filter(|_| !has_key_servers);
+        };
+        let is_starting = step == InboundOnly && self.seconds_in_step() < NEW_POD_SECONDS;
+        let lacks_keys = |member: &Member<'_>| {
+            self.link_report(member)
+                .is_some_and(|report| !report.has_keys)
+                && (is_starting || self.age(member) > NEW_POD_SECONDS)
+        };
+        if let Some(message) = self.name_all("members do not have the link's keys", lacks_keys) {
+            return Some((
+                if is_starting {
+                    REASON_MIGRATING
+                } else {
+                    REASON_KEYS_MISSING
+                },
+                message,
+            ));
+        }
+        if step > InboundOptional {
+            return None;
+        }
+        let lost = |problem| matches!(problem, MigrationProblem::Unanswered(MAX_LOST_PROBES..));
+        if let Some(pairs) = self.describe_problems("encrypted packets do not pass", lost) {
+            let message = format!(
+                "{pairs}. Allow UDP port 4500 between the pod networks, and keep the nodes from masquerading traffic to {}. Node agents do that unless the network plugin uses eBPF; otherwise set `nonMasqueradeCIDRs`, or your plugin's equivalent",
+                join(&self.scope.remote, ", ")
+            );
+            return Some((REASON_PROBES_LOST, message));
+        }
+        let hold = self
+            .group
+            .spec
+            .migration
+            .clone()
+            .unwrap_or_default()
+            .hold_seconds;
+        let seconds = match step {
+            InboundOnly => MIN_STEP_SECONDS.max(hold.into()),
+            _ => MIN_STEP_SECONDS.min(hold.into()),
+        };
+        if self.seconds_in_step() < seconds {
+            return waiting(format!("watching the traffic for {seconds} s"));
+        }
+        let is_pending = |problem| !matches!(problem, MigrationProblem::NotAdopted { .. });
+        if let Some(message) = self.describe_problems("waiting for probes", is_pending) {
+            return waiting(message);
+        }
+        let asks = step == InboundOnly && self.link.link.blocked_flows == BlockedFlows::Wait;
+        let flows = describe(
+            "encryption would cut these flows",
+            self.list_cut_flows(seconds),
+        );
+        let message = format!(
+            "{}. Protect their other ends, exempt them with `bypass`, or set `blockedFlows: Cut` (`link add --cut-flows`)",
+            flows.filter(|_| asks)?
+        );
+        Some((REASON_WOULD_CUT, message))
+    }
+
+    fn reports(&self) -> impl Iterator<Item = (&Member<'a>, &'a TrafficReport)> {
+        let responding = self.all.iter().filter(|member| !member.is_silent);
+        responding.filter_map(|member| Some((member, member.report?)))
+    }
+
+    /// Describes the matching problems with remote members.
+    fn describe_problems(
+        &self,
+        text: &str,
+        matches: fn(MigrationProblem) -> bool,
+    ) -> Option<String> {
+        let remote = self.remote?;
+        let mut pairs = BTreeSet::new();
+        for (member, report) in self.reports() {
+            let problems = (report.problems.iter())
+                .filter(|(peer, problem)| remote.members.contains_key(peer) && matches(*problem));
+            pairs.extend(problems.map(|(peer, _)| format!("{} with {peer}", member.name())));
+        }
+        describe(text, pairs)
+    }
+
+    fn list_cut_flows(&self, window_seconds: i64) -> BTreeSet<String> {
+        let is_outsider = |peer: IpAddr| {
+            self.scope.is_remote(peer) && !self.remote.is_some_and(|remote| remote.is_member(peer))
+        };
+        let mut found = BTreeSet::new();
+        for (member, report) in self.reports() {
+            let name = member.name();
+            let is_active = |(flow, idle): &&(Flow, u32)| {
+                flow.reason == ExposureReason::Migrating && i64::from(*idle) < window_seconds
+            };
+            let flows = report.flows.iter().filter(is_active).map(|(flow, _)| flow);
+            let flows = Vec::from_iter(flows.filter(|flow| is_outsider(flow.peer)));
+            found.extend(
+                flows
+                    .iter()
+                    .map(|flow| format!("{} (not a member)", describe_flow(&name, flow))),
+            );
+            let denied = report
+                .denied_flows
+                .iter()
+                .filter(|flow| self.scope.is_remote(flow.peer));
+            found.extend(
+                denied.map(|flow| format!("{} (NetworkPolicy)", describe_flow(&name, flow))),
+            );
+            for (peer, problem) in &report.problems {
+                match problem {
+                    MigrationProblem::NotAdopted { service, .. } if self.scope.is_remote(*peer) => {
+                        found.insert(format!("{name} to {service} (translated by the node)"));
+                    }
+                    // An idle connection has no recent flow.
+                    MigrationProblem::Unanswered(2..)
+                        if is_outsider(*peer)
+                            && flows.iter().all(|flow| flow.peer != *peer)
+                            && !has_only_exceptions(report, *peer) =>
+                    {
+                        found.insert(format!("{name} with {peer} (not a member)"));
+                    }
+                    _ => {}
+                }
+            }
+        }
+        found
+    }
+
+    /// Returns the earliest and the latest step of flow announcements, unless a member's is unknown.
+    pub(super) fn announcement_range(
+        &self,
+    ) -> Option<(Option<AnnouncementStep>, Option<AnnouncementStep>)> {
+        let published = crate::migration::announcements::build_settings(self.group);
+        let mut steps = BTreeSet::from([published.map(|settings| settings.step)]);
+        for member in &self.all {
+            match self.view.report(&member.identity.uid) {
+                Some(report) => drop(steps.insert(report.announcements)),
+                None if self.age(member) > NEW_POD_SECONDS => return None,
+                None => {}
+            }
+        }
+        steps.first().copied().zip(steps.last().copied())
+    }
+}
