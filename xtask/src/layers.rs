@@ -159,6 +159,17 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "testbed",
         ],
     ),
+    (
+        "core-tests",
+        &[
+            "crds",
+            "gdoi",
+            "gikev2",
+            "gm-core",
+            "keyserver-core",
+            "test-support",
+        ],
+    ),
     ("xtask", &["e2e-cluster", "processes"]),
 ];
 
@@ -199,6 +210,9 @@ pub(crate) fn run() -> Result<()> {
     violations.extend(check_dependencies_page()?);
     for package in metadata.workspace_packages() {
         let sources = package.manifest_path.with_file_name("src");
+        if !sources.exists() {
+            continue;
+        }
         let cycles = cycles::find(sources.as_std_path())?.into_iter();
         violations.extend(cycles.map(|cycle| format!("{}: {cycle}", package.name)));
     }

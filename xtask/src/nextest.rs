@@ -69,11 +69,13 @@ impl Stage {
 }
 
 impl<'a> Nextest<'a> {
-    /// Builds the binaries and all tests. Returns `None` if the build fails.
-    pub(crate) fn build(run: &'a TestRun, retries: u8) -> Result<Option<Self>> {
+    /// Builds the binaries and tests of all crates but `excluded`. Returns `None` if the build fails.
+    pub(crate) fn build(run: &'a TestRun, retries: u8, excluded: &[&str]) -> Result<Option<Self>> {
+        let excluded = Vec::from_iter(excluded.iter().map(|name| format!("--exclude={name}")));
         let program = tools::nextest()?;
         let mut build = cargo();
         build.args(["build", "--workspace", "--all-targets", "--locked"]);
+        build.args(&excluded);
         if !run.check_command("build", &build)? {
             return Ok(None);
         }
@@ -91,6 +93,7 @@ impl<'a> Nextest<'a> {
             "--list-type=binaries-only",
             "--message-format=json",
         ]);
+        list.args(&excluded);
         files::write(
             &run.stage_file("binaries", "json"),
             processes::run(&mut list)?,

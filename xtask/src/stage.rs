@@ -14,8 +14,9 @@ use processes::{format_command, kill_tree, tail_file};
 use crate::conformance::{Outcome, TestResults};
 use crate::{interrupt, target_directory};
 
-/// Timeout for one stage. Per-test timeouts are set in `.config/nextest.toml`.
-const STAGE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// Timeout for one stage. The long cluster scenarios take more than an hour. Per-test timeouts are
+/// set in `.config/nextest.toml`.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(3 * 60 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which a running stage prints the last line of its log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);

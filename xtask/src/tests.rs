@@ -1,9 +1,11 @@
-//! `cargo xtask check` and `cargo xtask test`: run the steps of a tier, one at a time.
+//! `cargo xtask check` and `cargo xtask test`: run the steps of a tier.
 
 mod plan;
 mod scenarios;
 
-use anyhow::Result;
+use std::process::Command;
+
+use anyhow::{Context, Result};
 use e2e_cluster::binaries::Versions;
 use e2e_cluster::paths::ClusterPaths;
 
@@ -18,7 +20,7 @@ const NEEDS_ROOT: &str = "needs root for a cluster";
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Also run the long cluster scenarios, the production-like cluster, a short soak test,
+    /// Also run the long lab tests and cluster scenarios, the production-like cluster, a short soak test,
     /// VMs, other versions of nft, an installation from a registry, upgrades from each release, the
     /// plugin for Windows and macOS, the API documentation and instruction counts
     #[arg(long)]
@@ -67,7 +69,10 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
     interrupt::install_handlers()?;
 
     let run = TestRun::new("test-logs")?;
-    // Report format and lint errors without waiting for the build.
+    let has_idle_time = tier >= Tier::Test && only.is_none();
+    let (background, steps): (Vec<_>, Vec<_>) =
+        (steps.into_iter()).partition(|step| has_idle_time && step.can_run_when_idle());
+    // Report what needs no build without waiting for it.
     let mut steps = &steps[..];
     while let [first, rest @ ..] = steps
         && let Action::Check(check) = &first.action
@@ -77,22 +82,23 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
     }
     let mut has_kubernetes = true;
     let nextest = std::thread::scope(|scope| {
-        if steps
-            .iter()
-            .any(|step| [Suite::Cluster, Suite::Vm, Suite::Publish].contains(&step.suite))
-        {
+        if steps.iter().any(|step| {
+            [Suite::Cluster, Suite::Links, Suite::Vm, Suite::Publish].contains(&step.suite)
+        }) {
             scope.spawn(|| {
                 has_kubernetes = run.check_fn("download or build Kubernetes and Helm", || {
                     e2e_cluster::up::build(&ClusterPaths::from_environment()?, Versions::Current)
                 });
             });
         }
-        Nextest::build(&run, retries)
+        Nextest::build(&run, retries, tier.excluded_crates())
     })?;
     if let Some(nextest) = nextest.filter(|_| has_kubernetes) {
         let runner = Runner { run: &run, nextest };
-        for steps in steps.chunk_by(|a, b| a.shape() == b.shape()) {
+        let kind = |step: &Step| (step.shape(), step.mostly_waits());
+        for steps in steps.chunk_by(|first, second| kind(first) == kind(second)) {
             match steps[0].shape() {
+                None if steps[0].mostly_waits() => runner.run_beside(steps, &background)?,
                 Some(shape) if programs::is_root() => runner.run_on_cluster(shape, steps)?,
                 _ => runner.run_steps(steps, Err(NEEDS_ROOT))?,
             }
@@ -109,6 +115,18 @@ fn run(tier: Tier, only: Option<Suite>, retries: u8) -> Result<()> {
         }
     }
     result
+}
+
+/// Applies to the calling thread, and to the processes that it starts.
+fn set_idle_priority() -> Result<()> {
+    let path = std::fs::read_link("/proc/thread-self")?;
+    let thread = path.file_name().context("the thread has no ID")?;
+    processes::run(
+        Command::new("chrt")
+            .args(["--idle", "--pid", "0"])
+            .arg(thread),
+    )?;
+    Ok(())
 }
 
 struct Runner<'a> {
@@ -128,13 +146,18 @@ impl Runner<'_> {
                     Ok(cluster) => nextest.run(name, &cluster.configure_stage(stage.clone()))?,
                     Err(reason) => nextest.skip(stage, reason)?,
                 },
-                Action::Soak | Action::Upgrades | Action::OtherNft | Action::Published
+                Action::Soak
+                | Action::Upgrades
+                | Action::OtherNft
+                | Action::Published
+                | Action::TwoClusters
                     if !programs::is_root() =>
                 {
                     run.skip(NEEDS_ROOT)
                 }
                 Action::OtherNft => self.run_with_other_nft()?,
                 Action::Published => self.run_published()?,
+                Action::TwoClusters => self.run_on_two_clusters(name)?,
                 Action::Vms(stage) => match cluster {
                     Ok(cluster) => {
                         let stage = stage
@@ -159,6 +182,18 @@ impl Runner<'_> {
         Ok(())
     }
 
+    /// Runs `steps`, and `background` whenever they leave a CPU idle.
+    fn run_beside(&self, steps: &[Step], background: &[Step]) -> Result<()> {
+        std::thread::scope(|scope| {
+            let background = scope.spawn(|| {
+                set_idle_priority()?;
+                self.run_steps(background, Err(NEEDS_ROOT))
+            });
+            self.run_steps(steps, Err(NEEDS_ROOT))?;
+            background.join().expect("the steps do not panic")
+        })
+    }
+
     /// Creates a cluster, installs getvpn, runs `steps` and removes the cluster.
     fn run_on_cluster(&self, shape: Shape, steps: &[Step]) -> Result<()> {
         let run = self.run;
@@ -172,7 +207,13 @@ impl Runner<'_> {
                 ("production", &["--socket-lb"])
             }
         };
-        let cluster = TempCluster::new(&format!("getvpn-tests-{flavor}"))?;
+        // The name also identifies the cluster's network namespaces.
+        let name = if shape == Shape::ForVms {
+            "vms"
+        } else {
+            flavor
+        };
+        let cluster = TempCluster::new(&format!("getvpn-tests-{name}"))?;
         cluster.remove_after(run, || {
             let up = cluster.xtask(&[&["up", "--like", flavor], options].concat());
             let mut install = cluster.xtask(&["install"]);

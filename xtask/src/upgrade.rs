@@ -35,7 +35,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let releases = select_releases(arguments)?;
     interrupt::install_handlers()?;
     let run = TestRun::new("upgrade-logs")?;
-    if let Some(nextest) = Nextest::build(&run, 0)? {
+    if let Some(nextest) = Nextest::build(&run, 0, &["benchmarks", "soak"])? {
         test(&run, &nextest, &releases, arguments)?;
     }
     run.finish()

@@ -27,6 +27,15 @@ impl Tier {
         }
     }
 
+    /// Returns the crates that the tier does not build. A conformance row needs `benchmarks`.
+    pub(super) fn excluded_crates(self) -> &'static [&'static str] {
+        match self {
+            Self::Check => &["benchmarks", "soak"],
+            Self::Test => &["soak"],
+            Self::All => &[],
+        }
+    }
+
     pub(super) fn command(self) -> &'static str {
         match self {
             Self::Check => "cargo xtask check",
@@ -47,6 +56,8 @@ pub(super) enum Suite {
     Lab,
     /// Chart tests, and tests on temporary local Kubernetes clusters
     Cluster,
+    /// Tests on two linked clusters
+    Links,
     /// Reboots of a node and a host under QEMU
     Vm,
     /// A release that is pushed to a local registry and installed from there
@@ -82,6 +93,7 @@ pub(super) enum Action {
     Vms(Stage),
     OtherNft,
     Published,
+    TwoClusters,
     Upgrades,
 }
 
@@ -116,6 +128,9 @@ const REAL_TIME: &str = "binary_id(keyserver::all) - test(/^(check|storage|stora
 const TOOLS_ONLY: &str = "package(xtask) | binary_id(gdoi::all) \
     | binary_id(keyserver) & test(/^signing_key::/)";
 const WIRE_FORMATS: &str = "test(/^interop_(esp|ike_tshark|inband_rekey|openssl)::/)";
+/// Lab tests that wait for minutes. The simulation and the alerts' rule tests cover their logic.
+const LONG_LAB: &str =
+    "test(/^(netns_(gdoi_members|partition|restore)::alone|alone::netns_alerts)::/)";
 /// `cargo xtask test-kernel` runs these lab tests.
 const STOCK_KERNEL: &str = "test(/^stock_kernel::/)";
 pub(super) const BESIDE_NEWER_NFT: &str =
@@ -124,16 +139,21 @@ pub(super) const BESIDE_NEWER_NFT: &str =
 const CEL_RULES: &str = "binary_id(crds::cel_rules)";
 /// Cluster tests that take minutes each. The last reads the audit log of all others.
 const LONG_SCENARIOS: &str = "test(/^(applications::quickstart|audit|company_ca|emergency_exit|gitops|hosts|key_servers|label_policy|node_failures|pair_keys|plugin_policies|routers|start_order|tenants|uninstallation|used_permissions)::alone::/)";
-const OWN_CLUSTER: &str = "test(/^(announcements|production|published|upgrade|vm)::/)";
+const OWN_CLUSTER: &str = "test(/^(announcements|links|production|published|upgrade|vm)::/)";
 const ON_PRODUCTION: &str =
     "test(/^(announcements|injection|pod_life|production|quickstart|services)::/)";
+
+const LINTS: &str = "lints";
+const SIMULATIONS: &str = "simulation";
+const TESTS_IN_REAL_TIME: &str = "tests in real time";
+const LAB_TESTS: &str = "lab tests";
 
 /// Returns all steps in the order in which they run.
 #[rustfmt::skip]
 pub(super) fn steps() -> Vec<Step> {
-    use Action::{OtherNft, Published, Soak, TestOn, Upgrades, Vms};
+    use Action::{OtherNft, Published, Soak, TestOn, TwoClusters, Upgrades, Vms};
     use Shape::{Plain, Production};
-    use Suite::{Cluster, Lab, Nft, Publish, Static, Unit, Upgrade, Vm};
+    use Suite::{Cluster, Lab, Links, Nft, Publish, Static, Unit, Upgrade, Vm};
     use Tier::{All, Check, Test};
 
     // Subtract, so that a new test binary runs without being listed here.
@@ -151,7 +171,7 @@ pub(super) fn steps() -> Vec<Step> {
         (Check, Static, "layers", call(layers::run)),
         (Check, Static, "conformance page", call(conformance::check_page)),
         (Check, Static, "licences", Action::Check(Checker::Licences)),
-        (Check, Static, "lints", run(cargo_with("clippy --workspace --all-targets --locked -- -Dwarnings"))),
+        (Check, Static, LINTS, run(cargo_with("clippy --workspace --all-targets --locked -- -Dwarnings"))),
         (Check, Unit, "unit tests", some(Ignored::Exclude, &unit)),
         (Check, Unit, "unit tests with other programs", some(Ignored::Only, &format!("({unit}) & ({TOOLS_ONLY})"))),
         (Check, Static, "pages", tests(PAGES)),
@@ -159,18 +179,20 @@ pub(super) fn steps() -> Vec<Step> {
         (Check, Cluster, "charts", tests(CHARTS)),
         (Check, Lab, "wire formats", tests(&format!("{LAB} & {WIRE_FORMATS}"))),
         (Check, Unit, "examples in the documentation", run(cargo_with("test --workspace --locked --doc"))),
-        (Check, Unit, "simulation", tests(SIMULATION)),
+        (Check, Unit, SIMULATIONS, tests(SIMULATION)),
 
         (Test, Unit, "tests that need root", some(Ignored::Only, &format!("({unit}) - ({TOOLS_ONLY}) - ({BESIDE_NEWER_NFT})"))),
-        (Test, Unit, "tests in real time", tests(&format!("({crates}) & ({REAL_TIME})"))),
-        (Test, Lab, "lab tests", tests(&format!("{LAB} - {WIRE_FORMATS} - {STOCK_KERNEL}"))),
+        (Test, Unit, TESTS_IN_REAL_TIME, tests(&format!("({crates}) & ({REAL_TIME})"))),
+        (Test, Lab, LAB_TESTS, tests(&format!("{LAB} - {WIRE_FORMATS} - {STOCK_KERNEL} - {LONG_LAB}"))),
         (Test, Cluster, "validation rules on an API server", TestOn(Plain, cel_rules())),
         (Test, Cluster, "cluster tests", TestOn(Plain, cluster(format!("- {LONG_SCENARIOS} - {OWN_CLUSTER}")))),
 
         (All, Cluster, "long cluster scenarios", TestOn(Plain, cluster(format!("& {LONG_SCENARIOS}")))),
+        (All, Lab, "long lab tests", tests(&format!("{LAB} & {LONG_LAB}"))),
         (All, Cluster, "validation rules like production", TestOn(Production, cel_rules())),
         (All, Cluster, "cluster tests like production", TestOn(Production, cluster(format!("& {ON_PRODUCTION}")))),
         (All, Cluster, "a short soak test", Soak),
+        (All, Links, "links between two clusters", TwoClusters),
         (All, Vm, "reboots of a node and a host", Vms(cluster("& test(/^vm::/)".to_owned()).env("NEXTEST_SUCCESS_OUTPUT", "final"))),
         (All, Nft, "other versions of nft", OtherNft),
         (All, Publish, "an installation from a registry", Published),
@@ -199,6 +221,7 @@ impl Step {
                 "bird charon-systemd curl ip keepalived nft ping prometheus promtool swanctl"
             }
             (Suite::Vm, _) => "busybox debootstrap dnsmasq mkfs.ext4 qemu-system-x86_64 systemctl",
+            (Suite::Links, _) => "busybox conntrack ip nft python3",
             (Suite::Publish, _) => "busybox docker-registry skopeo",
             (Suite::Nft, _) => "bird curl ip keepalived nft ping",
             (Suite::Cluster, Tier::Check) => "lua5.4 promtool",
@@ -208,6 +231,15 @@ impl Step {
             }
         }
         .split(' ')
+    }
+
+    pub(super) fn mostly_waits(&self) -> bool {
+        [TESTS_IN_REAL_TIME, LAB_TESTS].contains(&self.name)
+    }
+
+    /// Returns whether the step only computes, so that it can use the time in which others wait.
+    pub(super) fn can_run_when_idle(&self) -> bool {
+        [LINTS, SIMULATIONS].contains(&self.name)
     }
 
     pub(super) fn needs_application_image(&self) -> bool {

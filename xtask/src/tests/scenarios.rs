@@ -37,6 +37,34 @@ impl Runner<'_> {
         Ok(())
     }
 
+    /// Creates two clusters of one node each. The tests route between them.
+    pub(super) fn run_on_two_clusters(&self, name: &str) -> Result<()> {
+        let start = |cluster: &TempCluster, up: &[&str], install: &[&str]| {
+            let name = cluster.paths().name();
+            let up = cluster.xtask(&[&["up", "--like=production", "--nodes=1"], up].concat());
+            let install = cluster.xtask(&[&["install", "--applications"], install].concat());
+            anyhow::Ok(
+                self.run.check_command(&format!("create {name}"), &up)?
+                    && (self.run).check_command(&format!("install on {name}"), &install)?,
+            )
+        };
+        let (west, east) = (
+            TempCluster::new("getvpn-west")?,
+            TempCluster::new("getvpn-east")?,
+        );
+        let stage = Stage::new("binary_id(e2e::cluster) & test(/^links::/)")
+            .env("GETVPN_OTHER_CLUSTER_DIR", &east.paths().state)
+            .env("NEXTEST_SUCCESS_OUTPUT", "final");
+        let test = || {
+            let apart = ["--first-node=2", "--pod-network=10.245.0.0/16"];
+            match start(&west, &[], &[])? && start(&east, &apart, &["--packed"])? {
+                true => self.nextest.run(name, &west.configure_stage(stage)),
+                false => self.nextest.skip(&stage, "the clusters did not start"),
+            }
+        };
+        west.remove_after(self.run, || east.remove_after(self.run, test))
+    }
+
     /// Builds a release for a registry on the loopback address, and tests it on a cluster.
     pub(super) fn run_published(&self) -> Result<()> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
