@@ -51,11 +51,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     }
     programs::require(REQUIRED_TOOLS, "xtask/setup --tests")?;
     let directory = workspace::build_with_tool("release", "getvpn-bench")?;
-    // A quick or partial run must not overwrite the published results.
-    let output = if arguments.quick || !arguments.paths.is_empty() || !arguments.loads.is_empty() {
-        target_directory().join("benchmarks")
-    } else {
+    // The manual publishes only complete runs in pods.
+    let is_complete = !arguments.quick && arguments.paths.is_empty() && arguments.loads.is_empty();
+    let output = if arguments.pods && is_complete {
         root().join("docs/benchmarks")
+    } else {
+        target_directory().join("benchmarks")
     };
     let mut command = Command::new(directory.join("getvpn-bench"));
     command

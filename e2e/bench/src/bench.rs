@@ -21,6 +21,7 @@ pub mod measure;
 mod nebula;
 mod openvpn;
 pub mod plot;
+pub mod pod_load;
 pub mod pods;
 mod product;
 mod proxies;

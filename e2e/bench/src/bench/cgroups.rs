@@ -5,6 +5,38 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
+/// Returns the root of the CPU controller, and its name in `/proc/PID/cgroup`.
+fn hierarchy() -> (&'static Path, &'static str) {
+    match Path::new("/sys/fs/cgroup/cpu") {
+        version_1 if version_1.exists() => (version_1, "cpu"),
+        _ => (Path::new("/sys/fs/cgroup"), ""),
+    }
+}
+
+fn find_cgroup(pid: u32) -> Result<PathBuf> {
+    let (root, controller) = hierarchy();
+    let memberships = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+    let found = memberships.lines().find_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        let mut controllers = controllers.split(',');
+        controllers
+            .any(|name| name == controller)
+            .then(|| root.join(path))
+    });
+    found.with_context(|| format!("process {pid} has no CPU cgroup"))
+}
+
+/// Gives the pod of a process the weight that the kubelet derives from this CPU request.
+pub(super) fn set_pod_weight(pid: u32, millicores: u32) -> Result<()> {
+    let (name, per_cpu) = match hierarchy() {
+        (_, "cpu") => ("cpu.shares", 1024),
+        _ => ("cpu.weight", 39),
+    };
+    let file = find_cgroup(pid)?.with_file_name(name);
+    fs::write(&file, (millicores * per_cpu).div_ceil(1000).to_string())
+        .with_context(|| format!("cannot write {}", file.display()))
+}
+
 /// A cgroup with one process. On drop, the process returns to this program's cgroup.
 pub(super) struct CpuCgroup {
     directory: PathBuf,
@@ -14,21 +46,10 @@ pub(super) struct CpuCgroup {
 
 impl CpuCgroup {
     pub(super) fn create_for(pid: u32) -> Result<Self> {
-        let (root, controller) = match Path::new("/sys/fs/cgroup/cpu") {
-            version_1 if version_1.exists() => (version_1, "cpu"),
-            _ => (Path::new("/sys/fs/cgroup"), ""),
-        };
-        let memberships = fs::read_to_string("/proc/self/cgroup")?;
-        let original = memberships.lines().find_map(|line| {
-            let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
-            controllers
-                .split(',')
-                .any(|it| it == controller)
-                .then(|| root.join(path))
-        });
+        let (root, _) = hierarchy();
         let cgroup = Self {
             directory: root.join(format!("getvpn-bench-{pid}")),
-            original: original.context("this process has no CPU cgroup")?,
+            original: find_cgroup(std::process::id())?,
             pid,
         };
         fs::create_dir_all(&cgroup.directory)

@@ -3,12 +3,17 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use super::pod_load::{PodLoad, PodTraffic};
+
 /// UDP payload sizes of the small and large test datagrams, in bytes. The large size fits every
 /// tunnel's MTU.
 pub(super) const SMALL_PAYLOAD: usize = 64;
 pub(super) const LARGE_PAYLOAD: usize = 1344;
 
 const THROUGHPUT_UNIT: &str = "Gbit/s";
+const LINK_THROUGHPUT_UNIT: &str = "Mbit/s";
+const FIRST_REQUEST_UNIT: &str = "ms, first request";
+const TAIL_LATENCY_UNIT: &str = "ms, 99th percentile";
 const PACKET_RATE_UNIT: &str = "packets/s";
 const REQUEST_RATE_UNIT: &str = "requests/s";
 const CPU_UNIT: &str = "s per Gbit";
@@ -20,6 +25,10 @@ pub enum BenchMetric {
     InPods(PodLoad),
     /// CPU time of both nodes for each request or Gbit.
     CpuInPods(PodLoad),
+    /// Time for a new pod to connect and get its first response.
+    FirstRequest(PodLoad),
+    /// 99th percentile of the latency of requests beside a stream.
+    TailLatency(PodLoad),
     /// The conntrack entries that new connections leave on the client's node.
     NodeConntrackEntries,
     RequestRate(RequestLoad),
@@ -68,9 +77,16 @@ pub enum BenchMetric {
 impl BenchMetric {
     /// Returns all metrics, in the order of the results table.
     pub fn all() -> impl Iterator<Item = Self> {
-        let in_pods = PodLoad::ALL.into_iter().map(Self::InPods);
-        let cpu = PodLoad::ALL.into_iter().map(Self::CpuInPods);
-        (in_pods.chain(cpu).chain([Self::NodeConntrackEntries])).chain(Self::BETWEEN_NAMESPACES)
+        [
+            Self::InPods,
+            Self::FirstRequest,
+            Self::TailLatency,
+            Self::CpuInPods,
+        ]
+        .into_iter()
+        .flat_map(|metric| PodLoad::ALL.map(metric))
+        .chain([Self::NodeConntrackEntries])
+        .chain(Self::BETWEEN_NAMESPACES)
     }
 
     const BETWEEN_NAMESPACES: [Self; 26] = [
@@ -107,6 +123,8 @@ impl BenchMetric {
         Cow::Borrowed(match self {
             Self::InPods(load) => load.name,
             Self::CpuInPods(load) => return format!("{}Cpu", load.name).into(),
+            Self::FirstRequest(load) => return format!("{}FirstRequest", load.name).into(),
+            Self::TailLatency(load) => return format!("{}TailLatency", load.name).into(),
             Self::NodeConntrackEntries => "nodeConntrackEntries",
             Self::RequestRate(load) => load.name_and_title().0,
             Self::RequestLatency => "requestLatency",
@@ -135,7 +153,10 @@ impl BenchMetric {
     /// Returns the metric's human-readable title.
     pub fn title(self) -> &'static str {
         match self {
-            Self::InPods(load) | Self::CpuInPods(load) => load.title,
+            Self::InPods(load)
+            | Self::CpuInPods(load)
+            | Self::FirstRequest(load)
+            | Self::TailLatency(load) => load.title,
             Self::NodeConntrackEntries => "a node's conntrack entries",
             Self::RequestRate(load) => load.name_and_title().1,
             Self::RequestLatency => "median latency at 1,000 requests/s",
@@ -175,6 +196,11 @@ impl BenchMetric {
             Self::Memory | Self::LoadedMemory => MEMORY_UNIT,
             Self::InPods(load) if load.traffic == PodTraffic::Stream => THROUGHPUT_UNIT,
             Self::CpuInPods(load) if load.traffic == PodTraffic::Stream => CPU_UNIT,
+            Self::InPods(load) if matches!(load.traffic, PodTraffic::OverLink(_)) => {
+                LINK_THROUGHPUT_UNIT
+            }
+            Self::FirstRequest(_) => FIRST_REQUEST_UNIT,
+            Self::TailLatency(_) => TAIL_LATENCY_UNIT,
             Self::CpuInPods(_) => "µs of CPU per request",
             Self::NodeConntrackEntries => "per 1,000 connections",
             Self::InPods(_) | Self::RequestRate(_) => REQUEST_RATE_UNIT,
@@ -186,7 +212,7 @@ impl BenchMetric {
     pub fn higher_is_better(self) -> bool {
         matches!(
             self.unit(),
-            THROUGHPUT_UNIT | PACKET_RATE_UNIT | REQUEST_RATE_UNIT
+            THROUGHPUT_UNIT | LINK_THROUGHPUT_UNIT | PACKET_RATE_UNIT | REQUEST_RATE_UNIT
         )
     }
 
@@ -196,7 +222,9 @@ impl BenchMetric {
             THROUGHPUT_UNIT => format!("{value:.2}"),
             CPU_UNIT => format!("{value:.3}"),
             PACKET_RATE_UNIT | REQUEST_RATE_UNIT => format_packet_rate(value),
-            MEMORY_UNIT => format!("{value:.1}"),
+            MEMORY_UNIT | LINK_THROUGHPUT_UNIT | FIRST_REQUEST_UNIT | TAIL_LATENCY_UNIT => {
+                format!("{value:.1}")
+            }
             _ => format!("{value:.0}"),
         }
     }
@@ -257,75 +285,6 @@ impl RequestLoad {
             Self::Redis => ("redis50Clients", "Redis, 50 clients"),
             Self::Paced => ("httpPaced", "HTTP, 1,000 requests/s"),
             Self::ThousandConnections => ("http1000Connections", "HTTP, 1,000 connections"),
-        }
-    }
-}
-
-/// A load between pods.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PodLoad {
-    name: &'static str,
-    pub(super) title: &'static str,
-    pub(super) traffic: PodTraffic,
-    pub(super) neighbours: Neighbours,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PodTraffic {
-    Http {
-        connections: u8,
-    },
-    /// A connection for each request.
-    NewConnections,
-    Stream,
-    Pgbench,
-}
-
-/// What the other pods of both nodes do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Neighbours {
-    Idle,
-    Busy,
-    Flooding,
-}
-
-impl PodLoad {
-    /// All loads, in the order in which they are applied.
-    pub const ALL: [Self; 10] = {
-        use Neighbours::{Busy, Flooding, Idle};
-        use PodTraffic::{Http, NewConnections, Pgbench, Stream};
-        let (one, many) = (Http { connections: 1 }, Http { connections: 64 });
-        [
-            Self::new("idleHttp1", "idle, 1 connection", one, Idle),
-            Self::new("idleHttp64", "idle, 64 connections", many, Idle),
-            Self::new("idleConnect", "idle, new connections", NewConnections, Idle),
-            Self::new("idleStream", "idle, one stream", Stream, Idle),
-            Self::new("idlePgbench", "idle, pgbench", Pgbench, Idle),
-            Self::new("busyHttp1", "busy, 1 connection", one, Busy),
-            Self::new("busyHttp64", "busy, 64 connections", many, Busy),
-            Self::new("busyStream", "busy, one stream", Stream, Busy),
-            Self::new("busyPgbench", "busy, pgbench", Pgbench, Busy),
-            Self::new("floodHttp1", "beside a flood, 1 connection", one, Flooding),
-        ]
-    };
-
-    /// Finds a load by its key in the JSON report.
-    pub fn parse(name: &str) -> Result<Self, String> {
-        let found = Self::ALL.into_iter().find(|load| load.name == name);
-        found.ok_or_else(|| format!("use one of {}", Self::ALL.map(|load| load.name).join(", ")))
-    }
-
-    const fn new(
-        name: &'static str,
-        title: &'static str,
-        traffic: PodTraffic,
-        neighbours: Neighbours,
-    ) -> Self {
-        Self {
-            name,
-            title,
-            traffic,
-            neighbours,
         }
     }
 }

@@ -1,9 +1,10 @@
 //! The benchmark in real pods: clients on one node call a Service whose pod is on another.
 //!
-//! On idle nodes, all rounds use the same pods, because new ones differ by more than most changes to
-//! getvpn. Beside busy neighbours, a node with two CPUs has room for the pods of only one path.
+//! All rounds use the same pods, because new ones differ by more than most changes to getvpn.
 
+mod latency;
 mod manifests;
+mod slow_link;
 mod traffic;
 
 use std::path::Path;
@@ -18,13 +19,19 @@ use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
 
 use super::child::check_interrupted;
-use super::measure::{BenchMetric, Neighbours, PodLoad, PodTraffic, Sample};
+use super::measure::{BenchMetric, Sample};
+use super::pod_load::{LinkQuality, Neighbours, PodLoad, PodTraffic};
 use super::quiet::BackgroundLoad;
 use super::rounds::{self, BenchPlan, Round, Rounds};
 use super::tunnel::{DataPath, PodPath};
 use manifests::Role;
+use slow_link::SlowLink;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
+/// A node with two CPUs has room for the CPU requests of this many paths.
+const MAX_PATHS_AT_ONCE: usize = 3;
+/// The busy pods get this weight without requesting it, so that the other pods still fit.
+const BUSY_POD_MILLICORES: u32 = 800;
 
 /// Runs all rounds on the running cluster. `bin_dir` holds `kubectl-getvpn`.
 pub fn run(
@@ -34,19 +41,38 @@ pub fn run(
     shutdown: &Shutdown,
 ) -> Result<Rounds> {
     let cluster = Cluster::connect()?;
-    let create = |path| create_namespace(&cluster, path, &plan.bin_dir, shutdown);
+    if loads
+        .iter()
+        .any(|load| matches!(load.traffic, PodTraffic::OverLink(_)))
+    {
+        super::install::ensure_debian_packages(&slow_link::PACKAGES, shutdown)?;
+    }
+    let neighbours = create_plain_namespace(&cluster, "bench-neighbours")?;
+    let busy_loops = BusyLoops::start(&neighbours)?;
+    let mut rounds = Rounds::default();
+    for paths in paths.chunks(MAX_PATHS_AT_ONCE) {
+        rounds
+            .all
+            .extend(compare(&cluster, paths, loads, &busy_loops, plan, shutdown)?.all);
+    }
+    Ok(rounds)
+}
+
+/// Starts the pods of all `paths`, and lets them take turns.
+fn compare(
+    cluster: &Cluster,
+    paths: &[PodPath],
+    loads: &[PodLoad],
+    busy_loops: &BusyLoops,
+    plan: &BenchPlan,
+    shutdown: &Shutdown,
+) -> Result<Rounds> {
+    let create = |path| create_namespace(cluster, path, &plan.bin_dir, shutdown);
     let namespaces = paths.iter().copied().map(create);
     let namespaces = namespaces.collect::<Result<Vec<_>>>()?;
-    let is_idle = (loads.iter()).all(|load| load.neighbours == Neighbours::Idle);
     let start = |index: usize, role| Pair::start(&namespaces[index], paths[index], role);
-    let kept = (0..paths.len()).filter(|_| is_idle);
-    let kept = kept.map(|index| start(index, Role::Measured));
-    let kept = kept.collect::<Result<Vec<_>>>()?;
-    let neighbours = create_plain_namespace(&cluster, "bench-neighbours")?;
-    let busy_loops = match is_idle {
-        true => BusyLoops(Vec::new()),
-        false => BusyLoops::start(&neighbours)?,
-    };
+    let pairs = (0..paths.len()).map(|index| start(index, Role::Measured));
+    let pairs = pairs.collect::<Result<Vec<_>>>()?;
     let nodes = NODES.iter().map(|node| cluster.find_process("init", node));
     let nodes = nodes.map(|init| Ok(init?.pid.cast_unsigned()));
     let background = BackgroundLoad::excluding(&nodes.collect::<Result<Vec<_>>>()?);
@@ -54,10 +80,6 @@ pub fn run(
     let paths = Vec::from_iter(paths.iter().copied().map(DataPath::Pods));
     let progress = &mut Progress::with_stderr_output();
     let measure = |index: usize, round: &mut Round, progress: &Progress| {
-        let measured = match kept.get(index) {
-            Some(pair) => pair,
-            None => &start(index, Role::Measured)?,
-        };
         for &load in loads {
             check_interrupted(shutdown)?;
             progress.update_step_text(&format!("({})", load.title));
@@ -67,10 +89,10 @@ pub fn run(
             let flood = flood.transpose()?;
             flood.as_ref().map(traffic::start_flood).transpose()?;
             let seconds = plan.settings.stream_seconds;
-            (round.samples).push(measured.take_sample(load, seconds, &background)?);
+            (round.samples).push(pairs[index].take_sample(load, seconds, &background)?);
             flood.as_ref().map(traffic::stop_flood).transpose()?;
         }
-        Ok(())
+        busy_loops.set_running(false)
     };
     rounds::alternate(&paths, plan.rounds, progress, shutdown, measure)
 }
@@ -105,24 +127,23 @@ fn create_namespace<'a>(
 struct Pair<'a> {
     namespace: &'a Namespace<'a>,
     role: Role,
-    /// The address to which the client connects.
-    host: String,
+    path: PodPath,
+    /// The Service's cluster IP.
+    service: String,
 }
 
 impl<'a> Pair<'a> {
     fn start(namespace: &'a Namespace<'a>, path: PodPath, role: Role) -> Result<Self> {
-        let mut pair = Self {
-            namespace,
-            role,
-            host: "127.0.0.1".to_owned(),
-        };
         namespace.apply(&manifests::service(role))?;
         let service = namespace.json(&["service", &role.server()])?;
         let service = service["spec"]["clusterIP"].as_str();
         let service = service.context("the Service has no address")?;
-        if path.proxy_cpu().is_none() {
-            service.clone_into(&mut pair.host);
-        }
+        let pair = Self {
+            namespace,
+            path,
+            role,
+            service: service.to_owned(),
+        };
         for pod in manifests::pair(path, role, service) {
             namespace.apply(&pod)?;
         }
@@ -132,10 +153,18 @@ impl<'a> Pair<'a> {
             super::requests::disable_pacing(&netns.name)?;
         }
         Cluster::wait_for("the Service to respond", TIMEOUT, || {
-            let request = format!("timeout 2 wget -q -O - http://{}:8080/", pair.host);
+            let request = format!("timeout 2 wget -q -O - http://{}:8080/", pair.host());
             pair.run_in_client(&request).map(Some)
         })?;
         Ok(pair)
+    }
+
+    /// Returns the address to which the client connects.
+    fn host(&self) -> &str {
+        match self.path.proxy_cpu() {
+            Some(_) => "127.0.0.1",
+            None => &self.service,
+        }
     }
 
     fn take_sample(
@@ -144,6 +173,9 @@ impl<'a> Pair<'a> {
         seconds: u8,
         background: &BackgroundLoad,
     ) -> Result<Sample> {
+        if let PodTraffic::OverLink(quality) = load.traffic {
+            return self.take_sample_over_link(load, quality, seconds, background);
+        }
         let counts_entries = load.traffic == PodTraffic::NewConnections;
         if counts_entries {
             // This fails if there is no entry.
@@ -173,6 +205,50 @@ impl<'a> Pair<'a> {
             title: load.title.to_owned(),
             values,
             background_cpu: measured.background_cpu,
+            retried: false,
+        })
+    }
+
+    fn take_sample_over_link(
+        &self,
+        load: PodLoad,
+        quality: LinkQuality,
+        seconds: u8,
+        background: &BackgroundLoad,
+    ) -> Result<Sample> {
+        let Namespace { cluster, name } = self.namespace;
+        let link = SlowLink::start(cluster, quality)?;
+        let connect = |pod: &str, node| {
+            link.add_route(self.namespace.wait_for_pod_ready(pod, TIMEOUT)?, node)?;
+            PodNetns::attach(cluster, name, pod)
+        };
+        let [_, new_client] = manifests::pair(self.path, Role::New, &self.service);
+        self.namespace.apply(&new_client)?;
+        connect(&self.role.server(), 1)?;
+        let client = connect(&self.role.client(), 0)?;
+        let new_client = connect(&Role::New.client(), 0)?;
+
+        // A stream needs about a hundred losses for a stable rate.
+        let seconds = if quality.loss_per_mille > 0 {
+            5 * seconds
+        } else {
+            seconds
+        };
+        let mut connections = latency::connect_all(&client, self.host())?;
+        let stream = || traffic::measure(self, load.traffic, seconds, background);
+        let (stream, tail) = latency::measure_tail_during(&mut connections, stream)?;
+        // By now, the nodes have finished their work for the new pod.
+        let first = latency::measure_first_request(&new_client, self.host());
+        self.namespace
+            .kubectl(&["delete", "pod", &Role::New.client()])?;
+        Ok(Sample {
+            title: load.title.to_owned(),
+            values: vec![
+                (BenchMetric::InPods(load), stream.rate * 1e3),
+                (BenchMetric::FirstRequest(load), first?.as_secs_f64() * 1e3),
+                (BenchMetric::TailLatency(load), tail.as_secs_f64() * 1e3),
+            ],
+            background_cpu: stream.background_cpu,
             retried: false,
         })
     }
@@ -213,6 +289,9 @@ impl BusyLoops {
             all.extend(Cluster::wait_for("the busy loops", TIMEOUT, || {
                 Ok(Some(pod_processes(uid, Some("yes"))).filter(|it| it.len() >= cpus))
             })?);
+        }
+        for process in &all {
+            super::cgroups::set_pod_weight(process.pid.cast_unsigned(), BUSY_POD_MILLICORES)?;
         }
         let this = Self(all);
         this.set_running(false)?;

@@ -14,7 +14,8 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail, ensure};
 use benchmarks::bench::install::InstalledVpn;
 use benchmarks::bench::machine::Machine;
-use benchmarks::bench::measure::{Load, PodLoad, RequestLoad, SampleSettings};
+use benchmarks::bench::measure::{Load, RequestLoad, SampleSettings};
+use benchmarks::bench::pod_load::PodLoad;
 use benchmarks::bench::rounds::{self, BenchPlan};
 use benchmarks::bench::table::{self, SkippedPath};
 use benchmarks::bench::{DataPath, PodPath, ThirdPartyVpn, install, plot, pods, report, requests};
@@ -113,7 +114,7 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     };
     let machine = Machine::detect(shutdown)?;
     let rounds = if arguments.pods {
-        let paths = chosen_or_all(&arguments.paths, PodPath::value_variants());
+        let paths = chosen_or_all(&arguments.paths, &PodPath::DEFAULT);
         let loads = chosen_or_all(&arguments.loads, &PodLoad::ALL);
         pods::run(paths, loads, &plan, shutdown)?
     } else {

@@ -89,6 +89,8 @@ enum Command {
     /// Compare the start time and idle CPU usage of pods without a member, with a sidecar and with
     /// a node agent. Requires root, a cluster and an otherwise idle machine
     Pods {
+        /// Kinds of pod, in order, such as `init node init node`; defaults to all
+        kinds: Vec<pods::PodKind>,
         /// Number of pods that start at once
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=200))]
         count: u32,
@@ -235,7 +237,11 @@ async fn run(command: &Command) -> Result<bool> {
     match command {
         Command::Failover => print_report(failover::run).await,
         Command::Webhook => print_report(webhook::run).await,
-        &Command::Pods { count } => print_report(move || pods::run(count)).await,
+        Command::Pods { kinds, count } => {
+            let kinds = kinds.clone();
+            let count = *count;
+            print_report(move || pods::run(&kinds, count)).await
+        }
         Command::Roster { scenarios, count } => {
             let (scenarios, count) = (scenarios.clone(), *count);
             tokio::task::spawn_blocking(move || roster::run(&scenarios, count)).await?

@@ -6,7 +6,9 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use clap::ValueEnum;
 use e2e::cluster::{Cluster, NODES, Namespace, TOOLS_IMAGE, group_manifest, member_pod};
+use serde_json::{Value, json};
 
 use crate::load::stats::median;
 
@@ -16,12 +18,51 @@ const SINGLE_STARTS: u32 = 7;
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The longest probe period, so that each measurement includes every probe.
 const IDLE_TIME: Duration = Duration::from_secs(30);
-/// The kind of pod whose sidecar does nothing. It shows what Kubernetes itself spends on any
-/// sidecar that delays the application with a startup probe.
-const CONTROL: &str = "control";
 
-/// Runs the measurement with `count` sleeping pods of each kind, and returns a table.
-pub fn run(count: u32) -> Result<String> {
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum PodKind {
+    /// No member
+    Plain,
+    /// An init container that does nothing, which shows Kubernetes' own share of `node`
+    Init,
+    /// A member that the node agent runs
+    Node,
+    /// A sidecar that does nothing, which shows Kubernetes' own share of `sidecar`
+    Control,
+    /// A member in a sidecar
+    Sidecar,
+}
+
+impl PodKind {
+    fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    fn init_container(self) -> Option<Value> {
+        match self {
+            Self::Init => {
+                Some(json!({ "name": "idle", "image": TOOLS_IMAGE, "command": ["true"] }))
+            }
+            Self::Control => Some(json!({
+                "name": "idle",
+                "image": TOOLS_IMAGE,
+                "command": ["sleep", "86400"],
+                "restartPolicy": "Always",
+                "startupProbe": { "exec": { "command": ["true"] }, "periodSeconds": 1, "timeoutSeconds": 70 },
+            })),
+            Self::Plain | Self::Node | Self::Sidecar => None,
+        }
+    }
+}
+
+/// Starts `count` sleeping pods of each kind in turn, and returns a table. A kind that is repeated
+/// repeats only that start.
+pub fn run(kinds: &[PodKind], count: u32) -> Result<String> {
+    let kinds = if kinds.is_empty() {
+        PodKind::value_variants()
+    } else {
+        kinds
+    };
     let cluster = Cluster::connect()?;
     let namespace = Namespace::new(&cluster, "load-pods")?;
     namespace.apply(&group_manifest("sidecar", 1))?;
@@ -31,6 +72,17 @@ kind: GroupMember
 metadata: { name: node }
 spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels: { app.kubernetes.io/part-of: node } } }",
     )?;
+    let like_protect = json!({ "spec": {
+        "rules": [{ "name": "pods", "action": "Permit", "between": "Members" }],
+        "transform": { "keying": "Pairs" },
+    }});
+    namespace.kubectl(&[
+        "patch",
+        "securityassociation/pods",
+        "--type=merge",
+        "-p",
+        &like_protect.to_string(),
+    ])?;
     // The default CPU request would not let this many sidecars fit on small nodes.
     let requests = r#"{"spec":{"sidecar":{"resources":{"requests":{"cpu":"10m"}}}}}"#;
     namespace.kubectl(&[
@@ -44,13 +96,23 @@ spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels
     let baseline = measure_cpu()?;
     let mut table =
         format!("member   one pod, s   {count:3} pods, s   idle ms/s per pod   warning Events\n");
-    for kind in ["none", CONTROL, "sidecar", "node"] {
+    let mut seen = BTreeSet::new();
+    for &kind in kinds {
+        let name = kind.name();
         namespace.kubectl(&["delete", "--raw", "/api/v1/namespaces/load-pods/events"])?;
-        let singles =
-            (0..SINGLE_STARTS).map(|number| start_pods(&namespace, kind, number..number + 1));
-        let median = median(&singles.collect::<Result<Vec<f64>>>()?).unwrap_or(f64::NAN);
+        let is_first = seen.insert(name.clone());
+        let singles = (0..SINGLE_STARTS).filter(|_| is_first);
+        let singles = singles.map(|number| start_pods(&namespace, kind, number..number + 1));
+        let single = median(&singles.collect::<Result<Vec<f64>>>()?);
+        let single = single.map_or_else(String::new, |seconds| format!("{seconds:.1}"));
         let all = start_pods(&namespace, kind, SINGLE_STARTS..SINGLE_STARTS + count)?;
-        let idle = (measure_cpu()? - baseline) / f64::from(SINGLE_STARTS + count);
+        let idle = match is_first {
+            true => format!(
+                "{:.2}",
+                (measure_cpu()? - baseline) / f64::from(SINGLE_STARTS + count)
+            ),
+            false => String::new(),
+        };
         let events = cluster.items(&[
             "-n",
             &namespace.name,
@@ -60,31 +122,24 @@ spec: { groupRef: { name: sidecar }, placement: Node, podSelector: { matchLabels
         let reasons = BTreeSet::from_iter(events.iter().filter_map(|it| it["reason"].as_str()));
         writeln!(
             table,
-            "{kind:8} {median:10.1} {all:13.1} {idle:19.2}   {} {}",
+            "{name:8} {single:>10} {all:13.1} {idle:>19}   {} {}",
             events.len(),
             Vec::from_iter(reasons).join(" ")
         )?;
         namespace.kubectl(&["delete", "pods", "-l", "app", "--timeout=600s"])?;
+        std::thread::sleep(SETTLE_TIME);
     }
     Ok(table)
 }
 
 /// Creates pods, and returns the seconds until all of them are ready.
-fn start_pods(namespace: &Namespace<'_>, kind: &str, numbers: Range<u32>) -> Result<f64> {
+fn start_pods(namespace: &Namespace<'_>, kind: PodKind, numbers: Range<u32>) -> Result<f64> {
     let started = Instant::now();
-    let names = BTreeSet::from_iter(numbers.map(|number| format!("{kind}-{number}")));
+    let names = BTreeSet::from_iter(numbers.map(|number| format!("{}-{number}", kind.name())));
     for (name, node) in names.iter().zip(NODES.iter().cycle()) {
-        let mut pod = member_pod(name, kind, node, &["sleep", "86400"], "");
-        if kind == CONTROL {
-            writeln!(
-                pod,
-                "  initContainers:
-  - name: idle
-    image: {TOOLS_IMAGE}
-    command: [sleep, '86400']
-    restartPolicy: Always
-    startupProbe: {{ exec: {{ command: [sleep, '0'] }}, periodSeconds: 1, timeoutSeconds: 70 }}"
-            )?;
+        let mut pod = member_pod(name, &kind.name(), node, &["sleep", "86400"], "");
+        if let Some(container) = kind.init_container() {
+            writeln!(pod, "  initContainers: [{container}]")?;
         }
         namespace.apply(&pod)?;
     }

@@ -20,6 +20,8 @@ pub(super) enum Role {
     Measured,
     /// Neighbours that send as fast as they can, on the same path.
     Flooding,
+    /// A client that has never talked to the server.
+    New,
 }
 
 impl Role {
@@ -35,6 +37,7 @@ impl Role {
         match self {
             Self::Measured => "measured",
             Self::Flooding => "flooding",
+            Self::New => "new",
         }
     }
 }
@@ -51,7 +54,7 @@ pub(super) fn service(role: Role) -> String {
 pub(super) fn pair(path: PodPath, role: Role, service: &str) -> [String; 2] {
     let (cpu, database) = match role {
         Role::Measured => ("250m", "with-database"),
-        Role::Flooding => ("50m", "without-database"),
+        Role::Flooding | Role::New => ("50m", "without-database"),
     };
     let mut server = vec![script_container(cpu, &["server", database])];
     server[0]["readinessProbe"] = json!({ "tcpSocket": { "port": PORTS[0] }, "periodSeconds": 1 });
@@ -67,7 +70,7 @@ pub(super) fn pair(path: PodPath, role: Role, service: &str) -> [String; 2] {
 }
 
 pub(super) fn busy_pod(name: &str, node: &str) -> String {
-    pod(name, node, &[script_container("800m", &["busy"])])
+    pod(name, node, &[script_container("10m", &["busy"])])
 }
 
 pub(super) fn proxy_files() -> Result<String> {

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::Pair;
-use crate::bench::measure::PodTraffic;
+use crate::bench::pod_load::PodTraffic;
 use crate::bench::quiet::BackgroundLoad;
 use crate::bench::requests::read_machine_cpu_seconds;
 
@@ -30,7 +30,7 @@ pub(super) fn measure(
     seconds: u8,
     background: &BackgroundLoad,
 ) -> Result<Measurement> {
-    let host = &pair.host;
+    let host = pair.host();
     // Proxies need the time for their handshakes.
     let warm_up = match traffic {
         PodTraffic::Http { connections: 2.. } => 2,
@@ -46,7 +46,7 @@ pub(super) fn measure(
     let script = match traffic {
         PodTraffic::Http { connections } => wrk(&format!("-c{connections}")),
         PodTraffic::NewConnections => wrk("-c16 -H 'Connection: close'"),
-        PodTraffic::Stream => {
+        PodTraffic::Stream | PodTraffic::OverLink(_) => {
             format!("iperf3 --client {host} --omit {warm_up} --time {seconds} --json")
         }
         PodTraffic::Pgbench => {
@@ -81,7 +81,7 @@ fn parse(traffic: PodTraffic, output: &str) -> Option<f64> {
     let value = match traffic {
         PodTraffic::Http { .. } | PodTraffic::NewConnections => number_after("rate = ")?,
         PodTraffic::Pgbench => number_after("tps = ")?,
-        PodTraffic::Stream => {
+        PodTraffic::Stream | PodTraffic::OverLink(_) => {
             let report: Value = serde_json::from_str(output).ok()?;
             report["end"]["sum_received"]["bits_per_second"].as_f64()? / 1e9
         }
@@ -91,7 +91,7 @@ fn parse(traffic: PodTraffic, output: &str) -> Option<f64> {
 
 /// Starts four TCP streams.
 pub(super) fn start_flood(pair: &Pair<'_>) -> Result<String> {
-    let host = &pair.host;
+    let host = pair.host();
     pair.run_in_client(&format!(
         "iperf3 --client {host} --parallel 4 --time 600 </dev/null >/dev/null 2>&1 &"
     ))
