@@ -185,7 +185,7 @@ nodeAgent:
   priorityClassName: ""
   # SELinux options of the agents. Nodes that enforce SELinux need `{type: spc_t}`, or `{type: super_t}` on Bottlerocket.
   seLinuxOptions: {}
-  # Resource requests and limits. All members on a node run in the agent's container. The default is for 110
+  # Resource requests and limits. All members on a node run in the agent's container. The default is for 90
   # members. During an upgrade, a node needs room for two agents; see docs/requirements.md.
   resources:
     requests:
