@@ -1,4 +1,4 @@
-# Publishes a tag such as v0.4.0: the files as a GitHub release, and the images and charts in the repository's registry.
+# Publishes a tag such as v0.5.0: the files as a GitHub release, and the images and charts in the repository's registry.
 name: Release
 
 on:

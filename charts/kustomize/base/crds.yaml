@@ -7,7 +7,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:
@@ -2625,7 +2625,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:
@@ -4319,7 +4319,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:

@@ -9,7 +9,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -30,7 +30,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -50,7 +50,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 # Pods that need the token enable automounting in their own spec.
@@ -63,7 +63,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
@@ -403,7 +403,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
@@ -428,7 +428,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
@@ -460,7 +460,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
@@ -479,7 +479,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 roleRef:
@@ -499,7 +499,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
@@ -565,7 +565,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 roleRef:
@@ -586,7 +586,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -610,7 +610,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -633,7 +633,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -656,7 +656,7 @@ spec:
         app.kubernetes.io/component: operator
         app.kubernetes.io/instance: getvpn
         app.kubernetes.io/part-of: getvpn
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
       annotations:
         kubectl.kubernetes.io/default-container: operator
     spec:
@@ -673,12 +673,12 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: operator
-          image: getvpn/operator:0.4.0
+          image: getvpn/operator:0.5.0
           imagePullPolicy: IfNotPresent
           args:
             # Keep the two image arguments first, because Kustomize overlays patch them by index.
-            - --key-server-image=getvpn/keyserver:0.4.0
-            - --sidecar-image=getvpn/gm-sidecar:0.4.0
+            - --key-server-image=getvpn/keyserver:0.5.0
+            - --sidecar-image=getvpn/gm-sidecar:0.5.0
             - --key-server-priority-class=system-cluster-critical
             - --restrict-groups=auto
             - --tun-device=HostPath
@@ -782,7 +782,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:
@@ -855,7 +855,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:
@@ -928,7 +928,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -966,7 +966,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1003,7 +1003,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1040,7 +1040,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1072,7 +1072,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1100,7 +1100,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1137,7 +1137,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1167,7 +1167,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1253,7 +1253,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1331,7 +1331,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1366,7 +1366,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1438,7 +1438,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1498,7 +1498,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1529,7 +1529,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1600,7 +1600,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1631,7 +1631,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1645,7 +1645,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1662,7 +1662,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1676,7 +1676,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1690,7 +1690,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1707,7 +1707,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1727,7 +1727,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1744,7 +1744,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1758,7 +1758,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1775,7 +1775,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1789,7 +1789,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1806,7 +1806,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1833,7 +1833,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1847,7 +1847,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1861,7 +1861,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1875,7 +1875,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
