@@ -9,7 +9,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
-use operator_core::key_server::ca_rotation::{CaPeriod, CaRoles, assign_roles};
+use operator_core::key_server::ca_rotation::{CaPeriod, CaRoles, assign_roles, overlap_end};
 use operator_core::objects::{labels, names};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -24,17 +24,22 @@ pub(super) const SECRET_TYPE: &str = "getvpn.dev/issuers";
 /// A list of [`Record`]s, oldest first. The name has the version of the format.
 const ENTRY: &str = "issuers.1.json";
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct Record {
     /// In Unix seconds.
     since: u64,
     /// The certificate and key in PEM, or `None` for the operator's own CA.
     pem: Option<(String, String)>,
+    /// See [`CaPeriod::trusted_until`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    trusted_until: Option<u64>,
 }
 
 /// The CAs that certify a group's members and key servers now.
 pub struct IkeIssuers {
     cas: Vec<Arc<Ca>>,
+    periods: Vec<CaPeriod>,
     roles: CaRoles,
 }
 
@@ -54,6 +59,23 @@ impl IkeIssuers {
         trusted
             .map(|index| self.cas[*index].certificate())
             .collect()
+    }
+
+    /// Returns those of its `records` that are still trusted.
+    fn retain_trusted(&self, records: Vec<Record>) -> Vec<Record> {
+        let is_trusted = |index: usize| self.roles.trusted.contains(&index);
+        let mut kept = Vec::new();
+        for (index, mut record) in records.into_iter().enumerate() {
+            // The end of an overlap follows from the next record, and must outlast it.
+            if !is_trusted(index + 1) {
+                let lifetime = MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS;
+                record.trusted_until = overlap_end(&self.periods, index, lifetime);
+            }
+            if is_trusted(index) {
+                kept.push(record);
+            }
+        }
+        kept
     }
 }
 
@@ -91,17 +113,17 @@ impl CaStore {
         let mut records = parse_records(&name, stored.as_ref())?;
         let is_changed = records.last().is_none_or(|last| last.pem != pem);
         if is_changed {
-            let since = now.as_secs();
-            records.push(Record { since, pem });
+            records.push(Record {
+                since: now.as_secs(),
+                pem,
+                trusted_until: None,
+            });
         }
         let count = records.len();
         match self.get(namespace, group).await {
             Ok(own) => {
-                let trusted = resolve(&name, &records, &own.ike, now.as_secs())?
-                    .roles
-                    .trusted;
-                let mut is_trusted = (0..count).map(|index| trusted.contains(&index));
-                records.retain(|_| is_trusted.next() == Some(true));
+                let issuers = resolve(&name, &records, &own.ike, now.as_secs())?;
+                records = issuers.retain_trusted(records);
             }
             // The operator's own CA has issued nothing that needs an overlap.
             Err(CaError::NotCreated(_)) if stored.is_none() => drop(records.drain(..count - 1)),
@@ -150,8 +172,7 @@ fn to_invalid_secret(name: &str, cause: &dyn ToString) -> CaError {
 
 fn parse_records(name: &str, secret: Option<&Secret>) -> Result<Vec<Record>, CaError> {
     let Some(secret) = secret else {
-        let (since, pem) = (0, None);
-        return Ok(vec![Record { since, pem }]);
+        return Ok(vec![Record::default()]);
     };
     let json: Zeroizing<String> = read_secret_entry(secret, ENTRY).unwrap_or_default();
     let records = serde_json::from_str::<Vec<Record>>(&json).ok();
@@ -169,10 +190,15 @@ fn resolve(name: &str, records: &[Record], own: &Arc<Ca>, now: u64) -> Result<Ik
     let periods = Vec::from_iter(records.iter().zip(&cas).map(|(record, ca)| CaPeriod {
         since: record.since,
         not_after: ca.not_after(),
+        trusted_until: record.trusted_until,
     }));
     // The group's own lifetime may have been longer when its members last renewed.
     let roles = assign_roles(&periods, MAX_MEMBER_CERTIFICATE_LIFETIME_SECONDS, now);
-    Ok(IkeIssuers { cas, roles })
+    Ok(IkeIssuers {
+        cas,
+        periods,
+        roles,
+    })
 }
 
 #[cfg(test)]

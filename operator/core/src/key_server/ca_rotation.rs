@@ -11,6 +11,8 @@ const PROPAGATION_SECONDS: u64 = 300;
 pub struct CaPeriod {
     pub since: u64,
     pub not_after: u64,
+    /// The end of its overlap, if the CA that replaced it is no longer listed. It issues nothing.
+    pub trusted_until: Option<u64>,
 }
 
 /// Positions in a list of CAs.
@@ -22,28 +24,32 @@ pub struct CaRoles {
     pub trusted: Vec<usize>,
 }
 
+/// Returns when the CA at `index` stops being trusted, or `None` for the newest.
+pub fn overlap_end(cas: &[CaPeriod], index: usize, member_seconds: u64) -> Option<u64> {
+    let last_use = cas.get(index + 1)?.since + member_seconds + 2 * PROPAGATION_SECONDS;
+    let ca = cas[index];
+    Some(ca.trusted_until.unwrap_or(last_use).min(ca.not_after))
+}
+
 /// `cas` is not empty, and starts with the oldest. Members renew after a third of their
 /// certificate's lifetime, which is `member_seconds` unless the CA expires earlier.
 pub fn assign_roles(cas: &[CaPeriod], member_seconds: u64, now: u64) -> CaRoles {
-    let is_needed = |index: &usize| {
-        cas.get(index + 1).is_none_or(|next| {
-            let last_use = next.since + member_seconds + 2 * PROPAGATION_SECONDS;
-            now < last_use.min(cas[*index].not_after)
-        })
-    };
-    let trusted = Vec::from_iter((0..cas.len()).filter(is_needed));
+    let is_needed =
+        |index: &usize| overlap_end(cas, *index, member_seconds).is_none_or(|end| now < end);
     // A switch waits for `delay`, or for one of `parts` of the time that the previous CA has left.
     let newest_after = |delay: u64, parts: u64| {
-        let has_waited = |pair: &&[usize]| {
-            let (previous, ca) = (cas[pair[0]], cas[pair[1]]);
-            now >= ca.since + delay.min(previous.not_after.saturating_sub(ca.since) / parts)
+        let has_taken_over = |index: &usize| {
+            let previous = cas[index - 1];
+            let ca = cas[*index];
+            let remaining = previous.not_after.saturating_sub(ca.since);
+            previous.trusted_until.is_some() || now >= ca.since + delay.min(remaining / parts)
         };
-        (trusted.windows(2).rfind(has_waited)).map_or(trusted[0], |pair| pair[1])
+        (1..cas.len()).rfind(has_taken_over).unwrap_or(0)
     };
     CaRoles {
         for_members: newest_after(PROPAGATION_SECONDS, 4),
         for_key_servers: newest_after(member_seconds, 2),
-        trusted,
+        trusted: (0..cas.len()).filter(is_needed).collect(),
     }
 }
 
@@ -56,8 +62,12 @@ mod tests {
 
     /// Returns the roles `seconds` after a renewal, when the old CA had `remaining` seconds left.
     fn roles_after(seconds: u64, remaining: u64) -> (usize, usize, Vec<usize>) {
-        let cas = [(0, RENEWED + remaining), (RENEWED, 2 * RENEWED)]
-            .map(|(since, not_after)| CaPeriod { since, not_after });
+        let cas =
+            [(0, RENEWED + remaining), (RENEWED, 2 * RENEWED)].map(|(since, not_after)| CaPeriod {
+                since,
+                not_after,
+                trusted_until: None,
+            });
         let roles = assign_roles(&cas, WEEK, RENEWED + seconds);
         (roles.for_members, roles.for_key_servers, roles.trusted)
     }

@@ -85,6 +85,32 @@ async fn a_running_group_moves_to_the_users_ca_and_back_with_overlapping_trust()
 }
 
 #[tokio::test]
+async fn a_replaced_ca_retires_on_time_although_its_successors_are_short_lived() {
+    let server = FakeApiServer::default();
+    let mut store = CaStore::new(server.client(), "getvpn-system");
+    let [own, ..] = reconcile(&store, None).await;
+    for day in 0..10 {
+        store.clock_offset = day * DAY;
+        let ca = build_intermediate(|parameters| {
+            parameters.not_after = date_time_ymd(1970, 1, 1) + store.now() + 3 * DAY / 2;
+        });
+        put_secret(&server, "voice", &ca.certificate, &ca.key);
+        reconcile(&store, Some("company")).await;
+        store.clock_offset += 3 * DAY / 4;
+        // The first pass forgets the CA of the day before, and the second reads what it has stored.
+        for _ in 0..2 {
+            let [members, key_servers, trusted] = reconcile(&store, Some("company")).await;
+            assert_eq!(members, ca.certificate, "day {day}");
+            assert_eq!(key_servers == own, day == 0, "day {day}");
+            assert_eq!(trusted.contains(&own), day < 7, "day {day}");
+        }
+    }
+    reconcile(&store, None).await;
+    store.clock_offset += DAY;
+    assert_eq!(reconcile(&store, None).await.each_ref(), [&own; 3]);
+}
+
+#[tokio::test]
 async fn a_new_group_trusts_only_the_intermediate_and_no_certificate_outlives_it() {
     let server = FakeApiServer::default();
     let mut store = CaStore::new(server.client(), "getvpn-system");
