@@ -30,6 +30,10 @@ pub const SUPPORTS_HOSTS: &str = "getvpn-supports-hosts";
 /// [`ENROL`](crate::enrolment::ENROL). Older operators ignore it.
 pub const NEXT_TOKEN: &str = "getvpn-next-token";
 
+/// HTTP header of a refusal, with the start of the hash of the bearer token that the operator
+/// expects. After a restore of the cluster, that is one of the host's earlier tokens.
+pub const EXPECTED_TOKEN: &str = "getvpn-expected-token";
+
 /// What `kubectl getvpn member add` prints and `gm-sidecar join` reads, as JSON.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -86,6 +86,8 @@ struct EnrolmentError {
     status: StatusCode,
     reason: &'static str,
     message: String,
+    /// The value of the header [`crds::host::EXPECTED_TOKEN`].
+    expected_token: Option<String>,
 }
 
 impl EnrolmentError {
@@ -94,6 +96,7 @@ impl EnrolmentError {
             status,
             reason,
             message: message.into(),
+            expected_token: None,
         }
     }
 
@@ -137,8 +140,10 @@ impl From<EnrolmentError> for RejectionBody {
 }
 
 impl IntoResponse for EnrolmentError {
-    fn into_response(self) -> Response {
-        (self.status, Json(RejectionBody::from(self))).into_response()
+    fn into_response(mut self) -> Response {
+        let expected = self.expected_token.take();
+        let headers = expected.map(|hash| [(crds::host::EXPECTED_TOKEN, hash)]);
+        (self.status, headers, Json(RejectionBody::from(self))).into_response()
     }
 }
 

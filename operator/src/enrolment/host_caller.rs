@@ -34,6 +34,15 @@ fn to_unavailable(error: kube::Error) -> EnrolmentError {
     EnrolmentError::service_unavailable("a request to the API server failed; retrying")
 }
 
+/// `bound` is the hash of 256 random bits, so its start helps only a caller that has that token.
+fn to_unknown_token(bound: Option<&str>) -> EnrolmentError {
+    let message = "the host has not joined with these credentials, or has replaced them since; if it was restored from a backup, run `kubectl getvpn member add --replace`";
+    EnrolmentError {
+        expected_token: bound.map(|hash| format!("{hash:.16}")),
+        ..invalid_token_error(message)
+    }
+}
+
 impl AuthenticatedHost {
     /// Authenticates the request's bearer token. With the `secret` of a valid join token, it first
     /// binds the bearer token unless another one is bound. A [`NEXT_TOKEN`] replaces the token.
@@ -69,9 +78,7 @@ impl AuthenticatedHost {
                 .filter(|it| {
                     secret.is_some_and(|secret| fingerprint(secret.as_bytes()) == it.sha256)
                 })
-                .ok_or_else(|| {
-                    invalid_token_error("the host has not joined with these credentials, or has replaced them since; if it was restored from a backup, run `kubectl getvpn member add --replace`")
-                })?;
+                .ok_or_else(|| to_unknown_token(bound.as_deref()))?;
             if bound.is_none() && status::now() <= join_token.expiry_time {
                 // The finalizer comes first, so that the Secret is deleted in the end.
                 host_records::add_finalizer(context, &member, &name)

@@ -225,7 +225,7 @@ impl OperatorClient {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(to_request_error)?;
-        let (credentials, successor) = self.token.build_headers().map_err(to_request_error)?;
+        let (credentials, attempt) = self.token.build_headers().map_err(to_request_error)?;
         let mut request = request
             .method(Method::POST)
             .header(header::HOST, "enrolment")
@@ -239,7 +239,7 @@ impl OperatorClient {
             .send_request(request)
             .await
             .map_err(to_request_error)?;
-        (self.token.handle_response(successor, &response)).map_err(to_request_error)?;
+        (self.token.handle_response(attempt, &response)).map_err(to_request_error)?;
         Ok(response)
     }
 
