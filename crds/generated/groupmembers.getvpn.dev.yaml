@@ -93,6 +93,14 @@ spec:
           spec:
             description: Desired state.
             properties:
+              activeOutsiders:
+                description: |-
+                  What `outsiders: Deny` does during a migration about outsiders that still connect. `Wait`: it
+                  takes effect once none has for `migration.holdSeconds`. `Cut`: it takes effect regardless.
+                enum:
+                - Wait
+                - Cut
+                type: string
               bypass:
                 description: |-
                   Flows that this member leaves unencrypted even though the group's rules encrypt them. The
@@ -865,6 +873,7 @@ spec:
                     maxProperties: 16
                     type: object
                 type: object
+                x-kubernetes-map-type: atomic
               rehearsal:
                 description: |-
                   If `Enabled`, a migration that has not begun to encrypt stays at `InboundOnly`, and the
@@ -1253,6 +1262,12 @@ spec:
                 - sinceTime
                 - step
                 type: object
+              networkPolicies:
+                description: Whether a member enforces NetworkPolicies.
+                enum:
+                - Ignore
+                - Enforce
+                type: string
               observedGeneration:
                 description: >-
                   The `metadata.generation` this status was computed for; -1 before the first

@@ -211,6 +211,9 @@ pub struct MemberReport {
     pub fail_closed_active: bool,
     /// Whether the member can enforce NetworkPolicies on the inner packets of encrypted traffic.
     pub enforces_network_policies: bool,
+    /// Whether its kernel has the rules that do so.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub applies_network_policies: bool,
     /// Protected interfaces that do not support multicast.
     pub without_multicast: Vec<String>,
     /// The member's status in each of its groups.

@@ -25,6 +25,9 @@ pub const ANNOTATION: &str = "getvpn.dev/node-member";
 /// releases created are scheduled only on these nodes.
 pub const NODE_LABEL: &str = "getvpn.dev/node-agent";
 
+/// Annotation of a node whose pods would be cut off without its agent. An admission policy reads it.
+pub const NEEDED_ANNOTATION: &str = "getvpn.dev/node-agent-needed";
+
 /// Label value that marks a node as running a node agent (see [`NODE_LABEL`]).
 pub const READY: &str = "ready";
 

@@ -15,7 +15,8 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 pub use self::cluster::{
-    Check, ClusterCommand, InstallArgs, ListArgs, LogsArgs, NamespaceArgs, ProtectArgs, ReportArgs,
+    Check, ClusterCommand, InstallArgs, ListArgs, LogsArgs, NamespaceArgs, Part, ProtectArgs,
+    ReportArgs, UninstallArgs,
 };
 use self::completion::CompletionTarget;
 pub(crate) use self::help::command_with_grouped_help;

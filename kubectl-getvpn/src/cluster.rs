@@ -23,6 +23,7 @@ pub mod key_servers;
 pub mod keying;
 pub mod member;
 pub mod object_reference;
+pub mod permissions;
 pub mod port_forward;
 pub mod preflight;
 pub mod prometheus;

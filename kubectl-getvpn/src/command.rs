@@ -49,6 +49,14 @@ impl CommandError {
         ClusterError::Usage(message.into()).into()
     }
 
+    /// See [`ClusterError::into_refusal`].
+    fn into_refusal(self) -> Self {
+        match self {
+            Self::Cluster(error) => error.into_refusal().into(),
+            other => other,
+        }
+    }
+
     /// Returns the exit code: 1 for errors, 2 for usage or environment problems, 3 for failed
     /// checks.
     pub(crate) fn exit_code(&self) -> u8 {

@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Creates a file that only its owner can read. On Windows, the file inherits its directory's
 /// permissions. Fails if the file already exists.
@@ -26,9 +26,22 @@ pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
 
 /// Atomically creates or replaces a file that only its owner can read.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension(format!("{}.new", std::process::id()));
+    let temporary = temporary_path(path);
     let mut file = create_file(&temporary)?;
     file.write_all(content)?;
     file.sync_all()?;
     std::fs::rename(temporary, path)
+}
+
+/// Fails if [`replace_file`] could not write `path`.
+pub(crate) fn check_replaceable(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return Err(io::ErrorKind::IsADirectory.into());
+    }
+    drop(create_file(&temporary_path(path))?);
+    std::fs::remove_file(temporary_path(path))
+}
+
+fn temporary_path(path: &Path) -> PathBuf {
+    path.with_extension(format!("{}.new", std::process::id()))
 }

@@ -18,6 +18,8 @@ use crate::k8s::kube_requests;
 
 /// Delay before retrying a failed update.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Minimum time between two passes over the nodes, each of which reads all pods.
+const NODE_DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval for checking whether a pod that has opted out may leave.
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -37,6 +39,7 @@ pub(crate) async fn label_nodes(context: Context) {
             true => tokio::time::sleep(RETRY_INTERVAL).await,
             false => context.cache.index.changed(reads).await,
         }
+        tokio::time::sleep(NODE_DEBOUNCE_INTERVAL).await;
     }
 }
 

@@ -497,7 +497,8 @@ spec:
                 description: |-
                   Keeps the network's own policies in effect between members. If set, a member announces each
                   TCP or UDP flow with an empty, unencrypted packet, and its peer accepts the flow only if the
-                  network has delivered that packet. This reveals the flows' ports.
+                  network has delivered that packet. This reveals the flows' ports. If the field is removed,
+                  members continue until no policy relies on them; see the condition `FlowsChecked`.
                 properties:
                   allowedProtocols:
                     description: |-
@@ -517,6 +518,7 @@ spec:
                         self.all(protocol,
                         protocol.matches('^(ICMP|ICMPv6|SCTP|ESP|AH|GRE|OSPF|PIM|IGMP|[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])$'))
                 type: object
+                x-kubernetes-map-type: atomic
               groupID:
                 description: Group ID that members request when they register. It cannot be changed.
                 format: int32
@@ -1752,6 +1754,16 @@ spec:
                 maxItems: 5000
                 type: array
                 x-kubernetes-list-type: atomic
+              allowedProtocols:
+                description: >-
+                  The last `spec.flowAnnouncements.allowedProtocols`, for as long as members may
+                  check flows.
+                items:
+                  maxLength: 6
+                  type: string
+                maxItems: 32
+                type: array
+                x-kubernetes-list-type: atomic
               conditions:
                 description: |-
                   Conditions of the group. Always present: Ready, KeyServersAvailable, PolicyAccepted,
@@ -2720,6 +2732,14 @@ spec:
           spec:
             description: Desired state.
             properties:
+              activeOutsiders:
+                description: |-
+                  What `outsiders: Deny` does during a migration about outsiders that still connect. `Wait`: it
+                  takes effect once none has for `migration.holdSeconds`. `Cut`: it takes effect regardless.
+                enum:
+                - Wait
+                - Cut
+                type: string
               bypass:
                 description: |-
                   Flows that this member leaves unencrypted even though the group's rules encrypt them. The
@@ -3492,6 +3512,7 @@ spec:
                     maxProperties: 16
                     type: object
                 type: object
+                x-kubernetes-map-type: atomic
               rehearsal:
                 description: |-
                   If `Enabled`, a migration that has not begun to encrypt stays at `InboundOnly`, and the
@@ -3880,6 +3901,12 @@ spec:
                 - sinceTime
                 - step
                 type: object
+              networkPolicies:
+                description: Whether a member enforces NetworkPolicies.
+                enum:
+                - Ignore
+                - Enforce
+                type: string
               observedGeneration:
                 description: >-
                   The `metadata.generation` this status was computed for; -1 before the first

@@ -204,8 +204,11 @@ pub struct GetVpnGroupSpec {
     pub ignore_plugin_policies: Vec<String>,
     /// Keeps the network's own policies in effect between members. If set, a member announces each
     /// TCP or UDP flow with an empty, unencrypted packet, and its peer accepts the flow only if the
-    /// network has delivered that packet. This reveals the flows' ports.
+    /// network has delivered that packet. This reveals the flows' ports. If the field is removed,
+    /// members continue until no policy relies on them; see the condition `FlowsChecked`.
+    // Server-side apply cannot empty a granular map, so `{}` could not follow a list of protocols.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[x_kube(merge_strategy = MapMerge::Atomic)]
     pub flow_announcements: Option<FlowAnnouncements>,
     /// What an `ipBlock` matches when members enforce NetworkPolicies. `AllAddresses`: as with most
     /// network plugins. `ExceptPods`: as with Cilium. Defaults to `status.ipBlocks`.

@@ -19,6 +19,7 @@ use super::edges::TrafficStatus;
 use super::exposure::{ExposureStatus, Outsiders};
 use super::host::{Host, HostStatus};
 use super::leaving::{LeavingPhase, OnDeletion};
+use super::link::BlockedFlows;
 use super::migration::MigrationStatus;
 use super::pod_flow::PodFlow;
 use super::security_association::Protocol;
@@ -75,7 +76,9 @@ pub struct GroupMemberSpec {
     pub group_ref: GroupRef,
     /// Selects the member pods by label. If absent, pods opt in by listing this GroupMember in
     /// their `getvpn.dev/group-members` annotation.
+    // Server-side apply cannot empty a granular map, so `{}` could not follow a narrower selector.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[x_kube(merge_strategy = MapMerge::Atomic)]
     pub pod_selector: Option<PodSelector>,
     /// Makes a gateway or VM a member, instead of pods. `kubectl getvpn member add` sets this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -138,6 +141,10 @@ pub struct GroupMemberSpec {
     /// encryption (`failClosed.presets`, `bypass`, `bypassPods` or a rule with `action: Deny`).
     #[serde(default)]
     pub outsiders: Outsiders,
+    /// What `outsiders: Deny` does during a migration about outsiders that still connect. `Wait`: it
+    /// takes effect once none has for `migration.holdSeconds`. `Cut`: it takes effect regardless.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub active_outsiders: BlockedFlows,
     /// Whether registration switches to UDP port 4500 for NAT traversal. `Auto`: switch if a NAT is
     /// detected or the member connects through the key servers' Service. `Required`: always switch.
     /// `Disabled`: never switch. A change takes effect at the next registration.
@@ -463,6 +470,10 @@ pub struct GroupMemberStatus {
     /// or with the annotation `getvpn.dev/unprotect`. The condition Leaving says what it waits for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leaving: Option<LeavingPhase>,
+    /// `Enforce` while the members enforce NetworkPolicies. After `spec.networkPolicies` has changed
+    /// to `Ignore`, they continue until the group's new `flowAnnouncements` are in effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_policies: Option<NetworkPolicyMode>,
     /// Report of the pods' unencrypted traffic. Present only if the group has a `between: Members`
     /// rule. Run `kubectl getvpn exposure` to see names instead of addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -529,7 +540,7 @@ constructors! {
     GroupMemberSpec(group_ref: GroupRef) {
         pod_selector, host, interfaces: default_interfaces(), local_interface, bypass, bypass_pods,
         failure_mode, fail_closed, key_server_order, direction, rehearsal, outsiders,
-        nat_traversal, network_policies, placement, on_deletion, sidecar,
+        active_outsiders, nat_traversal, network_policies, placement, on_deletion, sidecar,
     }
     Flow(name: impl Into<String>) {
         action, protocol, protocol_number, source, destination, source_ports, destination_ports,

@@ -58,14 +58,14 @@ pub struct Link {
     pub blocked_flows: BlockedFlows,
 }
 
-/// Handling of the flows that a link would cut.
+/// Handling of the flows that a step would cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub enum BlockedFlows {
-    /// Encryption waits until the flows end.
+    /// The step waits until the flows end.
     #[default]
     Wait,
-    /// Encryption proceeds and cuts the flows.
+    /// The step proceeds and cuts the flows.
     Cut,
 }
 

@@ -158,6 +158,15 @@ impl Feed {
         step.min(Some(applied.step)).filter(|_| can_send)
     }
 
+    /// Returns whether the kernel has rules for the pod's NetworkPolicies.
+    pub(crate) fn applies_network_policies(&self) -> bool {
+        self.running().is_ok_and(|running| {
+            let status = running.kernel.status();
+            let applied = status.applied.as_ref();
+            applied.is_some_and(|applied| applied.rules.network_policies.is_some())
+        })
+    }
+
     /// See [`MemberFeed::handle_response`].
     pub(crate) fn handle_response(&self, group_id: u32, response: Response) -> bool {
         self.update(|state| state.feed.handle_response(group_id, response, clock::now()))

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use crds::member_config::Protocol;
-use crds::v1alpha1::Keying;
+use crds::v1alpha1::{Keying, OnDeletion};
 use ipnet::IpNet;
 use operator_core::pods::namespace_protection::GroupName;
 
@@ -144,9 +144,36 @@ pub struct ProtectArgs {
     /// 3 if there is anything
     #[arg(long)]
     pub rehearse: bool,
-    /// Check the prerequisites, print the resources to commit to Git, and change nothing
+    /// What deleting the GroupMember of these namespaces does to their pods. An existing one keeps
+    /// its value by default. A new one gets `unprotect` with --dry-run, so that a commit can be
+    /// reverted, and otherwise `keep-encrypting`
+    #[arg(long, value_name = "ACTION", value_parser = on_deletion_parser(), ignore_case = true)]
+    pub on_deletion: Option<OnDeletion>,
+    /// Check the prerequisites, and change nothing. Print what to commit to Git: the group, its
+    /// rules, and the objects of all namespaces that `protect` has put into it
     #[arg(long)]
     pub dry_run: bool,
+    /// With --dry-run, print only this part, for a file of its own
+    #[arg(
+        long,
+        value_enum,
+        ignore_case = true,
+        value_name = "PART",
+        requires = "dry_run"
+    )]
+    pub only: Option<Part>,
+    /// With --dry-run, leave out the Namespaces, because other files have them
+    #[arg(long, requires = "dry_run")]
+    pub no_namespaces: bool,
+}
+
+/// A part of what `protect --dry-run` prints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Part {
+    /// The group, which then allows the given namespaces, and its rules
+    Group,
+    /// The given namespaces and their GroupMembers. Needs no access to the group
+    Members,
 }
 
 /// Returns the protocol as the group's `allowedProtocols` spells it.
@@ -218,6 +245,23 @@ pub struct InstallArgs {
     pub helm_arguments: Vec<String>,
 }
 
+/// The arguments of `uninstall`.
+#[derive(Args, Debug)]
+pub struct UninstallArgs {
+    /// Also delete the key servers' volumes, and the Secrets that decrypt them
+    #[arg(long)]
+    pub delete_keys: bool,
+    /// Do not ask
+    #[arg(long)]
+    pub yes: bool,
+    /// How long to wait, such as 90s or 10m
+    #[arg(long, value_name = "TIME", default_value = "15m", value_parser = parse_duration)]
+    pub timeout: Duration,
+    /// Run the checks, list what would happen, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
 /// Subcommands that operate on a Kubernetes cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
@@ -235,9 +279,17 @@ pub enum ClusterCommand {
         after_help = "Examples:\n  kubectl getvpn install\n  kubectl getvpn install --chart charts/getvpn -- --set global.imageRegistry=registry.example.com"
     )]
     Install(InstallArgs),
+    /// Turn all encryption off in steps, and remove getvpn. Lists what it will do, and asks first.
+    /// Also removes what a failed removal has left. Exit code 3 on timeout
+    #[command(
+        after_help = "Examples:\n  kubectl getvpn uninstall --dry-run\n  kubectl getvpn uninstall --delete-keys --yes"
+    )]
+    Uninstall(UninstallArgs),
     /// Encrypt all traffic between the pods of the given namespaces. Adding sidecars restarts the
     /// workloads
-    #[command(after_help = "Example:\n  kubectl getvpn protect namespace front shop data")]
+    #[command(
+        after_help = "Examples:\n  kubectl getvpn protect namespace front shop data\n  kubectl getvpn protect namespace shop --dry-run > protect.yaml"
+    )]
     Protect(ProtectArgs),
     /// Undo `protect` for the given namespaces. Workloads restart if they have sidecars
     #[command(
@@ -489,5 +541,16 @@ fn keying_parser() -> impl TypedValueParser<Value = Keying> {
     PossibleValuesParser::new(["group", "pairs"]).map(|it| match it.eq_ignore_ascii_case("pairs") {
         true => Keying::Pairs,
         false => Keying::Group,
+    })
+}
+
+fn on_deletion_parser() -> impl TypedValueParser<Value = OnDeletion> {
+    let names = PossibleValuesParser::new([
+        PossibleValue::new("keep-encrypting").alias("KeepEncrypting"),
+        PossibleValue::new("unprotect"),
+    ]);
+    names.map(|name| match name.eq_ignore_ascii_case("unprotect") {
+        true => OnDeletion::Unprotect,
+        false => OnDeletion::KeepEncrypting,
     })
 }

@@ -6,7 +6,7 @@ use super::Arguments;
 
 #[rustfmt::skip]
 const TASKS: [(&str, &[&str]); 7] = [
-    ("Encrypt an application", &["preflight", "install", "protect", "opening", "migration", "unprotect"]),
+    ("Encrypt an application", &["preflight", "install", "protect", "opening", "migration", "unprotect", "uninstall"]),
     ("See what is encrypted", &["status", "edges", "report", "exposure", "explain"]),
     ("Troubleshoot", &["diagnose", "connectivity-test", "encrypt-status", "logs", "reregister", "network-policies", "sysdump"]),
     ("List", &["groups", "keyservers", "members", "sa"]),

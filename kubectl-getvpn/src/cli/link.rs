@@ -66,7 +66,7 @@ pub struct AddLinkArgs {
     #[arg(long, value_name = "CONTEXT=ADDRESS:PORT", value_parser = |text: &str| parse_for_context(text, parse_address))]
     pub operator: Vec<(String, Vec<SocketAddr>)>,
     /// Cut the flows that cannot be encrypted, such as those with pods that are not members,
-    /// instead of stopping
+    /// instead of stopping. Applies only to the step that the link then waits at
     #[arg(long)]
     pub cut_flows: bool,
     /// Check the networks for overlaps, print both groups to commit to Git, and change nothing

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::fmt::Debug;
 
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::core::NamespaceResourceScope;
@@ -14,6 +14,8 @@ use serde::de::DeserializeOwned;
 
 use super::arguments::ClusterArguments;
 use super::error::{ClusterError, is_forbidden};
+
+pub const FIELD_MANAGER: &str = "kubectl-getvpn";
 
 /// A namespaced Kubernetes resource type.
 pub trait NamespacedResource:
@@ -45,6 +47,8 @@ pub struct Connection {
     pub group_selector: Option<String>,
     /// The value of `--operator-namespace`.
     pub operator_namespace: Option<String>,
+    /// Whether the API server only checks the writes. See [`Self::dry_run`].
+    pub is_dry_run: bool,
 }
 
 impl Connection {
@@ -93,6 +97,7 @@ impl Connection {
             all_namespaces: args.all_namespaces,
             group_selector: None,
             operator_namespace: args.operator_namespace.clone(),
+            is_dry_run: false,
         })
     }
 
@@ -161,6 +166,72 @@ impl Connection {
             ..self.clone()
         }
     }
+
+    /// Returns a copy whose writes pass validation and admission, and are then discarded. A command
+    /// that writes several objects tries them with it first, so that a refusal changes nothing.
+    pub fn dry_run(&self) -> Self {
+        Self {
+            is_dry_run: true,
+            ..self.clone()
+        }
+    }
+
+    pub fn patch_params(&self) -> PatchParams {
+        PatchParams {
+            dry_run: self.is_dry_run,
+            ..PatchParams::default()
+        }
+    }
+
+    /// Returns the parameters of a server-side apply.
+    pub fn apply_params(&self) -> PatchParams {
+        PatchParams {
+            dry_run: self.is_dry_run,
+            ..PatchParams::apply(FIELD_MANAGER)
+        }
+    }
+
+    pub fn post_params(&self) -> PostParams {
+        PostParams {
+            dry_run: self.is_dry_run,
+            ..PostParams::default()
+        }
+    }
+
+    pub fn delete_params(&self) -> DeleteParams {
+        DeleteParams {
+            dry_run: self.is_dry_run,
+            ..DeleteParams::background()
+        }
+    }
+
+    /// Applies a JSON merge patch, and returns the result. A missing object is not an error.
+    pub async fn merge_patch<K: Clone + Debug + DeserializeOwned>(
+        &self,
+        api: &Api<K>,
+        name: &str,
+        patch: serde_json::Value,
+        operation: &str,
+    ) -> Result<Option<K>, ClusterError> {
+        match (api.patch(name, &self.patch_params(), &Patch::Merge(patch))).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+            result => (result.map(Some)).map_err(ClusterError::wrap_api_error(operation)),
+        }
+    }
+
+    /// Deletes an object, unless it is missing. Returns it if it still exists.
+    pub async fn delete<K: Clone + Debug + DeserializeOwned>(
+        &self,
+        api: &Api<K>,
+        name: &str,
+        operation: &str,
+    ) -> Result<Option<K>, ClusterError> {
+        match api.delete(name, &self.delete_params()).await {
+            Ok(deleted) => Ok(deleted.left()),
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+            Err(error) => Err(ClusterError::wrap_api_error(operation)(error)),
+        }
+    }
 }
 
 /// Lists objects. Names those that cannot be decoded in a note, and skips them.
@@ -216,25 +287,4 @@ fn merge_kubeconfigs(paths: &OsStr) -> Result<Option<Kubeconfig>, KubeconfigErro
         .try_fold(None, |merged: Option<Kubeconfig>, next| {
             merged.unwrap_or_default().merge(next?).map(Some)
         })
-}
-
-/// Applies a JSON merge patch to an object. A missing object is not an error.
-pub async fn merge_patch<K>(
-    api: &Api<K>,
-    name: &str,
-    patch: serde_json::Value,
-    operation: &str,
-) -> Result<(), ClusterError>
-where
-    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
-{
-    match api
-        .patch(name, &PatchParams::default(), &Patch::Merge(patch))
-        .await
-    {
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-        result => result
-            .map(drop)
-            .map_err(ClusterError::wrap_api_error(operation)),
-    }
 }

@@ -306,6 +306,7 @@ mod tests {
         let url = format!("http://{address}").parse().expect("a URL");
         Connection {
             cluster_name: None,
+            is_dry_run: false,
             group_selector: None,
             operator_namespace: None,
             client: Client::try_from(Config::new(url)).expect("a client"),

@@ -98,6 +98,23 @@ impl ClusterError {
         matches!(self, Self::Api { source, .. } if is_forbidden(source))
     }
 
+    /// Turns the API server's refusal of a request that precedes all changes into one of the
+    /// command. Other errors are returned unchanged.
+    pub fn into_refusal(self) -> Self {
+        let Self::Api { source, .. } = &self else {
+            return self;
+        };
+        match &**source {
+            kube::Error::Api(status) if status.code == 403 => Self::Usage(format!(
+                "{self}; ask the cluster's administrator.\nNothing was changed."
+            )),
+            kube::Error::Api(status) if status.code < 500 => {
+                Self::Usage(format!("{self}\nNothing was changed."))
+            }
+            _ => self,
+        }
+    }
+
     /// Adds the API server's URL to a transport error. Other errors are returned unchanged.
     pub fn with_server_url(self, server: &str) -> Self {
         match self {

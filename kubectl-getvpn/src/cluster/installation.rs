@@ -25,6 +25,8 @@ pub struct Installation {
     pub namespaced: Connection,
     /// Whether the namespace is only the default, because the user may not look it up.
     pub is_assumed: bool,
+    /// Whether the namespace is only the default, for any reason.
+    pub is_default: bool,
 }
 
 /// The command-line flags of the operator.
@@ -61,6 +63,7 @@ impl Installation {
         Ok(Self {
             namespaced: connection.with_namespace(names.first().map_or(DEFAULT_NAMESPACE, |it| it)),
             is_assumed: is_assumed && names.is_empty(),
+            is_default: names.is_empty(),
         })
     }
 

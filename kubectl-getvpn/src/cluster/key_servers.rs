@@ -286,6 +286,7 @@ mod tests {
         };
         let router: Router = Router::new().fallback(response);
         Connection {
+            is_dry_run: false,
             cluster_name: None,
             group_selector: None,
             operator_namespace: None,

@@ -2,7 +2,7 @@
 
 use crds::v1alpha1::{Action, Keying, SecurityAssociation};
 use kube::ResourceExt;
-use kube::api::{Patch, PatchParams};
+use kube::api::Patch;
 use operator_core::objects::list_utils::array_items;
 use serde_json::{Value, json};
 
@@ -40,7 +40,7 @@ pub async fn set(connection: &Connection, group: &str, keying: Keying) -> Result
     for association in all.into_iter().filter(differs) {
         let api = connection.namespaced_api::<SecurityAssociation>();
         let patched = api
-            .patch(&association.name_any(), &PatchParams::default(), &patch)
+            .patch(&association.name_any(), &connection.patch_params(), &patch)
             .await;
         // An older CRD silently drops the field.
         if differs(&patched.map_err(ClusterError::wrap_api_error(

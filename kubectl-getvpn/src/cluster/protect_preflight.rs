@@ -30,6 +30,15 @@ pub enum Placement {
     Node,
 }
 
+impl From<Placement> for MemberPlacement {
+    fn from(placement: Placement) -> Self {
+        match placement {
+            Placement::Node => Self::Node,
+            Placement::Sidecar => Self::Sidecar,
+        }
+    }
+}
+
 /// Whether members enforce NetworkPolicies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
 pub enum PolicyMode {
@@ -101,11 +110,7 @@ pub async fn resolve_protect_settings(
         has_pair_keys: existing.is_none() && flags.has_pair_keys(),
         group_namespaces: flags.group_namespaces(),
         existing,
-        placement: match placement {
-            Some(Placement::Node) => MemberPlacement::Node,
-            Some(Placement::Sidecar) => MemberPlacement::Sidecar,
-            None => default_placement(has_agents),
-        },
+        placement: placement.map_or(default_placement(has_agents), MemberPlacement::from),
         group,
         operator_namespace: system,
     };

@@ -21,6 +21,7 @@ mod reregister;
 mod scope;
 mod signing_key;
 mod status;
+mod uninstall;
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -64,8 +65,10 @@ pub(crate) fn run(
     arguments.all_namespaces |=
         matches!(command, ClusterCommand::Report(_)) && arguments.namespace.is_none();
     with_session(&arguments, async |session| {
-        if let ClusterCommand::Install(install) = &command {
-            return session.install(&arguments, install).await;
+        match &command {
+            ClusterCommand::Install(install) => return session.install(&arguments, install).await,
+            ClusterCommand::Uninstall(args) => return session.uninstall(&arguments, args).await,
+            _ => {}
         }
         if command.uses_current_namespace() {
             session.require_namespace().await?;
@@ -105,12 +108,24 @@ fn with_session(
     })
 }
 
+/// Asks on standard error, and fails unless the user agrees.
+fn confirm(question: &str) -> Result<(), ClusterError> {
+    runtime::print_error!("{question} [y/N]");
+    let answer = std::io::stdin().lines().next().and_then(Result::ok);
+    match answer.unwrap_or_default().trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(ClusterError::Usage(
+            "nothing was changed; in a script, confirm with --yes".to_owned(),
+        )),
+    }
+}
+
 impl ClusterSession {
     async fn run(&self, command: ClusterCommand) -> Result<ExitCode, CommandError> {
         let connection = &self.connection;
         match command {
             ClusterCommand::Preflight { namespaces } => self.preflight(&namespaces).await,
-            ClusterCommand::Install(_) | ClusterCommand::Link(_) => {
+            ClusterCommand::Install(_) | ClusterCommand::Uninstall(_) | ClusterCommand::Link(_) => {
                 unreachable!("`run` handles it, with the global flags")
             }
             ClusterCommand::Protect(arguments) => self.protect(arguments).await,

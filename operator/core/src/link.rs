@@ -57,6 +57,11 @@ pub const LINK_OF_LABEL: &str = "getvpn.dev/link-of";
 /// Annotation of a group that names a site. Once `spec.links` lacks that site, the link ends without
 /// steps.
 pub const ABANDON_ANNOTATION: &str = "getvpn.dev/abandon-link";
+/// Annotation that limits [`ABANDON_ANNOTATION`] to one `metadata.generation` of the group, so that
+/// it cannot apply to a later link.
+pub const ABANDON_GENERATION_ANNOTATION: &str = "getvpn.dev/abandon-link-generation";
+/// Annotation of a group with a value from [`build_cut_consent`].
+pub const CUT_FLOWS_ANNOTATION: &str = "getvpn.dev/cut-flows";
 
 const MEMBER_SUFFIX: &str = ".member.getvpn";
 
@@ -69,6 +74,23 @@ pub fn list_active(group: &GetVpnGroup) -> impl Iterator<Item = &LinkStatus> {
     list(group)
         .iter()
         .filter(|link| link.progress.step.is_some())
+}
+
+/// Returns whether the link to `site` ends without steps once `spec.links` lacks it.
+pub fn is_abandoned(group: &GetVpnGroup, site: &str) -> bool {
+    let generation = labels::annotation(&group.metadata, ABANDON_GENERATION_ANNOTATION);
+    labels::annotation(&group.metadata, ABANDON_ANNOTATION) == Some(site)
+        && generation.is_none_or(|text| text.parse().ok() == group.metadata.generation)
+}
+
+/// Returns the value that lets `link` cut flows in order to leave its current step. The next step
+/// has another revision, so the consent needs no one to withdraw it.
+pub fn build_cut_consent(link: &LinkStatus) -> String {
+    format!("{}/{}", link.link.name, link.progress.revision)
+}
+
+pub fn has_cut_consent(group: &GetVpnGroup, link: &LinkStatus) -> bool {
+    labels::annotation(&group.metadata, CUT_FLOWS_ANNOTATION) == Some(&build_cut_consent(link))
 }
 
 pub fn find_by_address(group: &GetVpnGroup, address: IpAddr) -> Option<&LinkStatus> {

@@ -130,8 +130,8 @@ async fn protect_namespace(
     }
     let names = BTreeSet::from([name.clone()]);
     if plan.existing.is_none() {
-        let mut random = [0; 4];
-        runtime::entropy::fill(&mut random);
+        let home = context.cache.namespace(operator_namespace);
+        let uid = home.and_then(|home| home.uid()).unwrap_or_default();
         let classes = Api::<StorageClass>::all(context.client.clone());
         let classes = classes.list(&ListParams::default()).await;
         let classes = classes.api_context(|| "list StorageClasses".to_owned())?;
@@ -139,7 +139,7 @@ async fn protect_namespace(
         if !has_class {
             tracing::info!("{}", namespace_protection::EMPTY_DIR_NOTE);
         }
-        let [group, association] = plan.build_group_manifests(&names, has_class, random);
+        let [group, association] = plan.build_group_manifests(&names, has_class, &uid);
         // Create the SecurityAssociation only if it is missing. An earlier attempt may have created
         // it and then failed.
         if context

@@ -489,7 +489,8 @@ spec:
                 description: |-
                   Keeps the network's own policies in effect between members. If set, a member announces each
                   TCP or UDP flow with an empty, unencrypted packet, and its peer accepts the flow only if the
-                  network has delivered that packet. This reveals the flows' ports.
+                  network has delivered that packet. This reveals the flows' ports. If the field is removed,
+                  members continue until no policy relies on them; see the condition `FlowsChecked`.
                 properties:
                   allowedProtocols:
                     description: |-
@@ -509,6 +510,7 @@ spec:
                         self.all(protocol,
                         protocol.matches('^(ICMP|ICMPv6|SCTP|ESP|AH|GRE|OSPF|PIM|IGMP|[1-9][0-9]?|1[0-9][0-9]|2[0-4][0-9]|25[0-5])$'))
                 type: object
+                x-kubernetes-map-type: atomic
               groupID:
                 description: Group ID that members request when they register. It cannot be changed.
                 format: int32
@@ -1742,6 +1744,16 @@ spec:
                   - namespace
                   type: object
                 maxItems: 5000
+                type: array
+                x-kubernetes-list-type: atomic
+              allowedProtocols:
+                description: >-
+                  The last `spec.flowAnnouncements.allowedProtocols`, for as long as members may
+                  check flows.
+                items:
+                  maxLength: 6
+                  type: string
+                maxItems: 32
                 type: array
                 x-kubernetes-list-type: atomic
               conditions:

@@ -53,14 +53,14 @@ spec:
     kind: GetVpnGroup
   matchConstraints:
     objectSelector:
-      matchExpressions:
-        - key: getvpn.dev/group
-          operator: Exists
+      matchLabels:
+        app.kubernetes.io/managed-by: getvpn-operator
     resourceRules:
-      - apiGroups: ["", apps, networking.k8s.io, policy]
-        apiVersions: [v1]
+      - apiGroups: ["*"]
+        apiVersions: ["*"]
         operations: [DELETE]
-        resources: [configmaps, networkpolicies, poddisruptionbudgets, secrets, serviceaccounts, services, statefulsets]
+        resources: ["*"]
+        scope: Namespaced
   matchConditions:
     - name: by-the-garbage-collector
       expression: request.userInfo.username in ['system:serviceaccount:kube-system:generic-garbage-collector', 'system:kube-controller-manager']

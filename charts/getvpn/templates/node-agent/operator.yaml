@@ -66,11 +66,14 @@ spec:
         == (has(oldObject.metadata.{{ $field }}) ? oldObject.metadata.{{ $field }} : [])
         {{- end }}
         && (request.resource.resource == 'nodes'
-        ? variables.labelsChanged.all(it, it == 'getvpn.dev/node-agent') && size(variables.annotationsChanged) == 0
+        ? variables.labelsChanged.all(it, it == 'getvpn.dev/node-agent')
+        && variables.annotationsChanged.all(it, it == 'getvpn.dev/node-agent-needed')
         : variables.labelsChanged.all(it, it.startsWith('member.getvpn.dev/') || (it == 'getvpn.dev/role'
-        && [variables.labelsBefore, variables.labelsAfter].all(all, !(it in all) || all[it] == 'member')))
-        && variables.annotationsChanged.all(it, it in ['getvpn.dev/injected', 'getvpn.dev/node-member']))
-      message: "the account of getvpn's operator may only change the label `getvpn.dev/node-agent` of a node, and the labels and annotations that make a pod a member"
+        && [variables.labelsBefore, variables.labelsAfter].all(all, !(it in all) || all[it] == 'member'))
+        || (it == 'getvpn.dev/inject' && !(it in variables.labelsAfter) && 'getvpn.dev/opted-out-by' in variables.annotationsBefore))
+        && variables.annotationsChanged.all(it, it in ['getvpn.dev/injected', 'getvpn.dev/node-member']
+        || (it == 'getvpn.dev/opted-out-by' && !(it in variables.annotationsAfter))))
+      message: "the account of getvpn's operator may only change the label `getvpn.dev/node-agent` of a node and its annotation `getvpn.dev/node-agent-needed`, and the labels and annotations that make a pod a member"
       reason: Forbidden
     - expression: >-
         !has(request.subResource) || request.subResource != 'status' || (

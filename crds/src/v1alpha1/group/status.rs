@@ -53,6 +53,11 @@ pub struct GetVpnGroupStatus {
     /// when all members check. Only then is it safe to let the network pass ESP between members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow_announcements: Option<AnnouncementStep>,
+    /// The last `spec.flowAnnouncements.allowedProtocols`, for as long as members may check flows.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32), inner(length(max = 6)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub allowed_protocols: Vec<String>,
     /// The default of `spec.ipBlocks`. The operator detects it once, and never changes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ip_blocks: Option<IpBlockMatching>,

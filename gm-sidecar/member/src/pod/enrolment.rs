@@ -472,6 +472,7 @@ impl Enrolment {
             version: runtime::version::number().to_owned(),
             fail_closed_active: report.guard.closed,
             enforces_network_policies: true,
+            applies_network_policies: self.feed.applies_network_policies(),
             announcements: self.feed.announcement_step(),
             without_multicast: report.without_multicast,
             groups: groups.collect(),

@@ -7,7 +7,7 @@ use operator_core::key_server::status::{
     CONDITION_SIGNING_KEY_READY, REASON_KEY_SERVER_MISMATCH,
 };
 use operator_core::link::{self, CONDITION_LINKED};
-use operator_core::migration::announcements::CONDITION_FLOWS_CHECKED;
+use operator_core::migration::announcements::{CONDITION_FLOWS_CHECKED, REASON_STILL_NEEDED};
 use operator_core::migration::plugin_policies::{
     REASON_IGNORED, REASON_NOT_ENFORCED, REASON_UNKNOWN_RESOURCES,
 };
@@ -77,13 +77,14 @@ const ERROR_CONDITION_REASONS: &[&str] = &[
     link::REASON_KEYS_MISSING,
 ];
 
-/// Pairs of condition reason and runbook name. These reasons always produce a warning, whether the
-/// condition is `True` or `False`.
-const RUNBOOKS_BY_WARNING_REASON: &[(&str, &str)] = &[
-    ("QuorumAtRisk", "quorum-at-risk"),
-    ("KeyServersCutOff", "quorum-at-risk"),
-    ("SenderSpaceLow", "sender-space-low"),
-    (link::REASON_WARNING, "link-broken"),
+/// Pairs of condition reason and page under `docs/how-to`. These reasons always produce a warning,
+/// whether the condition is `True` or `False`.
+const PAGES_BY_WARNING_REASON: &[(&str, &str)] = &[
+    ("QuorumAtRisk", "runbooks/quorum-at-risk"),
+    ("KeyServersCutOff", "runbooks/quorum-at-risk"),
+    ("SenderSpaceLow", "runbooks/sender-space-low"),
+    (link::REASON_WARNING, "runbooks/link-broken"),
+    (REASON_STILL_NEEDED, "network-policies"),
 ];
 
 /// The suggested fix for a pod that is cut off from other members.
@@ -229,9 +230,9 @@ fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: 
         };
         if is_positive
             && status == "True"
-            && let Some(runbook) = lookup_condition_reason(RUNBOOKS_BY_WARNING_REASON, reason)
+            && let Some(page) = lookup_condition_reason(PAGES_BY_WARNING_REASON, reason)
         {
-            let remedy = format!("see docs/how-to/runbooks/{runbook}.md");
+            let remedy = format!("see docs/how-to/{page}.md");
             recorder.add_warning(reason, message, &remedy);
         }
         let may_be_intended = [

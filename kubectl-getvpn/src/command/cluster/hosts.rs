@@ -9,7 +9,6 @@ use crds::v1alpha1::{GroupMember, MemberDirection, Preset};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use kube::api::{DeleteParams, PostParams};
 use operator_core::objects::conditions::{CONDITION_MIGRATED, CONDITION_READY, CONDITION_STALLED};
 use operator_core::objects::list_utils::array_items;
 use operator_core::resources::group_sharing::GroupKey;
@@ -22,10 +21,11 @@ use super::ClusterSession;
 use super::protect::progress::{check_condition, fetch_current_status, wait_until_or_advise};
 use crate::cli::AddHostArgs;
 use crate::cluster::addresses::namespaced_name;
-use crate::cluster::connection::{Connection, merge_patch};
+use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::hosts::{ExternalEndpoint, find_host, guess_pod_networks};
 use crate::cluster::installation::Installation;
+use crate::cluster::permissions::{Permissions, Scope};
 use crate::cluster::resources::{self, to_json};
 use crate::cluster::table::{format_json_value, render_section, render_structured};
 use crate::command::rekey_progress::POLL_INTERVAL;
@@ -59,6 +59,11 @@ impl ClusterSession {
             true => endpoint.addresses(connection).await?,
             false => args.operator.clone(),
         };
+        if let Some(path) = &args.token_file {
+            // The token is lost otherwise, and it may have evicted a host by then.
+            private_file::check_replaceable(path)
+                .map_err(ClusterError::wrap_io_error("write", path))?;
+        }
         let secret = hex::encode(runtime::entropy::bytes::<32>());
         let expiry = Time(Timestamp::UNIX_EPOCH + clock::since_epoch() + args.valid_for);
         let token =
@@ -118,11 +123,23 @@ impl ClusterSession {
             .filter(|_| !args.dry_run)
         {
             check_replaceable(&existing, args.replace)?;
-            // The token comes last, because it evicts the host that has joined.
-            for spec in [spec, json!({ "host": { "token": token } })] {
-                merge_patch(&api, name, json!({ "spec": spec }), &operation).await?;
-                wait_until_accepted(connection, name).await?;
+            // An interrupted `member remove` leaves this, and the new host would send plaintext.
+            if existing.spec.direction == MemberDirection::InboundOnly {
+                spec["direction"] = json!(MemberDirection::Inherit);
             }
+            let write = async |spec: Value| {
+                let patch = json!({ "spec": spec });
+                connection.merge_patch(&api, name, patch, &operation).await
+            };
+            write(spec).await.map_err(ClusterError::into_refusal)?;
+            // The operator keeps the addresses that it has accepted, so a refused spec does no harm.
+            if let Err(error) = wait_until_accepted(connection, name).await {
+                write(json!(existing.spec)).await?;
+                return Err(error);
+            }
+            // The token comes last, because it evicts the host that has joined.
+            write(json!({ "host": { "token": token } })).await?;
+            wait_until_accepted(connection, name).await?;
             return Ok(api.get(name).await.map_err(failed())?);
         }
         if args.pod_networks.is_empty() {
@@ -144,14 +161,14 @@ impl ClusterSession {
             try_print!("{}", render_structured(self.output, &manifest));
             return Ok(member);
         }
-        let created = api
-            .create(&PostParams::default(), &member)
-            .await
-            .map_err(failed())?;
+        let mut permissions = Permissions::default();
+        permissions.add::<GroupMember>(&["create"], &Scope::namespace(&connection.namespace));
+        permissions.add::<GroupMember>(&["delete"], &Scope::object(&connection.namespace, name));
+        permissions.check(connection, "member add").await?;
+        let created = api.create(&connection.post_params(), &member).await;
+        let created = created.map_err(failed())?;
         if let Err(error) = wait_until_accepted(connection, name).await {
-            api.delete(name, &DeleteParams::default())
-                .await
-                .map_err(failed())?;
+            connection.delete(&api, name, &operation).await?;
             return Err(error);
         }
         Ok(created)
@@ -173,9 +190,22 @@ impl ClusterSession {
             connection.namespaced_api::<GroupMember>(),
             clock::now() + timeout,
         );
-        if !now && host::is_on_roster(&member) && host::current_name(&member).is_some() {
+        let has_steps =
+            !now && host::is_on_roster(&member) && host::current_name(&member).is_some();
+        let scope = Scope::object(&connection.namespace, name);
+        let mut permissions = Permissions::default();
+        permissions.add::<GroupMember>(&["delete", "get"], &scope);
+        if has_steps {
+            permissions.add::<GroupMember>(&["patch"], &scope);
+        }
+        permissions.check(&connection, "member remove").await?;
+        let operation = format!("delete GroupMember {name}");
+        let tried = connection.dry_run().delete(&api, name, &operation).await;
+        tried.map_err(ClusterError::into_refusal)?;
+        if has_steps {
             let patch = json!({ "spec": { "direction": MemberDirection::InboundOnly } });
-            merge_patch(&api, name, patch, "change the GroupMember's `direction`").await?;
+            let operation = "change the GroupMember's `direction`";
+            connection.merge_patch(&api, name, patch, operation).await?;
             let has_stepped_down = async || {
                 let status = fetch_current_status::<GroupMember>(&connection, name).await?;
                 Ok(if status.is_object() && status["migration"].is_null() {
@@ -196,12 +226,10 @@ impl ClusterSession {
                 return Ok(exit_code_for_checks(false));
             }
         }
-        let failed = || ClusterError::wrap_api_error(format!("delete GroupMember {name}"));
-        api.delete(name, &DeleteParams::default())
-            .await
-            .map_err(failed())?;
+        connection.delete(&api, name, &operation).await?;
         let is_gone = async || {
-            let left = api.get_opt(name).await.map_err(failed())?;
+            let left =
+                (api.get_opt(name).await).map_err(ClusterError::wrap_api_error(&operation))?;
             Ok(left.map_or(Ok(()), |_| {
                 Err("waiting for the operator and the key servers".to_owned())
             }))

@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use crds::node_member::ROLE;
 use crds::v1alpha1::{GetVpnGroup, Keying};
 use k8s_openapi::api::apps::v1::Deployment;
-use k8s_openapi::api::core::v1::{Namespace, Pod};
-use kube::api::{ListParams, Patch, PatchParams};
+use k8s_openapi::api::core::v1::{Namespace, Pod, Secret};
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch};
 use kube::{Api, ResourceExt};
-use operator_core::objects::labels::{POD_SECURITY_ENFORCE_LABEL, ROLE_LABEL};
+use operator_core::objects::labels::{APP_NAME, POD_SECURITY_ENFORCE_LABEL, ROLE_LABEL};
 use operator_core::objects::list_utils::sorted_unique;
 use operator_core::resources::group_member::pods::is_ready;
 use serde_json::{Value, json};
@@ -18,17 +18,15 @@ use crate::cli::InstallArgs;
 use crate::cluster::arguments::ClusterArguments;
 use crate::cluster::connection::Connection;
 use crate::cluster::diagnosis_context::fetch_latest_event_message;
-use crate::cluster::error::ClusterError;
-use crate::cluster::helm::Helm;
+use crate::cluster::error::{ClusterError, is_forbidden};
+use crate::cluster::helm::{DEFAULT_RELEASE, Helm, RELEASE_ANNOTATION};
 use crate::cluster::installation::{Installation, OPERATOR_NAME};
+use crate::cluster::permissions::{Permissions, Scope};
 use crate::cluster::preflight::{self, Report};
 use crate::cluster::protect_preflight::Placement;
 use crate::cluster::table::{OutputFormat, render_structured};
 use crate::command::{CommandError, exit_code_for_checks};
 
-const DEFAULT_RELEASE: &str = "getvpn";
-/// The annotation in which Helm names the release of an object.
-const RELEASE_ANNOTATION: &str = "meta.helm.sh/release-name";
 /// The URL of the chart that was published together with this program.
 const PUBLISHED_CHART: Option<&str> = option_env!("GETVPN_PUBLISHED_CHART");
 
@@ -73,15 +71,22 @@ impl ClusterSession {
             return Ok(ExitCode::SUCCESS);
         };
 
-        let has_agents = values["nodeAgent"]["enabled"] == true;
-        if has_agents {
-            allow_node_agents(&system).await?;
-        }
         let timeout = format!("--timeout={}s", arguments.timeout.as_secs());
         let mut flags = Vec::from_iter(
             [&release, chart, "--create-namespace", "--wait", &timeout].map(str::to_owned),
         );
         flags.extend(arguments.helm_arguments.iter().cloned());
+        // The namespace's label admits privileged pods, so it waits until nothing else can refuse.
+        let Some(objects) = helm.render(&values, &flags)? else {
+            runtime::print_error!("Nothing was changed.");
+            return Ok(ExitCode::FAILURE);
+        };
+        let has_agents = values["nodeAgent"]["enabled"] == true;
+        let checked = check_writes(&system, &objects, has_agents).await;
+        checked.map_err(ClusterError::into_refusal)?;
+        if has_agents {
+            set_pod_security(&system, Some("privileged")).await?;
+        }
         if !helm.upgrade(&values, &flags)? {
             describe_unready_pods(&system).await?;
             return Ok(ExitCode::FAILURE);
@@ -161,23 +166,79 @@ fn choose_values(
     Ok(values)
 }
 
-/// Creates or labels the operator's namespace, so that Pod Security admits the agents.
-async fn allow_node_agents(system: &Connection) -> Result<(), ClusterError> {
-    let namespace = json!({
-        "apiVersion": "v1",
-        "kind": "Namespace",
-        "metadata": { "name": system.namespace, "labels": { POD_SECURITY_ENFORCE_LABEL: "privileged" } },
-    });
+/// Fails if the user may not write `objects`, or if an admission policy forbids one.
+async fn check_writes(
+    system: &Connection,
+    objects: &[DynamicObject],
+    has_agents: bool,
+) -> Result<(), ClusterError> {
+    let mut permissions = Permissions::default();
+    // Helm stores its releases in Secrets.
+    permissions.add::<Secret>(&["create", "update"], &Scope::namespace(&system.namespace));
+    let mut writes = Vec::new();
+    for object in objects {
+        let Some(Ok(kind)) = object.types.as_ref().map(GroupVersionKind::try_from) else {
+            continue;
+        };
+        let resource = ApiResource::from_gvk(&kind);
+        let client = system.client.clone();
+        let (api, scope) = match &object.metadata.namespace {
+            Some(name) => (
+                Api::namespaced_with(client, name, &resource),
+                Scope::namespace(name),
+            ),
+            None => (
+                Api::<DynamicObject>::all_with(client, &resource),
+                Scope::cluster(),
+            ),
+        };
+        // The chart's `extraObjects` may leave their namespace to Helm.
+        if object.labels().get(APP_NAME.0).map(String::as_str) == Some(APP_NAME.1) {
+            permissions.add_resource(&resource, &["create", "get", "patch"], &scope);
+            writes.push((api, kind.kind, object));
+        }
+    }
+    permissions.check(system, "install").await?;
+    let dry_run = system.dry_run();
+    if has_agents {
+        set_pod_security(&dry_run, Some("privileged")).await?;
+    }
+    for (api, kind, object) in writes {
+        let name = object.name_any();
+        let parameters = dry_run.apply_params().force();
+        // Other errors come from what does not exist yet, such as the namespace.
+        if let Err(error) = api.patch(&name, &parameters, &Patch::Apply(object)).await
+            && is_forbidden(&error)
+        {
+            return Err(ClusterError::wrap_api_error(format!("apply {kind} {name}"))(error));
+        }
+    }
+    Ok(())
+}
+
+/// Creates or labels the operator's namespace. `None` removes the label, unless someone else has set
+/// it too.
+pub(super) async fn set_pod_security(
+    system: &Connection,
+    level: Option<&str>,
+) -> Result<(), ClusterError> {
+    let mut namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": system.namespace } });
+    if let Some(level) = level {
+        namespace["metadata"]["labels"] = json!({ POD_SECURITY_ENFORCE_LABEL: level });
+    }
     let namespaces = Api::<Namespace>::all(system.client.clone());
     // Without `force`, another level that an administrator has set is a conflict.
-    let parameters = PatchParams::apply("kubectl-getvpn");
     let applied = namespaces
-        .patch(&system.namespace, &parameters, &Patch::Apply(namespace))
+        .patch(
+            &system.namespace,
+            &system.apply_params(),
+            &Patch::Apply(namespace),
+        )
         .await;
     applied
         .map(drop)
         .map_err(ClusterError::wrap_api_error(format!(
-            "label namespace {} `{POD_SECURITY_ENFORCE_LABEL}=privileged`, which node agents need",
+            "change the label `{POD_SECURITY_ENFORCE_LABEL}` of namespace {}, which must be `privileged` for node agents",
             system.namespace
         )))
 }

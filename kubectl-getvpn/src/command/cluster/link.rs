@@ -9,16 +9,23 @@ use crds::v1alpha1::{GetVpnGroup, Link, LinkStatus, Site};
 use kube::ResourceExt;
 use operator_core::link::{self, REASON_ESTABLISHED};
 use operator_core::objects::list_utils::join;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::protect::patch_group;
 use crate::cli::{ClusterArguments, LinkCommand};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::installation::Installation;
+use crate::cluster::permissions::{Permissions, Scope};
 use crate::cluster::resources;
 use crate::cluster::table::{Column, render};
 use crate::command::{CommandError, exit_code_for_checks};
+
+const ANNOTATIONS: [&str; 3] = [
+    link::ABANDON_ANNOTATION,
+    link::ABANDON_GENERATION_ANNOTATION,
+    link::CUT_FLOWS_ANNOTATION,
+];
 
 pub(super) const COLUMNS: &[Column] = &[
     Column::new("SITE", "/site"),
@@ -155,27 +162,55 @@ impl End {
         resources::get_group(&self.connection, &self.group.name_any()).await
     }
 
-    /// Replaces the group's link to `name`, or deletes it. The last link takes `site` with it.
-    async fn write_link(
+    /// Returns a copy whose writes the API server only checks.
+    fn dry_run(&self) -> Self {
+        Self {
+            context: self.context.clone(),
+            connection: self.connection.dry_run(),
+            group: self.group.clone(),
+        }
+    }
+
+    /// Applies `change` to the group's links and annotations, and returns the result.
+    async fn write(
         &self,
-        name: &str,
-        declared: Option<(&Site, &Link)>,
+        change: impl Fn(&mut GetVpnGroup),
     ) -> Result<Option<GetVpnGroup>, ClusterError> {
-        let change = |group: &GetVpnGroup| {
+        let build_patch = |group: &GetVpnGroup| {
             let mut changed = group.clone();
-            set_link(&mut changed, name, declared);
+            change(&mut changed);
+            let annotations = Map::from_iter(
+                ANNOTATIONS.map(|key| (key.to_owned(), json!(changed.annotations().get(key)))),
+            );
             let (site, links) = (&changed.spec.site, &changed.spec.links);
-            (changed.spec != group.spec).then(|| {
+            let version = &group.metadata.resource_version;
+            (changed != *group).then(|| {
                 json!({
-                    "metadata": { "resourceVersion": group.metadata.resource_version },
+                    "metadata": { "resourceVersion": version, "annotations": annotations },
                     "spec": { "site": site, "links": site.as_ref().map(|_| links) },
                 })
             })
         };
-        patch_group(&self.connection, &self.group.name_any(), change).await
+        patch_group(&self.connection, &self.group.name_any(), build_patch).await
+    }
+
+    async fn check_permissions(&self, command: &str) -> Result<(), CommandError> {
+        let scope = Scope::object(&self.connection.namespace, &self.group.name_any());
+        let mut permissions = Permissions::default();
+        permissions.add::<GetVpnGroup>(&["patch"], &scope);
+        let checked = permissions.check(&self.connection, command).await;
+        checked.map_err(|error| CommandError::usage_error(format!("{}: {error}", self.context)))
     }
 }
 
+/// Removes what earlier `link` commands have allowed.
+fn remove_annotations(group: &mut GetVpnGroup) {
+    if let Some(annotations) = &mut group.metadata.annotations {
+        annotations.retain(|key, _| !ANNOTATIONS.contains(&key.as_str()));
+    }
+}
+
+/// Replaces the group's link to `name`, or deletes it. The last link takes `site` with it.
 fn set_link(group: &mut GetVpnGroup, name: &str, declared: Option<(&Site, &Link)>) {
     let spec = &mut group.spec;
     spec.links.retain(|link| link.name != name);

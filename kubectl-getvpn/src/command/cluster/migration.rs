@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::ClusterSession;
 use crate::cluster::addresses::replace_ips_with_pod_names;
-use crate::cluster::connection::{NamespacedResource, merge_patch};
+use crate::cluster::connection::{Connection, NamespacedResource};
 use crate::cluster::error::ClusterError;
 use crate::cluster::resources;
 use crate::cluster::table::{Column, format_age, render};
@@ -53,6 +53,18 @@ impl ClusterSession {
                 "GetVpnGroup `{key}` has no migration; add `spec.migration: {{}}` to enable it"
             )));
         }
+        if retry {
+            let dry_run = self.connection.dry_run();
+            let is_rolled_back = |status: &MigrationStatus| status.last_handled_retry.is_some();
+            if networks::migration_status(&group).is_some_and(is_rolled_back) {
+                (request_retry(&dry_run, &group).await).map_err(ClusterError::into_refusal)?;
+            }
+            for member in &members {
+                if member.migration().is_some_and(is_rolled_back) {
+                    (request_retry(&dry_run, member).await).map_err(ClusterError::into_refusal)?;
+                }
+            }
+        }
         let (spec, mut rows) = (group.spec.migration.clone().unwrap_or_default(), Vec::new());
         if let Some(status) = networks::migration_status(&group) {
             let mut row = self.build_migration_row(&group, status, retry).await?;
@@ -87,18 +99,7 @@ impl ClusterSession {
         let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
         let state = match (&status.failure, &status.last_handled_retry) {
             (Some(_), Some(_)) if retry => {
-                let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
-                let patch = json!({ "metadata": { "annotations": { RETRY_REQUESTED_AT_ANNOTATION: now.to_string() } } });
-                merge_patch(
-                    &self
-                        .connection
-                        .with_namespace(&namespace)
-                        .namespaced_api::<K>(),
-                    &name,
-                    patch,
-                    "request a retry",
-                )
-                .await?;
+                request_retry(&self.connection, object).await?;
                 "Retrying"
             }
             (Some(_), Some(_)) => "RolledBack",
@@ -117,4 +118,19 @@ impl ClusterSession {
             "reason": replace_ips_with_pod_names(&self.connection, reason.unwrap_or_default()).await,
         }))
     }
+}
+
+async fn request_retry<K: NamespacedResource>(
+    connection: &Connection,
+    object: &K,
+) -> Result<(), ClusterError> {
+    let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
+    let annotations = json!({ RETRY_REQUESTED_AT_ANNOTATION: now.to_string() });
+    let patch = json!({ "metadata": { "annotations": annotations } });
+    let namespaced = connection.with_namespace(&object.namespace().unwrap_or_default());
+    let api = namespaced.namespaced_api::<K>();
+    connection
+        .merge_patch(&api, &object.name_any(), patch, "request a retry")
+        .await?;
+    Ok(())
 }

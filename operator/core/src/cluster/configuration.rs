@@ -12,7 +12,7 @@ use std::sync::Arc;
 use crds::enrolment::WatchResponse;
 use crds::feed::{SubscribedGroup, SubscriptionSettings};
 use crds::member_config::network_policies::NetworkPolicies;
-use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, LinkStatus, NetworkPolicyMode};
+use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, LinkStatus};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
@@ -27,6 +27,7 @@ use crate::pods::bypass_pods::MAX_NETWORKS_PER_FLOW;
 use crate::pods::injection::resolve_memberships;
 use crate::pods::member_configuration::{PodIdentity, build_pod_config};
 use crate::pods::network_policies::PoliciesTooLarge;
+use crate::pods::network_policies::transport::enforces_network_policies;
 use crate::pods::services::{
     DnatCandidateService, build_node_port_bypass_flows, build_pod_dnat_table, dnat_exempt_addresses,
 };
@@ -152,7 +153,7 @@ pub fn build_for_pod(
 
     let mut policies_too_large = None;
     if caller.enforces_network_policies
-        && (members.iter()).any(|member| member.spec.network_policies == NetworkPolicyMode::Enforce)
+        && (joined.iter()).any(|(member, group)| enforces_network_policies(member, Some(group)))
     {
         let has_hosts = || {
             !networks.is_empty()

@@ -25,7 +25,8 @@ use crate::resources::group_member::pods::{MemberPod, is_orphaned};
 use crate::resources::group_sharing::{self, GroupKey};
 use crate::workload::{Identity, Kind, Workload};
 
-pub use network::{default_ip_blocks, has_address_rules};
+pub use network::{default_ip_blocks, observe_announcements};
+pub(super) use network::{describe_reliance, list_peer_networks};
 pub use status::{build_status, current_migration_status};
 
 /// The members that the key servers list, by lowercase host name.

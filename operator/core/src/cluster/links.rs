@@ -19,9 +19,9 @@ use crate::link::site_state::{Contact, POD_PORT, SiteState};
 use crate::link::steps::{self, Observation, Peer};
 use crate::link::validation::{LocalAddresses, check_group, check_link};
 use crate::link::{
-    self, ABANDON_ANNOTATION, CONDITION_LINKED, LINK_OF_LABEL, REASON_ESTABLISHED,
-    REASON_MIGRATING, REASON_NOT_DECLARED, REASON_REFUSED, REASON_REMOVING, REASON_UNREACHABLE,
-    REASON_UNROUTED, REASON_WARNING, REASONS,
+    self, CONDITION_LINKED, LINK_OF_LABEL, REASON_ESTABLISHED, REASON_MIGRATING,
+    REASON_NOT_DECLARED, REASON_REFUSED, REASON_REMOVING, REASON_UNREACHABLE, REASON_UNROUTED,
+    REASON_WARNING, REASONS,
 };
 use crate::objects::conditions::ConditionUpdate;
 use crate::objects::{fingerprint, labels};
@@ -153,8 +153,7 @@ impl Planner<'_> {
         let spec = &self.group.spec;
         let declared = spec.links.iter().find(|entry| entry.name == link.link.name);
         let declared = spec.site.as_ref().zip(declared);
-        let abandoned = labels::annotation(&self.group.metadata, ABANDON_ANNOTATION);
-        if declared.is_none() && abandoned == Some(&link.link.name) {
+        if declared.is_none() && link::is_abandoned(self.group, &link.link.name) {
             return None;
         }
         let is_allowed = check_group(self.group, &self.view.options().namespace).is_ok();

@@ -5,7 +5,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crds::node_member::{ANNOTATION, JoiningPod, NODE_LABEL, PodName, READINESS_GATE, READY, ROLE};
+use crds::node_member::{
+    ANNOTATION, JoiningPod, NEEDED_ANNOTATION, NODE_LABEL, PodName, READINESS_GATE, READY, ROLE,
+};
 use crds::v1alpha1::{GroupMember, MemberPlacement, MigrationStep};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::ResourceExt;
@@ -75,10 +77,10 @@ pub(super) fn has_node_placement(member: &GroupMember) -> bool {
     member.spec.placement == MemberPlacement::Node
 }
 
-/// Returns a merge patch for each node whose label must change. Member pods that earlier releases
-/// created are scheduled only on labelled nodes.
+/// Returns a merge patch for each node whose label or annotation must change. Member pods that
+/// earlier releases created are scheduled only on labelled nodes.
 ///
-/// Unused labels are removed at once, so that uninstalling getvpn leaves none behind.
+/// Unused marks are removed at once, so that uninstalling getvpn leaves none behind.
 pub fn plan_node_labels(view: &View<'_>) -> Vec<(String, Value)> {
     let mut members =
         (view.namespace_names()).flat_map(|name| view.settings(name).catalog().members.all());
@@ -86,21 +88,27 @@ pub fn plan_node_labels(view: &View<'_>) -> Vec<(String, Value)> {
     let agents = list_agents(view);
     let plan = |node: &Node| {
         let name = node.name_any();
-        let has_member =
-            || (view.identities(Selection::Node(&name)).iter()).any(|pod| pod.kind == Kind::OnNode);
-        let value = match labels::get(&node.metadata, NODE_LABEL) == Some(READY) {
-            false if are_agents_needed && agents.ready.contains(&*name) => json!(READY),
+        let mut pods = view.identities(Selection::Node(&name));
+        pods.retain(|pod| pod.kind == Kind::OnNode);
+        let mut patch = Value::Null;
+        let is_labelled = labels::get(&node.metadata, NODE_LABEL) == Some(READY);
+        let should_be_labelled = match is_labelled {
+            false => are_agents_needed && agents.ready.contains(&*name),
             // The label is in the `nodeSelector` of such a pod, so a restarted kubelet would
             // reject the pod without it.
-            true if !((are_agents_needed && agents.scheduled.contains(&*name)) || has_member()) => {
-                json!(null)
-            }
-            _ => return None,
+            true => (are_agents_needed && agents.scheduled.contains(&*name)) || !pods.is_empty(),
         };
-        Some((
-            name,
-            json!({ "metadata": { "labels": { NODE_LABEL: value } } }),
-        ))
+        if should_be_labelled != is_labelled {
+            patch["metadata"]["labels"][NODE_LABEL] = json!(should_be_labelled.then_some(READY));
+        }
+        let is_needed = (pods.iter()).any(|pod| {
+            !(pod.is_finished || pod.is_terminating || view.is_released(&pod.namespace))
+        });
+        if is_needed != labels::annotation(&node.metadata, NEEDED_ANNOTATION).is_some() {
+            patch["metadata"]["annotations"][NEEDED_ANNOTATION] =
+                json!(is_needed.then_some("true"));
+        }
+        (!patch.is_null()).then_some((name, patch))
     };
     view.nodes().filter_map(plan).collect()
 }

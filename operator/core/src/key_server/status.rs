@@ -96,6 +96,7 @@ pub fn compute_status_with_conditions(
             .or(previous.policy),
         migration: previous.migration,
         flow_announcements: previous.flow_announcements,
+        allowed_protocols: previous.allowed_protocols,
         ip_blocks: previous.ip_blocks,
         keys: match key_server_view {
             Some(view) => Some(build_keys_status(view, previous.keys.as_ref(), &now)),

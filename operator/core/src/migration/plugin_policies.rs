@@ -174,8 +174,8 @@ impl PluginPolicies {
         let remaining = selecting.clone().without_ignored(&group.spec);
         let (reason, message) = if let Some(bypass) = remaining.describe_bypass(is_enforced) {
             let remedy = match &group.spec.flow_announcements {
+                _ if is_enforced => "remove those rules, or",
                 None => "set the group's `flowAnnouncements` to keep them in effect, or",
-                Some(_) if is_enforced => "remove those rules, or",
                 Some(_) => "wait for the group's condition `FlowsChecked`, or",
             };
             let accept = "list them in the group's `ignorePluginPolicies`";

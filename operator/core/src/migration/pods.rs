@@ -14,8 +14,8 @@ use std::time::Duration;
 use crds::feed::TrafficReport;
 use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
 use crds::v1alpha1::{
-    ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection, MigrationStatus,
-    Outsiders,
+    BlockedFlows, ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection,
+    MigrationStatus, Outsiders,
 };
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
@@ -26,6 +26,7 @@ use super::{
 use crate::feed::PodState;
 use crate::link;
 use crate::objects::list_utils::sorted_unique;
+use crate::pods::network_policies::transport::announces_flows;
 use crate::resources::deletion::desired_direction;
 use crate::workload::Workload;
 use problems::Findings;
@@ -106,6 +107,8 @@ pub struct MemberMigrationInputs<'a> {
     pub plugin_policies: Option<&'a str>,
     /// Whether the GroupMember's `spec.rehearsal` is `Enabled`.
     pub is_rehearsal: bool,
+    /// The GroupMember's `spec.activeOutsiders`.
+    pub active_outsiders: BlockedFlows,
     /// Whether the group's `status.admissions` says that the GroupMember's pods encrypt.
     pub is_recorded: bool,
 }
@@ -230,7 +233,7 @@ impl MemberMigrationInputs<'_> {
         let observed = reports.map(|(it, _)| i64::from(it.observed_seconds)).max();
         let is_short = observed.is_some_and(|it| it.min(self.seconds_in_step()) < duration.into());
         let may_drop = findings.has_network_policies
-            || self.group.spec.flow_announcements.is_some()
+            || announces_flows(self.group)
             || link::list_active(self.group).next().is_some();
         let watching = (is_short && (may_drop || self.is_rehearsal))
             .then(|| format!("watching the unencrypted traffic for {duration} s"));
@@ -436,6 +439,9 @@ impl MemberMigrationInputs<'_> {
     /// Returns why it is not yet safe to block connections from non-members (`outsiders: Deny`), or
     /// `None` if it is safe.
     fn find_strict_mode_blocker(&self, own_pods: &[&PodState<'_>]) -> Option<String> {
+        if self.active_outsiders == BlockedFlows::Cut {
+            return None;
+        }
         let hold = self.controller.spec.hold_seconds.unsigned_abs();
         let reports = || own_pods.iter().filter_map(|it| Some(it.report?.0));
         let recent = reports().flat_map(|it| &it.flows).filter(|(flow, idle)| {
@@ -448,17 +454,22 @@ impl MemberMigrationInputs<'_> {
             .map(|it| it.observed_seconds)
             .max()
             .is_some_and(|it| it < hold);
-        format_problem_and_affected_objects(
+        let connecting = format_problem_and_affected_objects(
             "outsiders still connect; see `kubectl getvpn exposure --if-strict`",
             peers,
-        )
-        .or_else(|| {
+        );
+        let blocker = connecting.or_else(|| {
             self.describe_pods_without_matching_report(
                 "waiting for a complete list of flows",
                 own_pods,
-                |it| it.seconds_since_overflow.is_none_or(|it| it >= hold),
+                |report| (report.seconds_since_overflow).is_none_or(|seconds| seconds >= hold),
             )
-        })
-        .or_else(|| is_early.then(|| format!("watching for outsiders for {hold} s")))
+        });
+        match blocker {
+            Some(blocker) => Some(format!(
+                "{blocker}; to refuse them without waiting, set `activeOutsiders: Cut`"
+            )),
+            None => is_early.then(|| format!("watching for outsiders for {hold} s")),
+        }
     }
 }

@@ -54,6 +54,9 @@ pub const POD_INJECT_LABEL: &str = "getvpn.dev/inject";
 /// The [`POD_INJECT_LABEL`] value that opts a pod out of injection.
 pub const INJECT_DISABLED: &str = "disabled";
 
+/// Pod annotation that marks an opt-out which `unprotect` has set. It ends with the pod's member.
+pub const OPTED_OUT_BY_ANNOTATION: &str = "getvpn.dev/opted-out-by";
+
 /// Pod annotation with a JSON record of the injection.
 pub const INJECTED_ANNOTATION: &str = "getvpn.dev/injected";
 

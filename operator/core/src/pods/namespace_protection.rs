@@ -21,11 +21,12 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::{Value, json};
 
+use crate::objects::fingerprint;
 use crate::objects::labels::{self, POD_SECURITY_ENFORCE_LABEL};
 use crate::pods::network_policies::{VpnTrafficPolicyOptions, build_vpn_traffic_policy};
 use crate::resources::group_sharing::{self, GroupKey, describe_unlisted_namespace};
 use crate::resources::pod_selection;
-pub use gitops::{build_namespace_manifest, export_for_git};
+pub use gitops::{build_namespace_labels, build_namespace_manifest, export_for_git};
 
 /// The name of the default group, which is in the operator's namespace.
 pub const DEFAULT_GROUP_NAME: &str = "cluster";
@@ -80,7 +81,7 @@ pub fn has_dns_label_chars(text: &str) -> bool {
 
 /// The settings for making all pods in a namespace group members. They specify the group, and
 /// whether pods use sidecars or node agents.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct NamespaceProtection {
     pub group: GroupName,
     /// The group, if it exists already.
@@ -219,13 +220,13 @@ impl NamespaceProtection {
         json!({ "from": "Selector", "names": names, "placement": self.placement })
     }
 
-    /// Builds the manifests for a new GetVpnGroup and its SecurityAssociation. `random` supplies
-    /// random bytes for the group ID.
+    /// Builds the manifests for a new GetVpnGroup and its SecurityAssociation. The group ID
+    /// follows from the UID of the group's namespace, so it is stable, and differs between clusters.
     pub fn build_group_manifests(
         &self,
         namespaces: &BTreeSet<String>,
         has_default_storage_class: bool,
-        random: [u8; 4],
+        namespace_uid: &str,
     ) -> [Value; 2] {
         let GroupName { namespace, name } = &self.group;
         let key_servers = match has_default_storage_class {
@@ -233,7 +234,7 @@ impl NamespaceProtection {
             false => json!({ "storage": { "type": StorageType::EmptyDir } }),
         };
         let group = json!({
-            "groupID": u32::from_be_bytes(random) >> 1,
+            "groupID": fingerprint::hash_u64(&(namespace_uid, name)) >> 33,
             "keyServers": key_servers,
             "identity": "Hostname",
             "migration": {},

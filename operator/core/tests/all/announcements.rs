@@ -15,7 +15,7 @@ fn group(is_on: bool, step: Step) -> GetVpnGroup {
     parse(json!({
         "metadata": { "name": "wan" },
         "spec": { "groupID": 7, "flowAnnouncements": announcements },
-        "status": { "flowAnnouncements": step },
+        "status": { "flowAnnouncements": step, "allowedProtocols": ["ICMP", "47"] },
     }))
 }
 
@@ -34,6 +34,7 @@ fn advance(
         group,
         members: vec![member],
         has_address_rules: false,
+        reliance: None,
     };
     change(&mut inputs);
     let (step, condition) = inputs.advance();
@@ -41,13 +42,14 @@ fn advance(
 }
 
 #[test]
-fn esp_is_no_longer_opened_once_announcements_are_turned_off() {
+fn esp_is_opened_only_while_announcements_are_enforced() {
     let mut member: GroupMember = parse(group_member(|_| ()));
     member.spec.network_policies = NetworkPolicyMode::Ignore;
     for (is_on, step, expected) in [
         (true, Enforced, true),
         (true, Checking, false),
-        (false, Enforced, false),
+        (false, Enforced, true),
+        (false, Announcing, false),
     ] {
         let group = group(is_on, Some(step));
         assert_eq!(filters_encrypted_flows(&member, Some(&group)), expected);
@@ -80,11 +82,11 @@ fn a_step_starts_only_when_every_member_has_taken_the_one_before() {
         (true, checking, Some(checking), (enforced, "Enforced")),
         (true, enforced, None, (enforced, "Enforced")),
         (true, enforced, Some(None), (enforced, "MembersBehind")),
-        (false, enforced, Some(checking), (announcing, "")),
-        (false, announcing, Some(checking), (announcing, "")),
-        (false, announcing, None, (announcing, "")),
-        (false, announcing, Some(announcing), (listening, "")),
-        (false, listening, Some(announcing), (listening, "")),
+        (false, enforced, Some(checking), (announcing, "Stopping")),
+        (false, announcing, Some(checking), (announcing, "Stopping")),
+        (false, announcing, None, (announcing, "Stopping")),
+        (false, announcing, Some(announcing), (listening, "Stopping")),
+        (false, listening, Some(announcing), (listening, "Stopping")),
         (false, listening, Some(listening), (None, "")),
     ] {
         let found = advance(&group(is_on, step), reported, |_| ());
@@ -105,8 +107,21 @@ fn peers_that_could_not_announce_keep_the_mode_off() {
 
 #[test]
 fn members_never_check_without_the_list_of_allowed_protocols() {
-    let describe = |is_on| json!(build_settings(&group(is_on, Some(Enforced))));
+    let describe = |is_on, step| json!(build_settings(&group(is_on, Some(step))));
     let checking = json!({ "step": "Checking", "allowedProtocols": [1, 47] });
-    assert_eq!(describe(true), checking);
-    assert_eq!(describe(false), json!({ "step": "Announcing" }));
+    assert_eq!(describe(true, Enforced), checking);
+    assert_eq!(describe(false, Enforced), checking);
+    assert_eq!(describe(false, Checking), json!({ "step": "Announcing" }));
+}
+
+#[test]
+fn members_keep_checking_while_a_policy_relies_on_it() {
+    let found = advance(
+        &group(false, Some(Enforced)),
+        Some(Some(Checking)),
+        |inputs| {
+            inputs.reliance = Some("a policy".to_owned());
+        },
+    );
+    assert_eq!(found, (Some(Enforced), "StillNeeded"));
 }

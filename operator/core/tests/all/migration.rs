@@ -167,6 +167,7 @@ impl Simulation {
             network_policies: &Vec::from_iter(&self.network_policies),
             plugin_policies: self.plugin_policies,
             is_rehearsal: member.spec.rehearsal == crds::v1alpha1::Rehearsal::Enabled,
+            active_outsiders: member.spec.active_outsiders,
         };
         if is_released(member) {
             return inputs.follow_release();
@@ -393,6 +394,24 @@ fn denies_outsiders_only_after_quiet_period_without_overflow() {
         assert_eq!(sim.run(30)[DB], step);
         assert_eq!(pods::denies_non_members(&sim.members[DB]), step == Strict);
     }
+}
+
+#[test]
+fn an_outsider_that_keeps_connecting_delays_deny_only_until_the_user_says_cut() {
+    let mut sim = Simulation::new("");
+    sim.members[DB].spec.outsiders = Outsiders::Deny;
+    let flow = Flow::new(
+        ExposureReason::Outsider,
+        FlowDirection::Inbound,
+        address(9),
+        6,
+        5432,
+    );
+    sim.report(DB).flows = vec![(flow, 0)];
+    assert_eq!(sim.run(60)[DB], Bidirectional);
+    assert!(sim.message(DB).contains("`activeOutsiders: Cut`"));
+    sim.members[DB].spec.active_outsiders = crds::v1alpha1::BlockedFlows::Cut;
+    assert_eq!(sim.run(30)[DB], Strict);
 }
 
 #[test]

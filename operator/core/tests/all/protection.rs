@@ -23,7 +23,7 @@ fn plan(edit: impl FnOnce(&mut Value)) -> NamespaceProtection {
         has_pair_keys: false,
         group_namespaces: Vec::new(),
     };
-    let [mut group, _] = plan.build_group_manifests(&names(&["shop"]), true, [255; 4]);
+    let [mut group, _] = plan.build_group_manifests(&names(&["shop"]), true, "uid");
     edit(&mut group);
     plan.existing = Some(from_value(group).expect("a group"));
     plan
@@ -66,7 +66,7 @@ fn each_missing_prerequisite_is_named() {
 fn the_installations_settings_apply_only_to_a_new_group() {
     let mut plan = plan(|_| ());
     let keying = |plan: &NamespaceProtection| {
-        let [_, association] = plan.build_group_manifests(&names(&["shop"]), true, [0; 4]);
+        let [_, association] = plan.build_group_manifests(&names(&["shop"]), true, "uid");
         association["spec"]["transform"]["keying"].clone()
     };
     assert_eq!(keying(&plan), Value::Null);

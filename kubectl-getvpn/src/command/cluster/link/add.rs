@@ -3,20 +3,21 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use crds::Kind;
 use crds::pod::TRUST_FILE;
 use crds::v1alpha1::{BlockedFlows, Cidr, GetVpnGroup, Link, LinkStatus, Site};
 use kube::ResourceExt;
-use kube::api::ObjectMeta;
 use operator_core::link::validation::{LocalAddresses, check_group, check_link};
 use operator_core::link::{
     self, REASON_ESTABLISHED, REASON_MEMBERS_UNFIT, REASON_REFUSED, REASON_UNREACHABLE,
     REASON_UNROUTED, REASON_WOULD_CUT,
 };
+use operator_core::pods::namespace_protection::export_for_git;
 use operator_core::pods::node_context::pod_location_for_node;
 use runtime::clock;
 use serde_json::json;
 
-use super::{End, describe_ends, find_status, print_warnings, set_link};
+use super::{End, describe_ends, find_status, print_warnings, remove_annotations, set_link};
 use crate::cli::{AddLinkArgs, ClusterArguments, OutputFormat, parse_site_name};
 use crate::cluster::hosts::{ExternalEndpoint, guess_pod_networks, list_nodes};
 use crate::cluster::preflight::translates_services_in_sockets;
@@ -47,25 +48,25 @@ pub(super) async fn run(
     args: &AddLinkArgs,
 ) -> Result<ExitCode, CommandError> {
     let deadline = clock::now() + args.pair.timeout;
-    let mut pair = prepare(arguments, args).await?;
+    let pair = prepare(arguments, args).await;
+    let pair = pair.map_err(CommandError::into_refusal)?;
     if args.dry_run {
         print_groups(&pair, arguments.output)?;
         return Ok(ExitCode::SUCCESS);
     }
-    for (index, declaration) in pair.iter().enumerate() {
-        if let Err(error) = declaration.write().await {
-            withdraw(&pair[..index]).await?;
-            return Err(error);
-        }
+    for declaration in &pair {
+        declaration.end.check_permissions("link add").await?;
+        let tried = declaration.write(&declaration.end.dry_run()).await;
+        tried.map_err(CommandError::into_refusal)?;
     }
-    let is_established = wait_until_established(&pair, deadline).await?;
-    // The flag is for the flows of today, and not for those of a later `protect`.
-    for declaration in pair.iter_mut().filter(|_| args.cut_flows) {
-        declaration.link.blocked_flows = BlockedFlows::Wait;
-        declaration.write().await?;
+    for declaration in &pair {
+        declaration.write(&declaration.end).await?;
     }
-    if !is_established {
+    if !wait_until_established(&pair, args.cut_flows, deadline).await? {
         return Ok(exit_code_for_checks(false));
+    }
+    for declaration in &pair {
+        declaration.end.write(remove_annotations).await?;
     }
     try_println!(
         "The members of {} and {} now exchange only encrypted packets, under the link's own group key.",
@@ -141,7 +142,8 @@ async fn describe_cluster(end: &End, args: &AddLinkArgs) -> Result<(Site, Link),
     let ca_bundle = endpoint.files.remove(TRUST_FILE).unwrap_or_default();
     let site = Site::new(&name, networks.clone());
     let mut link = Link::new(name, networks, addresses, ca_bundle);
-    if args.cut_flows {
+    // In Git, no command runs that could consent to one step.
+    if args.cut_flows && args.dry_run {
         link.blocked_flows = BlockedFlows::Cut;
     }
     Ok((site, link))
@@ -191,20 +193,37 @@ impl Declaration {
         Ok(())
     }
 
-    async fn write(&self) -> Result<(), CommandError> {
-        let declared = Some((&self.site, &self.link));
-        let written = self.end.write_link(&self.link.name, declared).await?;
-        match written.is_some_and(|group| group.spec.site.is_some()) {
+    /// `end` is this declaration's, or its dry run.
+    async fn write(&self, end: &End) -> Result<(), CommandError> {
+        let declare = |group: &mut GetVpnGroup| {
+            remove_annotations(group);
+            set_link(group, &self.link.name, Some((&self.site, &self.link)));
+        };
+        match (end.write(declare).await?).is_some_and(|group| group.spec.site.is_some()) {
             true => Ok(()),
-            false => Err((self.end).refuse("its CRDs have no `spec.links`; upgrade getvpn there")),
+            false => Err(end.refuse("its CRDs have no `spec.links`; upgrade getvpn there")),
         }
+    }
+
+    /// Lets the link leave the step at which it waits.
+    async fn cut_flows(&self, link: &LinkStatus) -> Result<(), CommandError> {
+        let flows = crds::text::to_single_line(&link.message);
+        let flows = flows.split(". ").next().unwrap_or_default();
+        try_println!("{}: {flows}; proceeding", link.site.name);
+        let consent = |group: &mut GetVpnGroup| {
+            let key = link::CUT_FLOWS_ANNOTATION.to_owned();
+            (group.annotations_mut()).insert(key, link::build_cut_consent(link));
+        };
+        self.end.write(consent).await?;
+        Ok(())
     }
 }
 
 async fn withdraw(declarations: &[Declaration]) -> Result<(), CommandError> {
     for declaration in declarations {
-        let (end, name) = (&declaration.end, &declaration.link.name);
-        end.write_link(name, declaration.previous()).await?;
+        let name = &declaration.link.name;
+        let restore = |group: &mut GetVpnGroup| set_link(group, name, declaration.previous());
+        declaration.end.write(restore).await?;
     }
     Ok(())
 }
@@ -213,14 +232,7 @@ fn print_groups(pair: &[Declaration; 2], output: OutputFormat) -> Result<(), Com
     let manifests = pair.each_ref().map(|Declaration { end, site, link }| {
         let mut group = end.group.clone();
         set_link(&mut group, &link.name, Some((site, link)));
-        group.status = None;
-        group.metadata = ObjectMeta {
-            name: group.metadata.name,
-            namespace: group.metadata.namespace,
-            labels: group.metadata.labels,
-            ..ObjectMeta::default()
-        };
-        json!(group)
+        export_for_git(Kind::GetVpnGroup, &json!(group))
     });
     if output.is_structured() && output != OutputFormat::Yaml {
         try_print!("{}", render_structured(output, &manifests));
@@ -237,6 +249,7 @@ fn print_groups(pair: &[Declaration; 2], output: OutputFormat) -> Result<(), Com
 /// Returns `false` after it has printed why the link does not proceed.
 async fn wait_until_established(
     pair: &[Declaration; 2],
+    cuts_flows: bool,
     deadline: Instant,
 ) -> Result<bool, CommandError> {
     let subject = format!("link {}-{}", pair[0].site.name, pair[1].site.name);
@@ -250,7 +263,14 @@ async fn wait_until_established(
         for (declaration, group) in pair.iter().zip(&groups) {
             let context = &declaration.end.context;
             match find_status(group, &declaration.link.name) {
-                Ok(Some(link)) => links.push(link),
+                Ok(Some(link)) => {
+                    let waits = link.reason == REASON_WOULD_CUT;
+                    if cuts_flows && waits && !link::has_cut_consent(group, link) {
+                        declaration.cut_flows(link).await?;
+                        blocked_since = None;
+                    }
+                    links.push(link);
+                }
                 Ok(None) => {
                     return Ok(Err(format!(
                         "the operator of {context} ignores links; upgrade it"
@@ -272,6 +292,11 @@ async fn wait_until_established(
         if obstacles.is_empty() {
             blocked_since = None;
         } else if *blocked_since.get_or_insert_with(clock::now) + OBSTACLE_DURATION < clock::now() {
+            if cuts_flows && obstacles.iter().any(|link| link.reason == REASON_WOULD_CUT) {
+                runtime::print_error!(
+                    "note: operators before 0.5.0 do not follow --cut-flows; upgrade them, or set `blockedFlows: Cut` for now"
+                );
+            }
             return Err(stop(pair, &obstacles, has_started).await?);
         }
         Ok(Err(describe_ends(&links)))

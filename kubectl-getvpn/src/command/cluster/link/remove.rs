@@ -2,16 +2,15 @@
 
 use std::process::ExitCode;
 
+use crds::v1alpha1::GetVpnGroup;
 use kube::ResourceExt;
-use operator_core::link::{self, ABANDON_ANNOTATION};
+use operator_core::link::{self, ABANDON_ANNOTATION, ABANDON_GENERATION_ANNOTATION};
 use runtime::clock;
-use serde_json::json;
 
 use super::add::derive_site_name;
-use super::{End, describe_ends, find_status};
+use super::{End, describe_ends, find_status, remove_annotations, set_link};
 use crate::cli::{ClusterArguments, ClusterPair};
 use crate::cluster::error::ClusterError;
-use crate::command::cluster::protect::patch_group;
 use crate::command::cluster::protect::progress::wait_until_or_advise;
 use crate::command::{CommandError, exit_code_for_checks};
 
@@ -21,16 +20,23 @@ pub(super) async fn run(
     now: bool,
 ) -> Result<ExitCode, CommandError> {
     let deadline = clock::now() + pair.timeout;
-    let first = End::open(arguments, &pair.first, &pair.group).await?;
-    let second = match End::open(arguments, &pair.second, &pair.group).await {
+    let open = async |context: &str| {
+        let end = End::open(arguments, context, &pair.group).await;
+        let end = end.map_err(ClusterError::into_refusal)?;
+        end.check_permissions("link remove").await?;
+        Ok::<_, CommandError>(end)
+    };
+    let first = open(&pair.first).await?;
+    let second = match open(&pair.second).await {
         Ok(second) => Some(second),
-        Err(error) if now => {
+        Err(error) => {
+            let error = error.to_string().replace("\nNothing was changed.", "");
+            if !now {
+                let problem = format!("{error}\nIf that cluster is lost, add --now");
+                return Err(first.refuse(problem));
+            }
             runtime::print_error!("note: {} keeps its end of the link: {error}", pair.second);
             None
-        }
-        Err(error) => {
-            let problem = format!("{error}. If that cluster is lost, add --now");
-            return Err(first.refuse(problem));
         }
     };
     // An interrupted run can leave a cluster that has forgotten its name.
@@ -52,8 +58,14 @@ pub(super) async fn run(
         return Err(first.refuse(problem));
     }
     for (end, name) in &ends {
-        end.set_abandoned(now.then_some(name)).await?;
-        end.write_link(name, None).await?;
+        let tried = end
+            .dry_run()
+            .write(|group| remove_link(group, name, now))
+            .await;
+        tried.map_err(ClusterError::into_refusal)?;
+    }
+    for (end, name) in &ends {
+        end.write(|group| remove_link(group, name, now)).await?;
     }
     let is_gone = async || {
         let mut links = Vec::new();
@@ -77,7 +89,7 @@ pub(super) async fn run(
         return Ok(exit_code_for_checks(false));
     }
     for (end, _) in &ends {
-        end.set_abandoned(None).await?;
+        end.write(remove_annotations).await?;
     }
     try_println!("Traffic between the two clusters is no longer encrypted.");
     Ok(ExitCode::SUCCESS)
@@ -93,11 +105,21 @@ impl End {
         let known = link::list(&self.group).iter().map(|link| &link.link);
         (self.group.spec.links.iter().chain(known)).any(|link| link.name == name)
     }
+}
 
-    async fn set_abandoned(&self, site: Option<&str>) -> Result<(), ClusterError> {
-        let patch = json!({ "metadata": { "annotations": { ABANDON_ANNOTATION: site } } });
-        let name = self.group.name_any();
-        let patched = patch_group(&self.connection, &name, |_| Some(patch.clone())).await;
-        patched.map(drop)
+/// With `now`, the link ends without steps, but only in the generation that this change produces.
+fn remove_link(group: &mut GetVpnGroup, site: &str, now: bool) {
+    let before = group.spec.clone();
+    set_link(group, site, None);
+    remove_annotations(group);
+    if now {
+        let generation = group.metadata.generation.unwrap_or(0) + i64::from(group.spec != before);
+        group.annotations_mut().extend([
+            (ABANDON_ANNOTATION.to_owned(), site.to_owned()),
+            (
+                ABANDON_GENERATION_ANNOTATION.to_owned(),
+                generation.to_string(),
+            ),
+        ]);
     }
 }

@@ -16,6 +16,7 @@ use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::installation::Installation;
 use crate::cluster::protect_preflight::{get_namespace, is_platform_namespace};
+use crate::command::cluster::confirm;
 
 /// Lists the namespaces, and asks the user. This goes to standard error, because `--dry-run` prints
 /// manifests.
@@ -77,14 +78,9 @@ pub(super) async fn choose_namespaces(
     let count = counted(chosen.len(), "namespace", "namespaces");
     print_error!("To be protected: {}.", chosen.join(", "));
     if !(arguments.yes || arguments.dry_run) {
-        print_error!("Protect {count}? Namespaces that are created later stay unprotected. [y/N]");
-        let answer = std::io::stdin().lines().next().and_then(Result::ok);
-        let answer = answer.unwrap_or_default().trim().to_lowercase();
-        if !["y", "yes"].contains(&answer.as_str()) {
-            return Err(ClusterError::Usage(
-                "nothing was changed; in a script, confirm with --yes".to_owned(),
-            ));
-        }
+        confirm(&format!(
+            "Protect {count}? Namespaces that are created later stay unprotected."
+        ))?;
     }
     Ok(chosen)
 }

@@ -8,7 +8,7 @@ use crds::v1alpha1::{Action, SecurityAssociation, TrafficRule};
 use gikev2::wire::AddressRange;
 use ipnet::IpNet;
 use kube::ResourceExt;
-use kube::api::{Patch, PatchParams};
+use kube::api::Patch;
 use operator_core::objects::list_utils::{array_items, join};
 use operator_core::pods::namespace_protection::{GroupName, build_manifest};
 use operator_core::pods::services::ALL_NETWORKS;
@@ -86,33 +86,30 @@ pub(super) fn build_association(
     build_manifest("SecurityAssociation", &group.namespace, &name, &spec)
 }
 
-/// Adds the rules, and waits until each member pod of `namespaces` encrypts by them. Returns
-/// `false` on timeout.
-pub(super) async fn encrypt(
+pub(super) async fn add_rules(
     connection: &Connection,
     group: &GroupName,
+    prefixes: &[IpNet],
+) -> Result<(), ClusterError> {
+    let existing = list_associations(connection, group).await?;
+    let desired = Patch::Apply(build_association(group, &existing, prefixes));
+    let home = connection.with_namespace(&group.namespace);
+    let api = home.namespaced_api::<SecurityAssociation>();
+    let parameters = connection.apply_params().force();
+    let applied = api
+        .patch(&association_name(&group.name), &parameters, &desired)
+        .await;
+    let operation = "apply the SecurityAssociation for multicast";
+    (applied.map(drop)).map_err(ClusterError::wrap_api_error(operation))
+}
+
+/// Waits until each member pod of `namespaces` encrypts `prefixes`. Returns `false` on timeout.
+pub(super) async fn wait_for_members(
+    connection: &Connection,
     prefixes: &[IpNet],
     namespaces: &BTreeSet<String>,
     deadline: Instant,
 ) -> Result<bool, CommandError> {
-    let desired = build_association(
-        group,
-        &list_associations(connection, group).await?,
-        prefixes,
-    );
-    let api = connection
-        .with_namespace(&group.namespace)
-        .namespaced_api::<SecurityAssociation>();
-    let parameters = PatchParams::apply("kubectl-getvpn").force();
-    api.patch(
-        &association_name(&group.name),
-        &parameters,
-        &Patch::Apply(desired),
-    )
-    .await
-    .map_err(ClusterError::wrap_api_error(
-        "apply the SecurityAssociation for multicast",
-    ))?;
     let (mut confirmed, mut nodes) = (BTreeSet::new(), UnreadyNodes::default());
     wait_until("multicast", deadline, async || {
         nodes.refresh(connection).await?;

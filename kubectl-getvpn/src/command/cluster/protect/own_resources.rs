@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::progress::wait_until;
 use super::workloads::restart_workloads;
-use crate::cluster::connection::{Connection, merge_patch};
+use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::command::CommandError;
 
@@ -47,13 +47,11 @@ pub(super) async fn request_leaving(
     let value = if force { UNPROTECT_FORCE } else { "true" };
     let patch = json!({ "metadata": { "annotations": { UNPROTECT_ANNOTATION: value } } });
     let members = namespaced.namespaced_api::<GroupMember>();
-    merge_patch(
-        &members,
-        &member.name_any(),
-        patch,
-        "annotate the GroupMember",
-    )
-    .await
+    let operation = "annotate the GroupMember";
+    connection
+        .merge_patch(&members, &member.name_any(), patch, operation)
+        .await?;
+    Ok(())
 }
 
 pub(super) fn describe_progress(member: &GroupMember) -> String {
@@ -79,7 +77,7 @@ pub(super) async fn wait_for_plaintext(
     .await
 }
 
-fn list_namespaces(members: &[GroupMember]) -> BTreeSet<String> {
+pub(super) fn list_namespaces(members: &[GroupMember]) -> BTreeSet<String> {
     members.iter().filter_map(ResourceExt::namespace).collect()
 }
 
@@ -92,15 +90,7 @@ pub(super) async fn finish(
     let names = list_namespaces(members);
     let namespaces = Vec::from_iter(names.iter().map(|name| connection.with_namespace(name)));
     restart_workloads(namespaces, runs_sidecar_member, deadline).await?;
-    if !wait_for_phase(connection, &names, LeavingPhase::Left, deadline).await? {
-        return Ok(false);
-    }
-    for name in names {
-        try_println!(
-            "Your GroupMembers in {name} remain, and you can delete them. To encrypt again: kubectl annotate groupmembers --all -n {name} {UNPROTECT_ANNOTATION}-"
-        );
-    }
-    Ok(true)
+    wait_for_phase(connection, &names, LeavingPhase::Left, deadline).await
 }
 
 async fn wait_for_phase(

@@ -84,7 +84,9 @@ pub(super) enum Goal {
 
 /// Returns whether no operator manages the connection's namespace. Returns `false` if the user may
 /// not check that.
-pub(super) async fn is_operator_missing(namespaced: &Connection) -> Result<bool, ClusterError> {
+pub(in crate::command::cluster) async fn is_operator_missing(
+    namespaced: &Connection,
+) -> Result<bool, ClusterError> {
     let now = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
     let operators = fetch_operator_objects(namespaced).await?;
     // A Lease outlasts its holder, so it cannot show that an operator runs.

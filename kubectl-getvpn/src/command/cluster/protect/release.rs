@@ -14,7 +14,7 @@ use crds::pod::RELEASED_LABEL;
 use crds::v1alpha1::GroupMember;
 use futures::future::{try_join, try_join_all};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::{ListParams, Patch};
 use kube::{Api, ResourceExt};
 use operator_core::objects::labels;
 use operator_core::objects::list_utils::sorted_unique;
@@ -47,13 +47,19 @@ impl ClusterSession {
         let (connection, deadline) = (&self.connection, clock::now() + arguments.timeout);
         let names = BTreeSet::from_iter(arguments.namespaces);
         let targets = names.iter().map(|it| Target::read(connection, it));
-        let targets = Vec::from_iter(try_join_all(targets).await?.into_iter().flatten());
+        let targets = try_join_all(targets).await;
+        let targets = targets.map_err(ClusterError::into_refusal)?;
+        let targets = Vec::from_iter(targets.into_iter().flatten());
         if targets.is_empty() {
             return Err(CommandError::usage_error(
                 "nothing to release.\nNothing was changed.",
             ));
         }
-        permissions::check(&targets).await?;
+        permissions::check(connection, &targets).await?;
+        for target in &targets {
+            let tried = record_release(&target.namespaced.dry_run()).await;
+            tried.map_err(ClusterError::into_refusal)?;
+        }
         let others = find_other_members(connection, &targets).await?;
         let names = Vec::from_iter(targets.iter().map(|it| it.namespaced.namespace.clone()));
         try_println!("{}", describe_cost(&names, others.as_deref()));
@@ -66,6 +72,8 @@ impl ClusterSession {
 
         let releases = targets.iter().map(async |Target { namespaced, .. }| {
             let release = record_release(namespaced).await?;
+            let name = &namespaced.namespace;
+            try_println!("namespace {name}: labelled {RELEASED_LABEL}={release}");
             try_join(
                 node_pods::release(namespaced, &release, deadline),
                 sidecars::release(namespaced, deadline),
@@ -174,7 +182,7 @@ fn describe_cost(names: &[String], others: Option<&[GroupMember]>) -> String {
 
 /// Labels the namespace as released and turns injection off. Returns the label's value, which
 /// stays the same if the namespace is already released.
-async fn record_release(namespaced: &Connection) -> Result<String, CommandError> {
+async fn record_release(namespaced: &Connection) -> Result<String, ClusterError> {
     let name = &namespaced.namespace;
     let api = Api::<Namespace>::all(namespaced.client.clone());
     loop {
@@ -188,11 +196,10 @@ async fn record_release(namespaced: &Connection) -> Result<String, CommandError>
                 labels::NAMESPACE_INJECTION_LABEL: labels::INJECTION_DISABLED,
             },
         } });
-        match (api.patch(name, &PatchParams::default(), &Patch::Merge(patch))).await {
+        match (api.patch(name, &namespaced.patch_params(), &Patch::Merge(patch))).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             patched => {
                 patched.map_err(ClusterError::wrap_api_error("label the namespace"))?;
-                try_println!("namespace {name}: labelled {RELEASED_LABEL}={release}");
                 return Ok(release);
             }
         }

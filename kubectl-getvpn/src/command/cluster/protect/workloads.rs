@@ -8,8 +8,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::{Api, ResourceExt};
-use operator_core::objects::labels;
-use operator_core::pods::injection::build_group_leave_patch;
+use operator_core::objects::labels::{self, OPTED_OUT_BY_ANNOTATION};
+use operator_core::pods::injection::build_removal_patch;
 use operator_core::resources::group_member::pods::{
     is_finished, is_finished_or_terminating, owning_workload, pod_ip_addresses, runs_member,
     uses_host_network,
@@ -18,15 +18,13 @@ use operator_core::resources::pod_selection::{PodLabels, is_injectable};
 use runtime::clock;
 use serde_json::{Value, json};
 
-use crate::cluster::connection::{Connection, merge_patch};
+use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
+use crate::cluster::permissions::{Permissions, Scope};
 use crate::command::CommandError;
 
 /// The annotation that `kubectl rollout restart` sets.
 const RESTARTED_AT_ANNOTATION: &str = "kubectl.kubernetes.io/restartedAt";
-
-/// The annotation of a pod whose opt-out label was set by `unprotect`.
-const OPTED_OUT_BY_ANNOTATION: &str = "getvpn.dev/opted-out-by";
 
 /// Time within which a new pod is expected to get its address, in seconds.
 const NETWORK_TIMEOUT_SECONDS: i64 = 30;
@@ -81,10 +79,7 @@ pub(super) async fn remove_membership(
     connection: &Connection,
     pod: &Pod,
 ) -> Result<(), ClusterError> {
-    let mut leaving = pod.clone();
-    let (label, value) = (labels::POD_INJECT_LABEL, labels::INJECT_DISABLED);
-    (leaving.labels_mut()).insert(label.to_owned(), value.to_owned());
-    let leave = build_group_leave_patch(&leaving).unwrap_or_default();
+    let leave = build_removal_patch(pod);
     let mut patch = match labels::has_opted_out(&pod.metadata) {
         true => json!({}),
         false => build_opt_out_patch(true),
@@ -95,7 +90,10 @@ pub(super) async fn remove_membership(
         }
     }
     let pods = connection.namespaced_api::<Pod>();
-    merge_patch(&pods, &pod.name_any(), patch, "label a pod").await
+    connection
+        .merge_patch(&pods, &pod.name_any(), patch, "label a pod")
+        .await?;
+    Ok(())
 }
 
 pub(super) async fn list_temporary_opt_outs(
@@ -107,7 +105,9 @@ pub(super) async fn list_temporary_opt_outs(
 }
 
 /// Removes the opt-out labels that any run of `unprotect` has set.
-pub(super) async fn remove_temporary_opt_outs(connection: &Connection) -> Result<(), ClusterError> {
+pub(in crate::command::cluster) async fn remove_temporary_opt_outs(
+    connection: &Connection,
+) -> Result<(), ClusterError> {
     let pods = list_temporary_opt_outs(connection).await?;
     patch_opt_outs(connection, &pods, false).await
 }
@@ -119,13 +119,11 @@ async fn patch_opt_outs(
 ) -> Result<(), ClusterError> {
     let api = connection.namespaced_api::<Pod>();
     let patches = stream::iter(pods).map(async |pod| {
-        merge_patch(
-            &api,
-            &pod.name_any(),
-            build_opt_out_patch(is_set),
-            "label a pod",
-        )
-        .await
+        let patch = build_opt_out_patch(is_set);
+        (connection
+            .merge_patch(&api, &pod.name_any(), patch, "label a pod")
+            .await)
+            .map(drop)
     });
     (patches.buffer_unordered(MAX_CONCURRENT_PODS).try_collect()).await
 }
@@ -192,9 +190,26 @@ fn describe_rollout_obstacle(spec: &Value) -> Option<String> {
     Some(obstacle.to_owned())
 }
 
+fn workload_resource(kind: &str) -> ApiResource {
+    ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", kind))
+}
+
 fn workload_api(connection: &Connection, kind: &str) -> Api<DynamicObject> {
-    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", kind));
+    let resource = workload_resource(kind);
     Api::namespaced_with(connection.client.clone(), &connection.namespace, &resource)
+}
+
+/// Adds what [`restart_workloads`] needs in order to replace `pods`.
+pub(super) fn add_restart_permissions<'a>(
+    permissions: &mut Permissions,
+    pods: impl IntoIterator<Item = &'a Pod>,
+) {
+    for pod in pods {
+        if let Some((kind, _)) = restartable_workload(pod) {
+            let scope = Scope::namespace(&pod.namespace().unwrap_or_default());
+            permissions.add_resource(&workload_resource(kind), &["patch"], &scope);
+        }
+    }
 }
 
 /// Restarts each Deployment, StatefulSet and DaemonSet if `needs_restart` returns true for any of
@@ -255,13 +270,10 @@ pub(super) async fn restart_workload(
 ) -> Result<(), CommandError> {
     let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
     let patch = json!({ "spec": { "template": { "metadata": { "annotations": { RESTARTED_AT_ANNOTATION: now.to_string() } } } } });
-    merge_patch(
-        &workload_api(connection, kind),
-        name,
-        patch,
-        "restart a workload",
-    )
-    .await?;
+    let api = workload_api(connection, kind);
+    connection
+        .merge_patch(&api, name, patch, "restart a workload")
+        .await?;
     let outcome = find_rollout_obstacle(connection, kind, name).await;
     let outcome = outcome.as_deref().unwrap_or("restarted");
     try_println!("{kind} {}/{name}: {outcome}", connection.namespace);

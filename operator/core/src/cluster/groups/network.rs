@@ -1,12 +1,21 @@
 //! Finds how a group works together with the policies that the network enforces.
 
-use crds::v1alpha1::{Action, GetVpnGroup, IpBlockMatching, TrafficRule};
+use crds::v1alpha1::{Action, GetVpnGroup, IpBlockMatching, NetworkPolicyMode, TrafficRule};
+use ipnet::IpNet;
+use kube::ResourceExt;
 
-use super::{list_hosts, list_pods};
+use super::{list_hosts, list_members, list_pods};
 use crate::cluster::index::View;
+use crate::cluster::services::networks_matched_by_rules;
 use crate::link;
-use crate::migration::announcements::{AnnouncementInputs, Member, current_step};
+use crate::migration::announcements::{AnnouncementInputs, Member, current_step, is_enforced};
+use crate::migration::plugin_policies::NamespacePods;
+use crate::objects::list_utils::{join_truncated, sorted_unique};
+use crate::pods::network_policies::transport::is_getvpn_policy;
+use crate::resources::deletion::admits_pods;
 use crate::resources::group_sharing::GroupKey;
+use crate::resources::host;
+use crate::resources::pod_selection::is_gateway;
 use crate::resources::rule_expansion::multicast_destination;
 use crate::workload::Identity;
 
@@ -29,7 +38,7 @@ pub fn default_ip_blocks(view: &View<'_>, group: &GetVpnGroup) -> Option<IpBlock
 }
 
 /// Returns whether the group encrypts unicast with peers that it knows only by their address.
-pub fn has_address_rules(view: &View<'_>, group: &GetVpnGroup) -> bool {
+fn has_address_rules(view: &View<'_>, group: &GetVpnGroup) -> bool {
     let key = GroupKey::from_group(group);
     let associations = view.settings(key.namespace).resources().associations.iter();
     let own = associations.filter(|association| association.spec.group_ref.name == key.name);
@@ -42,8 +51,88 @@ pub fn has_address_rules(view: &View<'_>, group: &GetVpnGroup) -> bool {
         || (own.flat_map(|association| &association.spec.rules)).any(is_by_address)
 }
 
+/// Returns the networks in which the pods of `namespace` have peers that encrypt and are not pods.
+pub(in crate::cluster) fn list_peer_networks(
+    view: &View<'_>,
+    group: &GetVpnGroup,
+    namespace: &str,
+) -> Vec<IpNet> {
+    let mut networks = Vec::new();
+    if has_address_rules(view, group) {
+        networks = networks_matched_by_rules(view.settings(namespace));
+    }
+    let hosts = view.hosts(GroupKey::from_group(group).namespace);
+    networks.extend(hosts.flat_map(|(member, _)| host::networks(member)));
+    networks.extend(link::list_active(group).flat_map(|link| link::scope(link).remote));
+    networks
+}
+
+/// Says which of this cluster's policies rely on announcements that the group's spec no longer
+/// asks for, and what would replace them.
+pub(in crate::cluster) fn describe_reliance(
+    view: &View<'_>,
+    group: &GetVpnGroup,
+) -> Option<String> {
+    if group.spec.flow_announcements.is_some() || !is_enforced(group) {
+        return None;
+    }
+    let key = GroupKey::from_group(group);
+    let has_policies = |namespace: &str| {
+        let policies = view.network_policies(namespace);
+        !view.is_released(namespace) && !policies.into_iter().all(is_getvpn_policy)
+    };
+    let mut members = list_members(view, key);
+    members.retain(|member| !is_gateway(member) && admits_pods(member));
+    let ignoring = members.iter().filter_map(|member| {
+        let namespace = member.namespace()?;
+        let is_ignoring = member.spec.network_policies != NetworkPolicyMode::Enforce;
+        (is_ignoring && has_policies(&namespace))
+            .then(|| format!("`{namespace}/{}`", member.name_any()))
+    });
+    if let Some(names) = join_truncated(ignoring) {
+        return Some(format!(
+            "nothing else applies the NetworkPolicies of these GroupMembers; set `networkPolicies: Enforce` in {names}"
+        ));
+    }
+
+    let Some(policies) = view.plugin_policies() else {
+        return Some("the operator has not read the network plugin's policies yet".to_owned());
+    };
+    let pods = list_pods(view, key);
+    for namespace in sorted_unique(members.iter().filter_map(|member| member.namespace())) {
+        let own = pods.iter().filter(|pod| pod.namespace == namespace);
+        let selecting = policies.find_selecting(&NamespacePods {
+            name: &namespace,
+            labels: view.namespace_labels(&namespace),
+            pods: own.map(|pod| &*pod.labels).collect(),
+            peer_networks: list_peer_networks(view, group, &namespace),
+        });
+        if let Some(bypass) = selecting
+            .without_ignored(&group.spec)
+            .describe_bypass(false)
+        {
+            return Some(format!(
+                "in namespace `{namespace}`, {bypass}; delete them, or list them in `ignorePluginPolicies`"
+            ));
+        }
+    }
+
+    let is_behind = |pod: &&&Identity| {
+        let report = view.report(&pod.uid);
+        !pod.is_finished
+            && !pod.addresses.is_empty()
+            && has_policies(&pod.namespace)
+            && !report.is_some_and(|report| report.applies_network_policies)
+    };
+    let behind = pods.iter().filter(is_behind);
+    let names = join_truncated(behind.map(|pod| format!("`{}/{}`", pod.namespace, pod.name)))?;
+    Some(format!(
+        "waiting for {names} to enforce NetworkPolicies; if that lasts, restart the pods that have an older sidecar"
+    ))
+}
+
 /// Returns `None` if the group has nothing to do with announcements.
-pub(super) fn observe_announcements<'a>(
+pub fn observe_announcements<'a>(
     view: &View<'a>,
     group: &'a GetVpnGroup,
 ) -> Option<AnnouncementInputs<'a>> {
@@ -62,11 +151,17 @@ pub(super) fn observe_announcements<'a>(
         }
     };
     let mut members = Vec::from_iter(running.chain(list_hosts(view, key)).map(describe));
+    let mut reliance = describe_reliance(view, group);
     // A linked site counts as its two members that are furthest apart.
     for link in link::list_active(group) {
         let state = view
             .contact(link)
             .and_then(|contact| contact.state.as_ref());
+        // That site's egress policies apply only while the members of this one check.
+        if state.is_none_or(|state| state.announces_flows) {
+            let site = &link.link.name;
+            reliance.get_or_insert(format!("the linked site `{site}` may still rely on them"));
+        }
         let steps = [
             state.map(|state| state.progress.min_announcements),
             state.map(|state| state.progress.max_announcements),
@@ -81,5 +176,6 @@ pub(super) fn observe_announcements<'a>(
         group,
         members,
         has_address_rules: has_address_rules(view, group),
+        reliance,
     })
 }

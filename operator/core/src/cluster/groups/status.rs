@@ -9,6 +9,7 @@ use super::{RegisteredMembers, describe_waiting_deletion, list_members};
 use crate::cluster::index::View;
 use crate::feed::MembershipTopic;
 use crate::key_server::status::{GroupStatusInputs, compute_status_with_conditions};
+use crate::migration::announcements::allowed_protocols;
 use crate::migration::{MigrationPlanner, networks};
 use crate::objects::conditions::ConditionUpdate;
 use crate::resources::deletion::CONDITION_DELETION_WAITING;
@@ -90,6 +91,7 @@ pub fn build_status(
     let mut status = GetVpnGroupStatus {
         migration,
         flow_announcements,
+        allowed_protocols: allowed_protocols(group).to_vec(),
         links,
         ip_blocks: default_ip_blocks(view, group),
         encrypted_namespaces: next_encrypted_namespaces(group, members, is_allowed),

@@ -21,6 +21,7 @@ pub(super) fn group(mut group: GetVpnGroup) -> GetVpnGroup {
         GetVpnGroupStatus {
             observed_generation: status.observed_generation.min(0),
             flow_announcements: status.flow_announcements,
+            allowed_protocols: status.allowed_protocols,
             ip_blocks: status.ip_blocks,
             links: status.links.into_iter().map(link).collect(),
             conditions: status.conditions,
@@ -94,6 +95,7 @@ pub(super) fn member_settings(mut member: GroupMember) -> GroupMember {
             }),
             migration: status.migration.map(progress),
             leaving: status.leaving,
+            network_policies: status.network_policies,
             pods: None,
             unhealthy: Vec::new(),
             exposure: None,
@@ -105,6 +107,7 @@ pub(super) fn member_settings(mut member: GroupMember) -> GroupMember {
             || status.host.is_some()
             || status.migration.is_some()
             || status.leaving.is_some()
+            || status.network_policies.is_some()
     });
     member
 }

@@ -50,7 +50,8 @@ pub fn build_site_state(view: &View<'_>, group: &GetVpnGroup, link: &LinkStatus)
     let mut state = SiteState {
         networks: site.networks.clone(),
         peer_networks: entry.networks.clone(),
-        announces_flows: group.spec.flow_announcements.is_some(),
+        announces_flows: group.spec.flow_announcements.is_some()
+            || groups::describe_reliance(view, group).is_some(),
         progress: link.progress.clone(),
         operators: operators
             .flat_map(|pod| local_addresses(&pod.addresses))

@@ -205,7 +205,9 @@ impl<'a> Members<'a> {
         if let Some(message) = self.describe_problems("waiting for probes", is_pending) {
             return waiting(message);
         }
-        let asks = step == InboundOnly && self.link.link.blocked_flows == BlockedFlows::Wait;
+        let asks = step == InboundOnly
+            && self.link.link.blocked_flows == BlockedFlows::Wait
+            && !link::has_cut_consent(self.group, self.link);
         let flows = describe(
             "encryption would cut these flows",
             self.list_cut_flows(seconds),

@@ -12,7 +12,7 @@ use crate::resources::deletion::{
     CONDITION_LEAVING, StrictPeers, UNPROTECT_ANNOTATION, UNPROTECT_FORCE, describe_lock,
     leaving_reason, should_leave, unprotect_request,
 };
-use crate::resources::group_sharing::GroupKey;
+use crate::resources::group_sharing::{GroupKey, allows_namespace};
 use crate::workload::{Kind, Workload};
 
 /// Time for which a deleted GroupMember waits, because its pods may be deleted just after it.
@@ -81,6 +81,12 @@ impl Departure<'_> {
                 .is_none_or(|status| status.step > MigrationStep::InboundOnly)
     }
 
+    fn is_evicted(&self) -> bool {
+        let labels = self.view.known_labels(self.namespace());
+        let group = self.view.group(GroupKey::from_member(self.member));
+        group.is_some_and(|group| !allows_namespace(group, self.namespace(), &labels))
+    }
+
     fn find_reason_to_encrypt(&self) -> Option<String> {
         if !self.is_encrypting() {
             return None;
@@ -108,7 +114,8 @@ impl Departure<'_> {
         }
         self.list_pods().next()?;
         let Some(group) = self.group else {
-            return Some("the group refuses this GroupMember, so its pods cannot step back; see the condition Stalled, and allow the namespace until they have left".to_owned());
+            // One commit can remove both. The evicted pods have no traffic that steps would save.
+            return (!self.is_evicted()).then(|| "the group refuses this GroupMember, so its pods cannot step back; see the condition Stalled".to_owned());
         };
         if !self.has_steps {
             let is_plain = networks::target_step(group) == MigrationStep::InboundOnly

@@ -14,9 +14,7 @@ use kube::ResourceExt;
 use crate::cluster::groups;
 use crate::cluster::index::{Selection, View};
 use crate::cluster::node_agents::has_node_placement;
-use crate::cluster::services::networks_matched_by_rules;
 use crate::feed::{MembershipTopic, PodState, is_node_ready};
-use crate::link;
 use crate::migration::plugin_policies::{NamespacePods, REASON_NOT_ENFORCED};
 use crate::migration::{self, MigrationPlanner, pods};
 use crate::objects::conditions::{CONDITION_MIGRATED, CONDITION_STALLED, ConditionUpdate};
@@ -105,7 +103,7 @@ impl AcceptedMember<'_> {
     /// Returns the condition that names the plugin policies that encryption bypasses.
     pub(super) fn check_plugin_policies(&self) -> Option<ConditionUpdate> {
         let policies = self.view.plugin_policies().filter(|_| self.is_for_pods())?;
-        let mut pods = NamespacePods {
+        let pods = NamespacePods {
             name: self.namespace(),
             labels: self.view.namespace_labels(self.namespace()),
             pods: self
@@ -114,15 +112,8 @@ impl AcceptedMember<'_> {
                 .chain(self.unjoined)
                 .map(|pod| &*pod.labels)
                 .collect(),
-            peer_networks: match groups::has_address_rules(self.view, self.group) {
-                true => networks_matched_by_rules(self.view.settings(self.namespace())),
-                false => Vec::new(),
-            },
+            peer_networks: groups::list_peer_networks(self.view, self.group, self.namespace()),
         };
-        let hosts = self.view.hosts(GroupKey::from_group(self.group).namespace);
-        (pods.peer_networks).extend(hosts.flat_map(|(member, _)| host::networks(member)));
-        (pods.peer_networks)
-            .extend(link::list_active(self.group).flat_map(|link| link::scope(link).remote));
         policies.build_condition(self.group, &pods)
     }
 
@@ -208,6 +199,7 @@ impl AcceptedMember<'_> {
             network_policies: &view.network_policies(self.namespace()),
             plugin_policies: plugin_policies.map(|condition| condition.message.as_str()),
             is_rehearsal,
+            active_outsiders: member.spec.active_outsiders,
             is_recorded: !is_host && view.is_recorded(key, member),
         };
         Some(match is_released {

@@ -76,7 +76,13 @@ pub fn build_group_join_patch(
 /// Deleting the pod's GroupMembers is not enough, because an accidental deletion must not disable
 /// encryption.
 pub fn build_group_leave_patch(pod: &Pod) -> Option<Value> {
-    is_leaving(pod).then(|| build_removal_patch(pod))
+    let mut patch = is_leaving(pod).then(|| build_removal_patch(pod))?;
+    // Otherwise an interrupted `unprotect` would keep the pod out of every later group.
+    if labels::annotation(&pod.metadata, labels::OPTED_OUT_BY_ANNOTATION).is_some() {
+        patch["metadata"]["labels"][labels::POD_INJECT_LABEL] = Value::Null;
+        patch["metadata"]["annotations"][labels::OPTED_OUT_BY_ANNOTATION] = Value::Null;
+    }
+    Some(patch)
 }
 
 /// Builds the merge patch that removes the labels and annotations of a member.

@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use super::{ResourceIndex, probes};
 use crate::objects::list_utils::sorted_unique;
 use crate::objects::trace_export::TraceCollector;
+use crate::pods::network_policies::transport::announces_flows;
 use crate::resources::group_sharing::GroupKey;
 
 /// Name of the volume for certificate enrolment. It holds a service account token and the
@@ -332,7 +333,7 @@ fn required_capabilities(
     let is_joined = |group| members.iter().any(|it| GroupKey::from_member(it) == group);
     if (groups.clone()).any(|group| group.spec.external_key_servers.is_some()) {
         &["NET_ADMIN", "NET_BIND_SERVICE", "NET_RAW"]
-    } else if groups.any(|group| group.spec.flow_announcements.is_some())
+    } else if groups.any(announces_flows)
         || associations.any(|it| {
             it.spec.transform.encapsulation == Encapsulation::Esp
                 && is_joined(GroupKey::from_association(it))

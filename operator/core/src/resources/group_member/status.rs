@@ -23,6 +23,7 @@ use crate::objects::conditions::{
 };
 use crate::objects::list_utils::{counted, join_truncated};
 use crate::objects::versions::{self, ReportedVersion};
+use crate::pods::network_policies::transport::enforces_network_policies;
 use crate::resources::deletion::{CONDITION_LEAVING, desired_direction, leaving_reason};
 use crate::resources::rejection::{Rejection, RejectionReason};
 use registered::build_registered_condition;
@@ -142,6 +143,8 @@ pub fn compute_status_with_conditions(
         host: previous.host,
         migration: previous.migration,
         leaving: None,
+        network_policies: enforces_network_policies(inputs.member, inputs.group)
+            .then_some(NetworkPolicyMode::Enforce),
         exposure: previous.exposure,
         traffic: previous.traffic,
     }

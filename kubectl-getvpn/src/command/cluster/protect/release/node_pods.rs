@@ -9,7 +9,7 @@ use crds::pod::{RELEASED_EVENT_REASON, RELEASED_LABEL};
 use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::ResourceExt;
-use kube::api::{Patch, PatchParams};
+use kube::api::Patch;
 use operator_core::resources::group_member::pods::{pod_ip_addresses, uses_node_agent};
 use operator_core::workload::has_lost_sandbox;
 use runtime::clock;
@@ -127,7 +127,7 @@ async fn open_readiness_gate(namespaced: &Connection, pod: &Pod) -> Result<(), C
     // A strategic merge patch keeps the kubelet's conditions.
     let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));
     let (pods, name) = (namespaced.namespaced_api::<Pod>(), pod.name_any());
-    match (pods.patch_status(&name, &PatchParams::default(), &patch)).await {
+    match (pods.patch_status(&name, &namespaced.patch_params(), &patch)).await {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
         patched => patched
             .map(drop)
