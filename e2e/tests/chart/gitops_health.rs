@@ -96,6 +96,11 @@ fn health_cases() -> Vec<(&'static str, Value, Health)> {
             ] } }),
             Health::Progressing,
         ),
+        (
+            "ready, and being deleted",
+            json!({ "deleted": true, "status": { "observedGeneration": 3, "conditions": [ready] } }),
+            Health::Degraded,
+        ),
     ]
 }
 
@@ -109,6 +114,9 @@ fn group_with_status(part: &Value) -> Value {
     });
     if let Some(status) = part.get("status") {
         object["status"] = status.clone();
+    }
+    if part["deleted"] == true {
+        object["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z");
     }
     object
 }
@@ -288,4 +296,20 @@ fn both_examples_install_node_agents_in_a_namespace_that_admits_them() {
             "privileged"
         );
     }
+}
+
+#[test]
+fn flux_retries_within_seconds_and_keeps_the_namespace_that_helm_uninstalls_from() {
+    let documents = read_documents("flux/cluster.yaml");
+    for kustomization in documents
+        .iter()
+        .filter(|document| document["kind"] == "Kustomization")
+    {
+        assert_eq!(kustomization["spec"]["retryInterval"], "10s");
+    }
+    let namespace = &read_documents("flux/operator/operator.yaml")[0]["metadata"];
+    assert_eq!(
+        namespace["annotations"]["kustomize.toolkit.fluxcd.io/prune"],
+        "disabled"
+    );
 }

@@ -29,6 +29,11 @@ spec:
     automated:
       prune: true
       selfHeal: true
+    retry:
+      limit: 30
+      backoff:
+        duration: 5s
+        maxDuration: 10s
     syncOptions:
       - CreateNamespace=true
       - ServerSideApply=true

@@ -38,6 +38,9 @@ data:
 
     local seen = obj.status ~= nil and obj.status.observedGeneration == obj.metadata.generation
 
+    if obj.metadata.deletionTimestamp ~= nil then
+      return { status = "Degraded", message = message("DeletionWaiting", message("Leaving", "being deleted")) }
+    end
     if holds("Stalled") then
       return { status = "Degraded", message = message("Stalled", "the operator cannot go on by itself") }
     end
@@ -81,6 +84,9 @@ data:
 
     local seen = obj.status ~= nil and obj.status.observedGeneration == obj.metadata.generation
 
+    if obj.metadata.deletionTimestamp ~= nil then
+      return { status = "Degraded", message = message("DeletionWaiting", message("Leaving", "being deleted")) }
+    end
     if holds("Stalled") then
       return { status = "Degraded", message = message("Stalled", "the operator cannot go on by itself") }
     end
@@ -124,6 +130,9 @@ data:
 
     local seen = obj.status ~= nil and obj.status.observedGeneration == obj.metadata.generation
 
+    if obj.metadata.deletionTimestamp ~= nil then
+      return { status = "Degraded", message = message("DeletionWaiting", message("Leaving", "being deleted")) }
+    end
     if holds("Stalled") then
       return { status = "Degraded", message = message("Stalled", "the operator cannot go on by itself") }
     end

@@ -17,5 +17,10 @@ spec:
     automated:
       prune: true
       selfHeal: true
+    retry:
+      limit: 30
+      backoff:
+        duration: 5s
+        maxDuration: 10s
     syncOptions:
       - ServerSideApply=true

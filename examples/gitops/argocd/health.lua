@@ -27,6 +27,9 @@ end
 
 local seen = obj.status ~= nil and obj.status.observedGeneration == obj.metadata.generation
 
+if obj.metadata.deletionTimestamp ~= nil then
+  return { status = "Degraded", message = message("DeletionWaiting", message("Leaving", "being deleted")) }
+end
 if holds("Stalled") then
   return { status = "Degraded", message = message("Stalled", "the operator cannot go on by itself") }
 end

@@ -18,6 +18,7 @@ metadata:
   namespace: flux-system
 spec:
   interval: 10m
+  retryInterval: 10s
   path: ./examples/gitops/flux/operator
   prune: true
   wait: true
@@ -26,6 +27,7 @@ spec:
     name: getvpn
 ---
 # Protects a namespace after the operator is installed. Flux waits until the health check expressions below pass.
+# A deletion cannot be cancelled. If a commit restores what is being deleted, the check fails and the retry creates it again.
 apiVersion: kustomize.toolkit.fluxcd.io/v1
 kind: Kustomization
 metadata:
@@ -33,6 +35,7 @@ metadata:
   namespace: flux-system
 spec:
   interval: 10m
+  retryInterval: 10s
   path: ./examples/gitops/protected
   prune: true
   wait: true
@@ -55,21 +58,21 @@ spec:
     - apiVersion: getvpn.dev/v1alpha1
       kind: GetVpnGroup
       failed: >-
-        has(status.conditions) && status.conditions.exists(c, c.type == 'Stalled' && c.status == 'True')
+        has(metadata.deletionTimestamp) || (has(status.conditions) && status.conditions.exists(c, c.type == 'Stalled' && c.status == 'True'))
       current: >-
         has(status.observedGeneration) && status.observedGeneration == metadata.generation && has(status.conditions)
         && status.conditions.exists(c, c.type == 'Ready' && c.status == 'True') && !status.conditions.exists(c, c.type == 'Paused' && c.status == 'True')
     - apiVersion: getvpn.dev/v1alpha1
       kind: GroupMember
       failed: >-
-        has(status.conditions) && status.conditions.exists(c, c.type == 'Stalled' && c.status == 'True')
+        has(metadata.deletionTimestamp) || (has(status.conditions) && status.conditions.exists(c, c.type == 'Stalled' && c.status == 'True'))
       current: >-
         has(status.observedGeneration) && status.observedGeneration == metadata.generation && has(status.conditions)
         && status.conditions.exists(c, c.type == 'Ready' && c.status == 'True') && !status.conditions.exists(c, c.type == 'Paused' && c.status == 'True')
     - apiVersion: getvpn.dev/v1alpha1
       kind: SecurityAssociation
       failed: >-
-        has(status.conditions) && status.conditions.exists(c, c.type == 'Stalled' && c.status == 'True')
+        has(metadata.deletionTimestamp) || (has(status.conditions) && status.conditions.exists(c, c.type == 'Stalled' && c.status == 'True'))
       current: >-
         has(status.observedGeneration) && status.observedGeneration == metadata.generation && has(status.conditions)
         && status.conditions.exists(c, c.type == 'Ready' && c.status == 'True') && !status.conditions.exists(c, c.type == 'Paused' && c.status == 'True')
@@ -83,6 +86,7 @@ metadata:
   namespace: flux-system
 spec:
   interval: 10m
+  retryInterval: 10s
   path: ./examples/gitops/protected
   prune: true
   wait: true

@@ -25,9 +25,11 @@ metadata:
     app.kubernetes.io/created-by: getvpn-protect-dry-run
 spec:
   groupID: 1207
-  keyServers: {}
+  keyServers:
+    replicas: 3
   identity: Hostname
-  migration: {}
+  migration:
+    holdSeconds: 30
   allowedNamespaces:
     from: Selector
     names: [payments]

@@ -6,6 +6,9 @@ metadata:
   labels:
     # The node agents are privileged.
     pod-security.kubernetes.io/enforce: privileged
+  annotations:
+    # Helm cannot uninstall from a namespace that is being deleted, and would leave webhooks that refuse pods.
+    kustomize.toolkit.fluxcd.io/prune: disabled
 ---
 apiVersion: helm.toolkit.fluxcd.io/v2
 kind: HelmRelease
