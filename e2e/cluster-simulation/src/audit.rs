@@ -176,8 +176,8 @@ impl World {
         }
     }
 
-    /// Protects all namespaces but one, whose pods stay outsiders, and goes through situations.
-    pub(crate) fn run_audit(&mut self) -> Result<(), Violation> {
+    /// Protects all namespaces but one, whose pods stay outsiders.
+    pub(crate) fn protect_all(&mut self) -> Result<(), Violation> {
         self.cx.is_group_in_git = false;
         self.run_for(20)?;
         for index in 1..self.namespaces.len() {
@@ -191,6 +191,11 @@ impl World {
             }
             self.run_for(2)?;
         }
+        Ok(())
+    }
+
+    pub(crate) fn run_audit(&mut self) -> Result<(), Violation> {
+        self.protect_all()?;
         self.run_for(70)?;
         (1..self.namespaces.len()).try_for_each(|index| self.expect(index, Answer::Yes))?;
         let mut situations = Vec::from_iter((0..3).filter_map(|_| self.cx.rng.choice(HEALTHY)));

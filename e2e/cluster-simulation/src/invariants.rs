@@ -45,6 +45,8 @@ pub enum Invariant {
     LinksLoseNothing,
     /// A site tells another nothing about a third.
     SitesShareOnlyTheirOwn,
+    /// Setting or removing a field causes no plaintext, loss or unfiltered flow that it does not ask for.
+    SettingsDoOnlyWhatTheySay,
     /// After the faults, every command ends and all members agree.
     Converges,
 }

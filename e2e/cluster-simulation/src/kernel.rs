@@ -29,6 +29,8 @@ pub(crate) struct Kernel {
     pub(crate) peers: BTreeSet<IpAddr>,
     /// When the pod last sent plaintext to each member.
     pub(crate) plaintext: BTreeMap<IpAddr, Instant>,
+    /// When each outsider last connected. Only `settings.rs` records that.
+    pub(crate) outsiders: BTreeMap<IpAddr, Instant>,
     /// The bytes of each flow, and the time of its last packet.
     pub(crate) counters: BTreeMap<CountedFlow, (u64, Instant)>,
 }

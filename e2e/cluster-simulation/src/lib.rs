@@ -16,6 +16,7 @@ mod manifests;
 mod member;
 mod operator;
 mod pod;
+mod settings;
 mod stream;
 mod traffic;
 mod user;
@@ -36,6 +37,7 @@ use user::Namespace;
 
 pub use invariants::Invariant;
 pub use links::run_links;
+pub use settings::list_changed_fields;
 
 const TICK: Duration = Duration::from_millis(250);
 const FAULTS_END: Duration = Duration::from_secs(420);
@@ -70,6 +72,8 @@ struct Context {
     has_pair_keys: bool,
     /// Whether the group is in Git too. All its namespaces then are, and it has no host.
     is_group_in_git: bool,
+    /// Whether a NetworkPolicy has taken effect, so that it must apply from now on.
+    must_filter: bool,
     /// After a key reset, members that register get keys that they may use only from this time.
     keys_activate_at: Instant,
     next_id: u64,
@@ -120,6 +124,13 @@ pub fn run(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
 pub fn run_audit(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
     let mut world = World::new(seed, is_traced);
     world.run_audit()?;
+    Ok(world.cx.coverage)
+}
+
+/// Like [`run`], but the user sets and removes each optional field of a protected cluster.
+pub fn run_settings(seed: u64, is_traced: bool) -> Result<Coverage, Violation> {
+    let mut world = World::new(seed, is_traced);
+    world.run_settings()?;
     Ok(world.cx.coverage)
 }
 
@@ -174,6 +185,7 @@ impl Context {
             now,
             has_pair_keys: rng.bool(),
             is_group_in_git: seed.is_multiple_of(5),
+            must_filter: false,
             rng,
             api: Api::new(now),
             keys_activate_at: now,

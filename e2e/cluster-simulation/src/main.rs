@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use cluster_simulation::{Coverage, run, run_audit, run_links};
+use cluster_simulation::{Coverage, run, run_audit, run_links, run_settings};
 
 /// Runs a deterministic simulation of the operator, node agents and members for each seed.
 #[derive(Parser)]
@@ -27,6 +27,9 @@ struct Arguments {
     /// Simulate three linked clusters instead of one
     #[arg(long, conflicts_with = "audit")]
     links: bool,
+    /// Instead of faults, set and remove each optional field
+    #[arg(long, conflicts_with_all = ["audit", "links"])]
+    settings: bool,
     /// Print each event
     #[arg(long)]
     trace: bool,
@@ -41,9 +44,10 @@ fn main() -> ExitCode {
         None => seed - first < arguments.count,
     };
     println!("starting at seed {first}");
-    let (run, flag): (fn(_, _) -> _, _) = match (arguments.audit, arguments.links) {
-        (true, _) => (run_audit, " --audit"),
-        (_, true) => (run_links, " --links"),
+    let (run, flag): (fn(_, _) -> _, _) = match arguments {
+        Arguments { audit: true, .. } => (run_audit, " --audit"),
+        Arguments { links: true, .. } => (run_links, " --links"),
+        Arguments { settings: true, .. } => (run_settings, " --settings"),
         _ => (run, ""),
     };
     let mut total = Coverage::new();

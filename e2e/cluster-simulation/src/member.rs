@@ -94,15 +94,22 @@ impl World {
             let report = MemberReport {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 groups: vec![group],
+                enforces_network_policies: true,
+                applies_network_policies: pod.filters.policies.is_some(),
+                announcements: pod.filters.announcements,
                 ..MemberReport::default()
             };
+            let filtered = (report.announcements, report.applies_network_policies);
             replica
                 .index
                 .record_report(&pod.name, report, ReportSource::Feed, cx.now);
             let reads = pod.configure(&replica.index, cx);
-            pod.member
-                .iter_mut()
-                .for_each(|member| member.watch = Some((elected_at, reads.clone(), is_ready)));
+            // The member reports again as soon as it has applied a new configuration.
+            let is_reported =
+                filtered == (pod.filters.announcements, pod.filters.policies.is_some());
+            if let Some(member) = &mut pod.member {
+                member.watch = is_reported.then_some((elected_at, reads, is_ready));
+            }
         }
         let member = pod.member.as_mut().expect("it runs");
         member.feed.set_settings(pod.saved_settings.clone(), cx.now);

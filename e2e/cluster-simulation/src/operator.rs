@@ -64,6 +64,7 @@ impl Replica {
             ..Options::default()
         };
         let mut index = Index::new(options);
+        index.set_plugin_policies(Default::default());
         index.set_service_networks(["10.96.0.0/16".parse().expect("a network")].into());
         Self {
             index,
@@ -272,6 +273,7 @@ impl World {
         }
         for namespace in &self.namespaces {
             leader.update_pods(namespace.name, &replica.index, cx);
+            leader::update_companions(namespace.name, &replica.index, cx);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A pod or the host, and the process of its member.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,6 +19,7 @@ use operator_core::workload::{Kind, Workload};
 use crate::Context;
 use crate::kernel::Kernel;
 use crate::manifests::{GROUP_ID, PORT, SYSTEM};
+use crate::settings::Filters;
 use crate::stream::Subscription;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +46,7 @@ pub(crate) struct Pod {
     /// What a member restarts from.
     pub(crate) saved_settings: Option<SubscriptionSettings>,
     pub(crate) kernel: Kernel,
+    pub(crate) filters: Filters,
     /// When the pod first became an endpoint of its Service.
     pub(crate) serves_since: Option<Instant>,
     /// Whether it was being deleted while its node was not ready. No migration waits for it then.
@@ -101,6 +103,7 @@ impl Pod {
             member: None,
             saved_settings: None,
             kernel: Kernel::default(),
+            filters: Filters::default(),
             serves_since: None,
             is_abandoned: false,
             was_skipped: false,
@@ -139,6 +142,10 @@ impl Pod {
         {
             member.send_counts(&self.kernel, true, now);
         }
+    }
+
+    pub(crate) fn denies_outsiders(&self) -> bool {
+        (self.saved_settings.as_ref()).is_some_and(|settings| settings.denies_outsiders)
     }
 
     pub(crate) fn public_key(&self) -> PublicKey {
@@ -230,6 +237,7 @@ impl Pod {
                 }),
         };
         if let Some(configuration) = result {
+            self.filters = Filters::from_response(&configuration.response);
             self.saved_settings = configuration.response.feed;
         }
         view.into_reads()
@@ -287,19 +295,29 @@ impl Member {
         force: bool,
         now: Instant,
     ) {
-        let flows = kernel.plaintext.iter().map(|(peer, sent_at)| {
-            let flow = Flow::new(
-                ExposureReason::Migrating,
-                FlowDirection::Outbound,
-                *peer,
-                6,
-                PORT,
-            );
-            (flow, now.duration_since(*sent_at).as_secs() as u32)
-        });
+        let list = |reason, direction, last_packets: &BTreeMap<IpAddr, Instant>| {
+            Vec::from_iter(last_packets.iter().map(|(peer, at)| {
+                let idle_seconds = now.duration_since(*at).as_secs() as u32;
+                (Flow::new(reason, direction, *peer, 6, PORT), idle_seconds)
+            }))
+        };
+        let migrating = list(
+            ExposureReason::Migrating,
+            FlowDirection::Outbound,
+            &kernel.plaintext,
+        );
+        let outsiders = list(
+            ExposureReason::Outsider,
+            FlowDirection::Inbound,
+            &kernel.outsiders,
+        );
         let observation = Observation {
             is_ready,
-            flows: flows.collect(),
+            flows: migrating.into_iter().chain(outsiders).collect(),
+            denies_outsiders: self
+                .feed
+                .settings()
+                .is_some_and(|settings| settings.denies_outsiders),
             ..Observation::default()
         };
         self.feed.update_report(observation, force, now);

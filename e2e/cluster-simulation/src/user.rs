@@ -1,7 +1,7 @@
 //! The namespaces, and what `protect` and `unprotect` do to them.
 
 use std::net::IpAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crds::node_member::PodName;
 use crds::v1alpha1::{GroupMember, MemberDirection, MigrationStep};
@@ -54,6 +54,12 @@ pub(crate) enum State {
 }
 
 impl Namespace {
+    /// Sets the state, in which the user then does nothing.
+    pub(crate) fn hold(&mut self, state: State, now: Instant) {
+        self.state = state;
+        self.next_action = now + Duration::from_secs(86_400);
+    }
+
     /// The first is never protected.
     pub(crate) fn create_all(cx: &mut Context) -> Vec<Self> {
         manifests::group(cx.rng.u32(1..=10), cx.has_pair_keys)

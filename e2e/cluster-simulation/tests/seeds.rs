@@ -1,6 +1,7 @@
 //! Runs the simulation of the cluster for fixed seeds.
 
-use cluster_simulation::{Coverage, run, run_audit, run_links};
+use cluster_simulation::{Coverage, list_changed_fields, run, run_audit, run_links, run_settings};
+use crds::Kind;
 
 #[test]
 fn the_invariants_hold_and_the_seeds_reach_rare_events() {
@@ -83,5 +84,53 @@ fn three_sites_link_and_unlink_without_loss_while_links_are_cut() {
         "both sites remove a link",
     ] {
         assert!(total.contains_key(event), "no seed in which {event}");
+    }
+}
+
+#[test]
+fn no_setting_weakens_more_than_it_asks_for() {
+    let mut total = Coverage::new();
+    for seed in 0..3 {
+        let result = run_settings(seed, false);
+        total.extend(result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
+    }
+    for event in [
+        "announcements are turned off",
+        "announcements are turned off while only they filter",
+        "the leader hangs during a change",
+    ] {
+        assert!(total.contains_key(event), "no seed in which {event}");
+    }
+}
+
+#[test]
+fn every_optional_field_is_set_and_removed_or_has_a_reason_not_to_be() {
+    let about_keys = [
+        "authentication",
+        "authorization",
+        "externalKeyServers",
+        "identity",
+        "keyServerOrder",
+        "keyServers",
+        "keyServersFrom",
+        "registration",
+        "rekey",
+    ];
+    let in_other_runs = ["host", "links", "placement", "site"];
+    let changed = list_changed_fields();
+    for kind in Kind::ALL {
+        let schema = kind.schema();
+        let spec = &schema["properties"]["spec"];
+        let required = spec["required"].as_array().expect("a list");
+        for field in spec["properties"].as_object().expect("fields").keys() {
+            let is_exempt = field == "description"
+                || required.contains(&field.as_str().into())
+                || about_keys.contains(&field.as_str())
+                || in_other_runs.contains(&field.as_str());
+            assert!(
+                is_exempt || changed.contains(&(kind, field.clone())),
+                "{kind}: {field}"
+            );
+        }
     }
 }

@@ -5,15 +5,17 @@ use std::time::{Duration, Instant};
 
 use crds::node_member::READINESS_GATE;
 use crds::v1alpha1::GroupMember;
+use operator_core::cluster::companions::plan_companions;
 use operator_core::cluster::feeds::{Feeds, Output};
 use operator_core::cluster::groups::{
-    RegisteredMembers, describe_waiting_deletion, list_admissions,
+    RegisteredMembers, describe_waiting_deletion, list_admissions, observe_announcements,
 };
 use operator_core::cluster::member::{MemberInputs, has_observed, plan_host, plan_member};
 use operator_core::cluster::node_agents::{PodUpdate, plan_pod_updates};
 use operator_core::cluster::{Index, Object, ObjectKind, Reads, View, counts};
 use operator_core::feed::Subscriber;
 use operator_core::pods::injection::build_group_join_patch;
+use operator_core::pods::network_policies::OperatorPods;
 use operator_core::resources::deletion::{
     NamespaceRecord, UNPROTECT_FINALIZER, needs_finalizer, plan_namespace_record,
 };
@@ -161,17 +163,18 @@ impl Leader {
             cx.record("a deleted group goes", "");
             return cx.api.delete(ObjectKind::Group, SYSTEM, GROUP);
         }
+        let (Some(status), Some(seen_status)) = (&mut group.status, &seen.status) else {
+            return;
+        };
         let admissions = Some(list_admissions(&view, seen));
-        if let Some(status) = group.status.as_mut().filter(|_| {
-            seen.status
-                .iter()
-                .all(|status| status.admissions != admissions)
-        }) {
+        let step = observe_announcements(&view, seen).and_then(|observed| observed.advance().0);
+        if (&seen_status.admissions, seen_status.flow_announcements) != (&admissions, step) {
             cx.trace(format_args!(
-                "the group records {:?}",
+                "the group records {:?}; announcements: {step:?}",
                 Vec::from_iter(admissions.iter().flatten().map(|entry| &entry.namespace))
             ));
             status.admissions = admissions;
+            status.flow_announcements = step;
             cx.api.put(Object::Group(Box::new(group)));
         }
     }
@@ -313,6 +316,24 @@ impl Leader {
     }
 }
 
+pub(super) fn update_companions(namespace: &str, index: &Index, cx: &mut Context) {
+    let operator = OperatorPods {
+        namespace: SYSTEM,
+        port: 10251,
+    };
+    let plan = plan_companions(&index.view(cx.clock()), namespace, operator);
+    for (companion, _) in plan
+        .desired
+        .into_iter()
+        .filter(|(_, existing)| existing.is_none())
+    {
+        cx.api.put(Object::NetworkPolicy(Box::new(companion)));
+    }
+    for name in plan.obsolete.into_iter().filter_map(|policy| policy.name) {
+        cx.api.delete(ObjectKind::NetworkPolicy, namespace, &name);
+    }
+}
+
 fn has_caught_up(view: &View<'_>, namespace: &str, cx: &Context) -> bool {
     let running = cx.api.pods(namespace).filter(|pod| !is_finished(pod));
     has_observed(
@@ -333,8 +354,8 @@ fn update_finalizer(member: &GroupMember, cx: &mut Context) -> bool {
     let must_change = is_needed != member.metadata.finalizers.is_some();
     if must_change && cx.api.group_member(&namespace) == Some(member) {
         let mut member = member.clone();
-        member.metadata.finalizers = Some(vec![UNPROTECT_FINALIZER.to_owned()]);
-        match is_needed {
+        member.metadata.finalizers = is_needed.then(|| vec![UNPROTECT_FINALIZER.to_owned()]);
+        match is_needed || member.metadata.deletion_timestamp.is_none() {
             true => cx.api.put(Object::Member(Box::new(member))),
             false => cx
                 .api

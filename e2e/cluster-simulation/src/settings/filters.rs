@@ -1,0 +1,135 @@
+//! Switches between the two ways in which a NetworkPolicy applies to encrypted flows.
+
+use crds::announcements::AnnouncementStep::{self, Announcing, Checking, Enforced};
+use crds::enrolment::WatchResponse;
+use crds::feed::FlowDirection;
+use crds::member_config::network_policies::NetworkPolicies;
+use crds::v1alpha1::NetworkPolicyMode;
+use operator_core::cluster::{Object, ObjectKind};
+use operator_core::migration::announcements::current_step;
+use operator_core::pods::namespace_protection::CREATED_BY_LABEL;
+use serde_json::json;
+
+use super::{CHANGED, GetVpnGroup, GroupMember, Nothing};
+use crate::manifests::{PORT, parse};
+use crate::{Violation, World};
+
+const POLICY: &str = "only-web";
+const CLOSED_PORT: u16 = 22;
+const SWITCHES: usize = 14;
+
+/// How a pod's kernel filters decrypted flows.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Filters {
+    pub(crate) announcements: Option<AnnouncementStep>,
+    pub(crate) policies: Option<NetworkPolicies>,
+}
+
+impl Filters {
+    pub(crate) fn from_response(response: &WatchResponse) -> Self {
+        let settings = (response.feed.as_ref()).and_then(|feed| feed.announcements.as_ref());
+        Self {
+            announcements: settings.map(|settings| settings.step),
+            policies: parse(response.configuration["networkPolicies"].clone()),
+        }
+    }
+}
+
+impl World {
+    /// Starts with members that enforce a policy, and then switches either field at random times.
+    pub(super) fn switch_filters(&mut self) -> Result<(), Violation> {
+        let namespace = self.namespaces[CHANGED].name;
+        self.update_group_member(namespace, |member| {
+            let (key, value) = CREATED_BY_LABEL;
+            member.metadata.labels = Some([(key.to_owned(), value.to_owned())].into());
+        });
+        self.edit_spec(GroupMember, |spec| {
+            spec["networkPolicies"] = json!("Enforce")
+        });
+        self.cx.api.put(Object::NetworkPolicy(parse(json!({
+            "metadata": { "namespace": namespace, "name": POLICY, "uid": POLICY },
+            "spec": { "podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{ "ports": [{ "port": PORT }] }] },
+        }))));
+        self.probe_until(Nothing, |world| {
+            let enforces = |pod: &usize| {
+                world.pods[*pod]
+                    .filters
+                    .policies
+                    .as_ref()
+                    .is_some_and(|policies| policies.ingress.is_some())
+            };
+            world.passes_esp() && world.list_changed_pods().iter().all(enforces)
+        })?;
+        self.cx.must_filter = true;
+
+        for _ in 0..SWITCHES {
+            let group = self.cx.api.group().expect("a group");
+            let (announces, step) = (group.spec.flow_announcements.is_some(), current_step(group));
+            let member = self.cx.api.group_member(namespace).expect("a GroupMember");
+            let enforces = member.spec.network_policies == NetworkPolicyMode::Enforce;
+            // A user who gives up the only filter that has ever worked has asked for none.
+            if self.cx.rng.bool() && (enforces || !announces || step == Some(Enforced)) {
+                let event = match (announces, enforces) {
+                    (false, _) => "announcements are turned on",
+                    (true, true) => "announcements are turned off",
+                    (true, false) => "announcements are turned off while only they filter",
+                };
+                self.cx.record(event, format_args!("at {step:?}"));
+                let value = (!announces).then(|| json!({}));
+                self.edit_spec(GetVpnGroup, |spec| spec["flowAnnouncements"] = json!(value));
+            } else if announces || !enforces {
+                let mode = if enforces { "Ignore" } else { "Enforce" };
+                self.cx.record(
+                    "networkPolicies changes",
+                    format_args!("to {mode} at {step:?}"),
+                );
+                self.edit_spec(GroupMember, |spec| spec["networkPolicies"] = json!(mode));
+            }
+            let seconds = self.cx.rng.choice([2, 5, 15, 50]).expect("a duration");
+            self.probe_for(seconds, Nothing)?;
+        }
+
+        self.edit_spec(GroupMember, |spec| {
+            spec["networkPolicies"] = json!("Enforce")
+        });
+        self.edit_spec(GetVpnGroup, |spec| spec["flowAnnouncements"] = json!(null));
+        self.probe_until(Nothing, |world| {
+            let mut pods = world.list_running().into_iter();
+            world.cx.api.group().and_then(current_step).is_none()
+                && pods.all(|pod| world.pods[pod].filters.announcements.is_none())
+        })
+    }
+
+    /// Returns whether a companion of the policy makes the network pass ESP.
+    fn passes_esp(&self) -> bool {
+        let namespace = self.namespaces[CHANGED].name;
+        let companion = format!("getvpn-{POLICY}");
+        self.cx
+            .api
+            .get(ObjectKind::NetworkPolicy, namespace, &companion)
+            .is_some()
+    }
+
+    /// Says what is wrong with the encrypted flows between two members.
+    pub(super) fn check_filters(&self, client: usize, server: usize) -> Option<&'static str> {
+        let (client, server) = (&self.pods[client], &self.pods[server]);
+        let announces = client.filters.announcements >= Some(Announcing);
+        if announces && server.filters.announcements.is_none() {
+            return Some("is announced to the application");
+        }
+        let has_policy = self.cx.must_filter && server.namespace == CHANGED;
+        let arrives = |port| {
+            let is_announced = announces && (port == PORT || !has_policy);
+            (!has_policy || self.passes_esp())
+                && (is_announced || server.filters.announcements < Some(Checking))
+                && (server.filters.policies.as_ref()).is_none_or(|policies| {
+                    policies.allows(FlowDirection::Inbound, client.address, 6, port)
+                })
+        };
+        match (arrives(PORT), has_policy && arrives(CLOSED_PORT)) {
+            (false, _) => Some("is dropped, although the policy allows it"),
+            (_, true) => Some("arrives, although the policy denies it"),
+            _ => None,
+        }
+    }
+}
