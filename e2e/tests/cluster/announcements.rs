@@ -281,6 +281,45 @@ impl<'a> Scenario<'a> {
         self.wait_for_matrix("no policies", &Vec::from_iter(all_flows()));
     }
 
+    /// Takes the announcements away from a policy that only they enforce, and then gives them back.
+    fn a_policy_applies_throughout_the_way_back(&self) {
+        self.apply_policy(1, "deny", "Ingress", &[]);
+        let allowed = Vec::from_iter(all_flows().filter(|(_, to, _)| *to != 1));
+        self.wait_for_matrix("a new deny", &allowed);
+        let wait_for_group = |is_reached: &dyn Fn(&Value) -> bool| {
+            let check = || {
+                assert_eq!(self.measure(), allowed);
+                let group = self.group.home.json(&["getvpngroup/g"])?;
+                Ok(is_reached(&group["status"]).then_some(()))
+            };
+            Cluster::wait_for("the group's status", TIMEOUT, check).expect("reached");
+        };
+        let set_mode = |mode: &str| {
+            let patch = json!({ "spec": { "networkPolicies": mode } }).to_string();
+            let patch = [
+                "patch",
+                "groupmember/protected",
+                "--type=merge",
+                "-p",
+                &patch,
+            ];
+            self.namespaces[PODS[1].1].kubectl(&patch).expect("patched");
+        };
+        self.group.patch(&json!({ "flowAnnouncements": null }));
+        wait_for_group(&|status| {
+            status
+                .to_string()
+                .contains("set `networkPolicies: Enforce`")
+        });
+        set_mode("Enforce");
+        wait_for_group(&|status| status["flowAnnouncements"].is_null());
+        self.group.patch(&json!({ "flowAnnouncements": {} }));
+        set_mode("Ignore");
+        wait_for_group(&|status| status["flowAnnouncements"] == "Enforced");
+        self.delete_policies();
+        self.wait_for_matrix("no policies", &Vec::from_iter(all_flows()));
+    }
+
     /// Makes `web` omit its announcements, and then sends one late.
     fn a_flow_waits_for_its_announcement(&self) {
         let (client, server) = (&self.pods[0], &self.pods[1]);
@@ -417,6 +456,7 @@ mod alone {
             scenario.wait_for_matrix(&format!("seed {seed}, encrypted"), &allowed);
         }
         scenario.a_reused_port_follows_a_new_deny();
+        scenario.a_policy_applies_throughout_the_way_back();
         let counts = capture.finish().expect("a capture");
         println!("{counts:?}");
         assert!(counts.esp > 0 && counts.announcements > 0);

@@ -1,5 +1,7 @@
 //! Applies what `protect --dry-run` prints, again and again, as Argo CD and Flux do.
 
+mod history;
+
 use e2e::cluster::{
     Cluster, Namespace, OPERATOR_NAMESPACE, delete_default_group, delete_test_namespaces,
     group_manifest, member_pod,
@@ -189,6 +191,14 @@ mod alone {
         load.check("applied again");
         revert("--cascade=background");
         load.check("reverted again");
+    }
+
+    #[test]
+    #[ignore = "needs a cluster"]
+    fn no_history_of_commits_sends_plaintext_in_a_namespace_that_stays() {
+        let cluster = Cluster::connect().expect("a cluster");
+        let seed = std::env::var("GETVPN_SEED").map_or(1, |seed| seed.parse().expect("a number"));
+        history::run(&cluster, seed);
     }
 
     #[test]

@@ -1,4 +1,4 @@
 //! Links two clusters that have pair keys, enforced NetworkPolicies and equal pod names.
 
 mod alone;
-mod sites;
+pub(crate) mod sites;

@@ -7,6 +7,7 @@ mod announcements;
 mod applications;
 mod audit;
 mod command_line;
+mod commands;
 mod company_ca;
 mod compatibility;
 mod departures;

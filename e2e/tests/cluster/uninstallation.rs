@@ -16,6 +16,7 @@ use e2e::traffic::{Traffic, TrafficConfig};
 use serde_json::json;
 
 use crate::NODES;
+use crate::command_line::Plugin;
 use crate::node_members::{
     add_node_group_member, group_label_for_node, ping, wait_for_registered_pods,
 };
@@ -82,30 +83,17 @@ fn node_leftovers(cluster: &Cluster) -> Vec<String> {
             let paths = entries.flatten().map(|it| it.path().display().to_string());
             found.extend(paths.filter(|path| path.contains("getvpn")));
         }
-        let labels = &cluster.json(&["node", node]).expect("a node")["metadata"]["labels"];
-        let labels = labels.as_object().expect("labels").keys();
-        found.extend(labels.filter(|it| it.contains("getvpn")).cloned());
+        let metadata = &cluster.json(&["node", node]).expect("a node")["metadata"];
+        for field in ["labels", "annotations"] {
+            let keys = metadata[field]
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(|(key, _)| key);
+            found.extend(keys.filter(|key| key.contains("getvpn")).cloned());
+        }
     }
     found
-}
-
-fn delete_crds(cluster: &Cluster) {
-    cluster
-        .kubectl(&[
-            "delete",
-            "crd",
-            "getvpngroups.getvpn.dev",
-            "securityassociations.getvpn.dev",
-            "groupmembers.getvpn.dev",
-            "--timeout=300s",
-        ])
-        .expect("the CRDs are deleted");
-}
-
-fn delete_operator_namespace(cluster: &Cluster) {
-    cluster
-        .kubectl(&["delete", "namespace", OPERATOR_NAMESPACE, "--timeout=300s"])
-        .expect("the operator's namespace is deleted");
 }
 
 /// Asserts that pods still start in a namespace with the injection label after getvpn is
@@ -180,6 +168,51 @@ fn check_kustomize_install(cluster: &Cluster, namespace: &Namespace<'_>) {
     assert_pods_start(namespace);
 }
 
+/// Deletes the operator's namespace with its Helm release, as Flux can, which leaves the webhooks.
+fn check_failed_removal(cluster: &Cluster, namespace: &Namespace<'_>) {
+    let chart = chart_path("getvpn");
+    let values = "--set=global.imagesOnNodes=true";
+    helm(
+        cluster,
+        &[
+            "install",
+            "getvpn",
+            &chart,
+            values,
+            "--create-namespace",
+            "--wait",
+        ],
+    )
+    .expect("installed");
+    namespace.apply(&group_manifest("wan", 1)).expect("applied");
+    namespace
+        .wait_for_group_ready("wan", TIMEOUT)
+        .expect("served");
+    let label = [
+        "label",
+        "namespace",
+        &namespace.name,
+        "getvpn.dev/injection=enabled",
+        "--overwrite",
+    ];
+    cluster.kubectl(&label).expect("labelled");
+    let delete = ["delete", "namespace", OPERATOR_NAMESPACE, "--timeout=300s"];
+    cluster.kubectl(&delete).expect("deleted");
+
+    let uninstall = [
+        "uninstall",
+        "--delete-keys",
+        "--yes",
+        "--operator-namespace",
+        OPERATOR_NAMESPACE,
+    ];
+    let (code, stdout, stderr) = Plugin::new(namespace).run(&uninstall, None);
+    assert_eq!(code, 0, "{stdout}{stderr}");
+    assert_eq!(cluster_leftovers(cluster), Vec::<String>::new());
+    assert_pods_start(namespace);
+    cluster.kubectl(&label).expect("labelled");
+}
+
 /// Creates the group `wan` in `keys`, and a pod in `namespace` whose member runs on its node.
 fn start_node_member(keys: &Namespace<'_>, namespace: &Namespace<'_>) {
     let objects = group_manifest("wan", 1).replace(
@@ -247,6 +280,53 @@ mod alone {
         let disable_agents = || helm(&cluster, &[&upgrade[..], &["--dry-run=server"]].concat());
         let refusal = format!("{:#}", disable_agents().expect_err("refused"));
         assert!(refusal.contains(&namespace.name), "{refusal}");
+
+        // The member's node loses its agent, whichever value or tool causes it.
+        let elsewhere = json!({ "kubernetes.io/hostname": NODES[1] });
+        let taint = |taint| {
+            cluster
+                .kubectl(&["taint", "node", NODES[0], taint])
+                .expect("tainted")
+        };
+        taint("e2e=special:NoSchedule");
+        let refusals =
+            [("nodeSelector", &elsewhere), ("tolerations", &json!([]))].map(|(field, value)| {
+                let set = format!("--set-json=nodeAgent.{field}={value}");
+                let by_helm = helm(
+                    &cluster,
+                    &[&upgrade[..4], &[&set, "--dry-run=server"]].concat(),
+                );
+                let patch =
+                    json!({ "spec": { "template": { "spec": { field: value } } } }).to_string();
+                let daemon_set = ["daemonset/getvpn-node-agent", "-n", OPERATOR_NAMESPACE];
+                let command = ["patch", "--type=merge", "--dry-run=server", "-p", &patch];
+                (
+                    field,
+                    [
+                        by_helm,
+                        cluster.kubectl(&[&command[..], &daemon_set].concat()),
+                    ],
+                )
+            });
+        taint("e2e-");
+        for (field, results) in refusals {
+            for result in results {
+                let refusal = format!("{:#}", result.expect_err(field));
+                assert!(
+                    refusal.contains(field) && refusal.contains("would cut off"),
+                    "{refusal}"
+                );
+            }
+        }
+        let own_node = format!(
+            r#"--set-json=nodeAgent.nodeSelector={{"kubernetes.io/hostname":"{}"}}"#,
+            NODES[0]
+        );
+        helm(
+            &cluster,
+            &[&upgrade[..4], &[&own_node, "--dry-run=server"]].concat(),
+        )
+        .expect("the other node has no members");
 
         let status = helm(&cluster, &["status", "getvpn", "-o", "json"]).expect("a release");
         let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
@@ -343,26 +423,45 @@ mod alone {
         assert_eq!(difference, "");
 
         assert_ne!(node_leftovers(&cluster), Vec::<String>::new());
-        // Uninstall in the documented order: user resources, the Helm release, the CRDs, then the
-        // namespace.
+        let plugin = Plugin::new(&namespace);
+        let uninstall = |flags: &[&str], answer| {
+            let command = ["uninstall", "--operator-namespace", OPERATOR_NAMESPACE];
+            let (code, stdout, stderr) = plugin.run(&[&command, flags].concat(), answer);
+            println!("{stdout}{stderr}");
+            (code, stdout + &stderr)
+        };
+        let (code, output) = uninstall(&["--yes"], None);
+        assert!(code == 2 && output.contains(r#""direction":"ReceiveOnly""#));
+        let plain = r#"{ "spec": { "direction": "ReceiveOnly" } }"#;
+        (namespace.kubectl(&["patch", "getvpngroup/wan", "--type=merge", "-p", plain]))
+            .expect("patched");
+        let (code, output) = uninstall(&[], Some("n"));
+        assert!(code == 2 && output.contains("uninstall the Helm release getvpn"));
+        // The sidecar's pod has no workload that would restart it.
         namespace
-            .kubectl(&["delete", "pods", "--all", "--wait"])
-            .expect("the pods are deleted");
-        // The group is in use until its status shows that the pods are gone.
-        let kinds = "groupmembers,securityassociations,getvpngroups";
-        let delete = ["delete", kinds, "--all", "--timeout=300s"];
-        Cluster::wait_for("the deletion", TIMEOUT, || {
-            namespace.kubectl(&delete).map(Some)
+            .kubectl(&["delete", "pod", "left"])
+            .expect("deleted");
+        assert_eq!(uninstall(&[], Some("y")).0, 0);
+        let list_keys = || {
+            namespace
+                .kubectl(&["get", "pvc,secrets", "-o", "name"])
+                .expect("listed")
+        };
+        assert_eq!(
+            list_keys(),
+            "persistentvolumeclaim/state-wan-ks-0\nsecret/wan-ks-sealing\n"
+        );
+        assert_eq!(uninstall(&["--delete-keys", "--yes"], None).0, 0);
+        Cluster::wait_for("the keys to go", TIMEOUT, || {
+            Ok(list_keys().is_empty().then_some(()))
         })
-        .expect("no finalizer hangs");
-        helm(&cluster, &["uninstall", "getvpn", "--wait"]).expect("uninstalled");
-        delete_crds(&cluster);
-        delete_operator_namespace(&cluster);
+        .expect("deleted");
         assert_eq!(cluster_leftovers(&cluster), Vec::<String>::new());
         assert_eq!(node_leftovers(&cluster), Vec::<String>::new());
         assert_pods_start(&namespace);
 
         check_kustomize_install(&cluster, &namespace);
+        check_failed_removal(&cluster, &namespace);
         assert_preexisting_pods_join(&cluster, &namespace);
     }
 }

@@ -84,6 +84,8 @@ pub struct AdmittedWorkload {
     /// The groups that admitted the pod through a GroupMember that is now deleted or refused. Their
     /// members keep encrypting what they send to the pod.
     pub withdrawn_groups: Vec<String>,
+    /// Whether no group accepts it, and all its GroupMembers leave. It cannot take steps then.
+    pub is_let_go: bool,
     pub host_ports: Vec<(String, PortMapping)>,
 }
 
@@ -97,6 +99,7 @@ impl AdmittedWorkload {
         let admitted = admissions.for_pod(pod);
         Some(Self {
             workload: Arc::clone(workload),
+            is_let_go: admitted.accepted.is_empty() && admissions.stops_encrypting(workload),
             groups: admitted
                 .accepted
                 .into_iter()

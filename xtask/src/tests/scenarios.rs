@@ -52,15 +52,22 @@ impl Runner<'_> {
             TempCluster::new("getvpn-west")?,
             TempCluster::new("getvpn-east")?,
         );
-        let stage = Stage::new("binary_id(e2e::cluster) & test(/^links::/)")
-            .env("GETVPN_OTHER_CLUSTER_DIR", &east.paths().state)
-            .env("NEXTEST_SUCCESS_OUTPUT", "final");
+        let stages =
+            [(name, "links"), ("every command, four ways", "commands")].map(|(name, module)| {
+                let stage = Stage::new(&format!("binary_id(e2e::cluster) & test(/^{module}::/)"))
+                    .env("GETVPN_OTHER_CLUSTER_DIR", &east.paths().state)
+                    .env("NEXTEST_SUCCESS_OUTPUT", "final");
+                (name, stage)
+            });
         let test = || {
             let apart = ["--first-node=2", "--pod-network=10.245.0.0/16"];
-            match start(&west, &[], &[])? && start(&east, &apart, &["--packed"])? {
-                true => self.nextest.run(name, &west.configure_stage(stage)),
-                false => self.nextest.skip(&stage, "the clusters did not start"),
-            }
+            let are_up = start(&west, &[], &[])? && start(&east, &apart, &["--packed"])?;
+            stages
+                .into_iter()
+                .try_for_each(|(name, stage)| match are_up {
+                    true => self.nextest.run(name, &west.configure_stage(stage)),
+                    false => self.nextest.skip(&stage, "the clusters did not start"),
+                })
         };
         west.remove_after(self.run, || east.remove_after(self.run, test))
     }

@@ -73,6 +73,10 @@ fn link_add_names_what_it_would_break_and_cuts_it_only_on_request() {
             assert_eq!(site.group()["spec"]["links"][0]["blockedFlows"], "Wait");
         }
     }
+    for site in sites.both() {
+        let annotations = &site.group()["metadata"]["annotations"];
+        assert_eq!(annotations["getvpn.dev/cut-flows"], Value::Null);
+    }
 }
 
 #[test]

@@ -25,18 +25,18 @@ use crate::load::PORT;
 use crate::outages::fixture::{OnDrop, Pod, TIMEOUT};
 
 /// The namespaces with node agents, with sidecars, and without members.
-pub(super) const SHOP: &str = "shop";
-pub(super) const SIDECARS: &str = "sidecars";
-pub(super) const OUTSIDE: &str = "outside";
+pub(crate) const SHOP: &str = "shop";
+pub(crate) const SIDECARS: &str = "sidecars";
+pub(crate) const OUTSIDE: &str = "outside";
 /// Matches the packets between the operators, at a pod or a node port.
-pub(super) const FEED: &str =
+pub(crate) const FEED: &str =
     "meta l4proto tcp th dport { 10252, 30000-32767 } ct direction original";
 
-pub(super) struct Site {
-    pub(super) name: &'static str,
-    pub(super) cluster: Cluster,
-    pub(super) node: Node,
-    pub(super) network: String,
+pub(crate) struct Site {
+    pub(crate) name: &'static str,
+    pub(crate) cluster: Cluster,
+    pub(crate) node: Node,
+    pub(crate) network: String,
 }
 
 impl Site {
@@ -52,28 +52,28 @@ impl Site {
     }
 
     /// Returns a handle that leaves the namespace to the next test.
-    pub(super) fn namespace(&self, name: &str) -> ManuallyDrop<Namespace<'_>> {
+    pub(crate) fn namespace(&self, name: &str) -> ManuallyDrop<Namespace<'_>> {
         ManuallyDrop::new(Namespace {
             cluster: &self.cluster,
             name: name.to_owned(),
         })
     }
 
-    pub(super) fn kubectl(&self, namespace: &str, command: &str) -> String {
+    pub(crate) fn kubectl(&self, namespace: &str, command: &str) -> String {
         let arguments = Vec::from_iter(command.split(' '));
         self.namespace(namespace)
             .kubectl(&arguments)
             .expect(command)
     }
 
-    pub(super) fn patch(&self, object: &str, patch: &Value) {
+    pub(crate) fn patch(&self, object: &str, patch: &Value) {
         let patch = ["patch", object, "--type=merge", "-p", &patch.to_string()];
         let patched = self.namespace(OPERATOR_NAMESPACE).kubectl(&patch);
         patched.expect(object);
     }
 
     /// Starts the pod unless it runs, and serves in it.
-    pub(super) fn pod(&self, namespace: &str, name: &str) -> Pod {
+    pub(crate) fn pod(&self, namespace: &str, name: &str) -> Pod {
         let namespace = self.namespace(namespace);
         if namespace.json(&["pod", name]).is_err() {
             let manifest = member_pod(name, name, &self.node.name, &["sleep", "86400"], "");
@@ -83,12 +83,12 @@ impl Site {
     }
 
     /// Starts a pod that no earlier test has left.
-    pub(super) fn new_pod(&self, namespace: &str, name: &str) -> Pod {
+    pub(crate) fn new_pod(&self, namespace: &str, name: &str) -> Pod {
         self.kubectl(namespace, &format!("delete pod {name} --ignore-not-found"));
         self.pod(namespace, name)
     }
 
-    pub(super) fn group(&self) -> Value {
+    pub(crate) fn group(&self) -> Value {
         let namespace = self.namespace(OPERATOR_NAMESPACE);
         namespace
             .json(&["getvpngroup", "cluster"])
@@ -96,7 +96,7 @@ impl Site {
     }
 
     /// Waits until the link's status contains `text`.
-    pub(super) fn wait_for_link(&self, text: &str) {
+    pub(crate) fn wait_for_link(&self, text: &str) {
         let check = || {
             let link = self.group()["status"]["links"][0].to_string();
             ensure!(link.contains(text), "{link}");
@@ -106,7 +106,7 @@ impl Site {
     }
 
     /// Shares the Service `echo`, which leads to the pod `server`.
-    pub(super) fn share_service(&self, sites: &str) -> SocketAddr {
+    pub(crate) fn share_service(&self, sites: &str) -> SocketAddr {
         let namespace = self.namespace(SHOP);
         let service = json!({
             "apiVersion": "v1",
@@ -120,12 +120,12 @@ impl Site {
         SocketAddr::new(address.parse().expect("an address"), NAME_PORT)
     }
 
-    pub(super) fn on_router(&self, script: &str) {
+    pub(crate) fn on_router(&self, script: &str) {
         run_on(&self.cluster, CONTROL_MACHINE, script).expect(script);
     }
 
     /// Adds a table with one chain to `machine`, until the result is dropped.
-    pub(super) fn add_chain(&self, machine: &str, table: &'static str, chain: &str) -> OnDrop<'_> {
+    pub(crate) fn add_chain(&self, machine: &str, table: &'static str, chain: &str) -> OnDrop<'_> {
         let script = format!("nft 'table ip {table} {{ chain c {{ {chain}; }}; }}'");
         run_on(&self.cluster, machine, &script).expect(table);
         let (machine, undo) = (machine.to_owned(), format!("nft delete table ip {table}"));
@@ -133,7 +133,7 @@ impl Site {
     }
 
     /// Translates what leaves the cluster, as most network plugins do.
-    pub(super) fn masquerade(&self, table: &'static str, priority: i32) -> OnDrop<'_> {
+    pub(crate) fn masquerade(&self, table: &'static str, priority: i32) -> OnDrop<'_> {
         let network = &self.network;
         let chain = format!(
             "type nat hook postrouting priority {priority}; ip saddr {network} ip daddr != {network} masquerade"
@@ -145,15 +145,15 @@ impl Site {
     }
 }
 
-pub(super) struct Sites {
-    pub(super) west: Site,
+pub(crate) struct Sites {
+    pub(crate) west: Site,
     /// It runs the link's key servers, because its name sorts first.
-    pub(super) east: Site,
+    pub(crate) east: Site,
     directory: tempfile::TempDir,
 }
 
 impl Sites {
-    pub(super) fn connect() -> Self {
+    pub(crate) fn connect() -> Self {
         let other = std::env::var_os("GETVPN_OTHER_CLUSTER_DIR");
         let other = other.expect("`cargo xtask test --all --only links` starts two clusters");
         let sites = Self {
@@ -174,11 +174,11 @@ impl Sites {
         sites
     }
 
-    pub(super) fn both(&self) -> [&Site; 2] {
+    pub(crate) fn both(&self) -> [&Site; 2] {
         [&self.west, &self.east]
     }
 
-    pub(super) fn kubeconfig(&self) -> PathBuf {
+    pub(crate) fn kubeconfig(&self) -> PathBuf {
         self.directory.path().join("kubeconfig")
     }
 
@@ -236,20 +236,25 @@ impl Sites {
     }
 
     /// Runs the plugin, and returns its exit code and all its output.
-    pub(super) fn try_run(&self, command: &str) -> (i32, String) {
+    pub(crate) fn try_run(&self, command: &str) -> (i32, String) {
+        let (code, text) = self.run_quietly(command);
+        println!("$ {command}\n{text}");
+        (code, text)
+    }
+
+    pub(crate) fn run_quietly(&self, command: &str) -> (i32, String) {
         let mut plugin = Command::new(Plugin::binary_path());
         plugin.env("KUBECONFIG", self.kubeconfig());
         let output = plugin.args(command.split(' ')).output().expect("a plugin");
         let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
-        println!("$ {command}\n{text}");
         (output.status.code().expect("no signal"), text)
     }
 
-    pub(super) fn run(&self, command: &str) -> String {
+    pub(crate) fn run(&self, command: &str) -> String {
         self.expect(command, 0, "")
     }
 
-    pub(super) fn expect(&self, command: &str, code: i32, text: &str) -> String {
+    pub(crate) fn expect(&self, command: &str, code: i32, text: &str) -> String {
         let (actual, output) = self.try_run(command);
         assert!(
             actual == code && output.contains(text),
@@ -259,16 +264,16 @@ impl Sites {
     }
 
     /// Repeats a command until its output contains `text`.
-    pub(super) fn wait_for_output(&self, command: &str, text: &str) {
+    pub(crate) fn wait_for_output(&self, command: &str, text: &str) {
         let check = || Ok(self.try_run(command).1.contains(text).then_some(()));
         e2e::wait::wait_for(text, TIMEOUT, Duration::from_secs(3), check).expect(command);
     }
 
-    pub(super) fn link(&self) {
+    pub(crate) fn link(&self) {
         self.run("link add west east --timeout 4m");
     }
 
-    pub(super) fn unlink(&self) {
+    pub(crate) fn unlink(&self) {
         if self
             .both()
             .iter()
@@ -279,13 +284,13 @@ impl Sites {
     }
 
     /// Drops the packets between the clusters that match `condition`.
-    pub(super) fn drop_packets(&self, condition: &str) -> OnDrop<'_> {
+    pub(crate) fn drop_packets(&self, condition: &str) -> OnDrop<'_> {
         let chain = format!("type filter hook forward priority 0; {condition} drop");
         self.west.add_chain(CONTROL_MACHINE, "e2e_cut", &chain)
     }
 
     /// Captures between the clusters, where the test's port must be encrypted.
-    pub(super) fn capture(&self) -> ClusterCapture {
+    pub(crate) fn capture(&self) -> ClusterCapture {
         let capture = ClusterCapture::start(&self.west.cluster, &[CONTROL_MACHINE]);
         let capture = capture.expect("a capture");
         capture.expect_encrypted_port(PORT);
@@ -296,7 +301,7 @@ impl Sites {
 }
 
 /// Asserts that the capture has no plaintext, and that it has ESP between `pods`.
-pub(super) fn assert_encrypted(capture: ClusterCapture, pods: [&Pod; 2]) {
+pub(crate) fn assert_encrypted(capture: ClusterCapture, pods: [&Pod; 2]) {
     capture.add_members(pods.map(|pod| pod.address.ip()));
     pods[0].request(pods[1].address).expect("a response");
     pods[1].request(pods[0].address).expect("a response");
@@ -308,7 +313,7 @@ pub(super) fn assert_encrypted(capture: ClusterCapture, pods: [&Pod; 2]) {
 }
 
 /// Sends numbered datagrams with the canary.
-pub(super) fn start_traffic(from: &Pod, to: &Pod, port: u16) -> Traffic {
+pub(crate) fn start_traffic(from: &Pod, to: &Pod, port: u16) -> Traffic {
     let config = TrafficConfig {
         from: (from.network.name.clone(), from.address.ip()),
         to: (to.network.name.clone(), to.address.ip()),
@@ -319,7 +324,7 @@ pub(super) fn start_traffic(from: &Pod, to: &Pod, port: u16) -> Traffic {
     Traffic::start(&config).expect("traffic")
 }
 
-pub(super) fn assert_no_loss(streams: impl IntoIterator<Item = Traffic>) {
+pub(crate) fn assert_no_loss(streams: impl IntoIterator<Item = Traffic>) {
     for stream in streams {
         let report = stream.stop().expect("a report");
         println!("{report:?}");
@@ -330,7 +335,7 @@ pub(super) fn assert_no_loss(streams: impl IntoIterator<Item = Traffic>) {
 const NAME_PORT: u16 = 8081;
 
 /// Responds to each connection to the Service's port with `name`, until the test ends.
-pub(super) fn serve_name(pod: &Pod, name: &'static str) {
+pub(crate) fn serve_name(pod: &Pod, name: &'static str) {
     let bind = || Ok(std::net::TcpListener::bind(("0.0.0.0", NAME_PORT)));
     let listener = run_in(&pod.network.name, bind)
         .expect("a network")
@@ -343,7 +348,7 @@ pub(super) fn serve_name(pod: &Pod, name: &'static str) {
 }
 
 /// Opens `count` connections, and returns how many of them `name` has served.
-pub(super) fn count_served_by(
+pub(crate) fn count_served_by(
     name: &str,
     from: &Pod,
     to: SocketAddr,

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use crds::v1alpha1::{Admission, GetVpnGroup, GroupMember, MigrationStep, NEVER_OBSERVED};
+use crds::v1alpha1::{
+    Admission, GetVpnGroup, GroupMember, LeavingPhase, MigrationStep, NEVER_OBSERVED,
+};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -13,6 +15,7 @@ use crate::pods::injection::{ResourceIndex, resolve_memberships};
 use crate::resources::group_member::pods::{group_members_for_pod, is_finished, runs_member};
 use crate::resources::group_sharing::GroupKey;
 use crate::resources::pod_selection::{PodLabels, group_member_name, injected_member_names};
+use crate::workload::Identity;
 
 /// Maximum number of entries in `status.admissions`, and of adopted pods in all entries together.
 const MAX_ENTRIES: usize = 5_000;
@@ -74,6 +77,14 @@ impl<'a> NamespaceAdmissions<'a> {
             }
         }
         members
+    }
+
+    /// Returns whether the pod has GroupMembers, and the user has turned encryption off in all.
+    pub fn stops_encrypting(&self, pod: &Identity) -> bool {
+        let members = pod.group_members(&self.catalog.members);
+        let has_stopped =
+            |member: &&GroupMember| member.leaving() >= Some(LeavingPhase::StoppingEncryption);
+        !members.is_empty() && members.iter().all(has_stopped)
     }
 
     pub fn for_pod(&self, pod: &Pod) -> PodAdmissions<'_> {

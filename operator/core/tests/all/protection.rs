@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use crds::Kind;
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
 use operator_core::pods::namespace_protection::{
-    NamespaceProtection, build_disallow_namespace_patch, has_default_storage_class,
+    NamespaceProtection, build_disallow_namespace_patch, export_for_git, has_default_storage_class,
 };
 use serde_json::{Value, from_value, json};
 
@@ -175,4 +176,40 @@ fn a_webhook_is_a_cycle_only_if_it_must_admit_getvpns_pods() {
     ] {
         assert_eq!(find_cycles(&fields), Vec::<String>::new(), "{fields}");
     }
+}
+
+#[test]
+fn an_export_keeps_what_users_set_and_drops_defaults_and_tracking_marks() {
+    let stored = json!({
+        "apiVersion": "getvpn.dev/v1alpha1",
+        "metadata": {
+            "name": "protected", "namespace": "shop", "uid": "1", "finalizers": ["getvpn.dev/unprotect"],
+            "labels": { "team": "shop", "app.kubernetes.io/instance": "app", "kustomize.toolkit.fluxcd.io/name": "app" },
+            "annotations": { "argocd.argoproj.io/tracking-id": "app:getvpn.dev/GroupMember:shop/protected" },
+        },
+        "spec": {
+            "groupRef": { "name": "cluster" }, "podSelector": {}, "outsiders": "Deny", "ofALaterRelease": 1,
+            "failureMode": "FailClosed", "interfaces": ["eth0"], "sidecar": { "logLevel": "Info", "mtuBytes": 0 },
+        },
+        "status": { "observedGeneration": 1 },
+    });
+    let expected = json!({
+        "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember",
+        "metadata": { "name": "protected", "namespace": "shop", "labels": { "team": "shop" } },
+        "spec": { "groupRef": { "name": "cluster" }, "podSelector": {}, "outsiders": "Deny", "ofALaterRelease": 1 },
+    });
+    assert_eq!(export_for_git(Kind::GroupMember, &stored), expected);
+}
+
+#[test]
+fn a_group_is_exported_the_same_before_and_after_its_defaults_are_filled_in() {
+    let plan = plan(|_| ());
+    let [new, _] = plan.build_group_manifests(&names(&["shop"]), true, "uid");
+    let exported = export_for_git(Kind::GetVpnGroup, &new);
+    assert_eq!(
+        export_for_git(Kind::GetVpnGroup, &json!(plan.existing)),
+        exported
+    );
+    // Server-side apply refuses to return to `{}`.
+    assert_eq!(exported["spec"]["keyServers"], json!({ "replicas": 3 }));
 }

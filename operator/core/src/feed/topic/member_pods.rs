@@ -144,7 +144,7 @@ impl MembershipTopic {
         now: Instant,
     ) {
         let pod = &*admitted.workload;
-        let is_released = is_namespace_released && pod.kind != Kind::Host;
+        let is_released = (is_namespace_released || admitted.is_let_go) && pod.kind != Kind::Host;
         let memberships = admitted
             .groups
             .iter()
