@@ -45,9 +45,21 @@ impl<'a> Plugin<'a> {
         directory.join("kubectl-getvpn")
     }
 
+    /// Returns a command for the plugin that finds the cluster's Helm.
+    pub(crate) fn command(cluster: &Cluster) -> Command {
+        let helm = e2e_cluster::kubectl::helm_path(&cluster.paths).expect("Helm");
+        let path = std::env::var("PATH").expect("a search path");
+        let mut command = Command::new(Self::binary_path());
+        command.env(
+            "PATH",
+            format!("{}:{path}", helm.with_file_name("").display()),
+        );
+        command
+    }
+
     /// Runs the plugin. Returns its exit code, stdout and stderr.
     pub(crate) fn run(&self, arguments: &[&str], input: Option<&str>) -> (i32, String, String) {
-        let mut command = Command::new(Self::binary_path());
+        let mut command = Self::command(self.namespace.cluster);
         command
             .env("KUBECONFIG", &self.kubeconfig)
             .args(["--namespace", &self.namespace.name])

@@ -8,7 +8,7 @@ mod user;
 use std::collections::BTreeSet;
 use std::os::unix::process::CommandExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -141,16 +141,8 @@ impl<'a> Bench<'a> {
         let command = command
             .replace("CHART", &crate::uninstallation::chart_path("getvpn"))
             .replace("VALUES", e2e_cluster::CHART_VALUES);
-        let helm = e2e_cluster::kubectl::helm_path(&self.sites.west.cluster.paths).expect("helm");
-        let path = format!(
-            "{}:{}",
-            helm.with_file_name("").display(),
-            std::env::var("PATH").expect("a path")
-        );
-        let mut plugin = Command::new(Plugin::binary_path());
-        plugin
-            .env("KUBECONFIG", self.relay.kubeconfig())
-            .env("PATH", path);
+        let mut plugin = Plugin::command(&self.sites.west.cluster);
+        plugin.env("KUBECONFIG", self.relay.kubeconfig());
         plugin.args(flags).args(command.split(' ')).process_group(0);
         plugin
             .stdin(Stdio::null())

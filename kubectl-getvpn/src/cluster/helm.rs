@@ -55,6 +55,25 @@ impl Helm {
         Ok(metadata.map(|metadata| metadata["chart"].as_str().unwrap_or_default().to_owned()))
     }
 
+    /// Restores a release whose removal was refused or interrupted, because Helm does not upgrade
+    /// it. Returns whether it was such a release.
+    pub fn restore_if_uninstalling(&self, release: &str) -> Result<bool, ClusterError> {
+        let metadata = self.get("metadata", release)?.unwrap_or_default();
+        if metadata["status"] != "uninstalling" {
+            return Ok(false);
+        }
+        let mut command = self.command();
+        command.args(["rollback", "--", release, &metadata["revision"].to_string()]);
+        let output = command.output().map_err(describe_start_failure)?;
+        match output.status.success() {
+            true => Ok(true),
+            false => Err(ClusterError::Usage(format!(
+                "release {release} is partly removed, and `helm rollback` failed: {}; run `kubectl getvpn uninstall` first",
+                String::from_utf8_lossy(&output.stderr).trim()
+            ))),
+        }
+    }
+
     fn get(&self, part: &str, release: &str) -> Result<Option<Value>, ClusterError> {
         let mut command = self.command();
         command.args(["get", part, "--output=json", "--", release]);

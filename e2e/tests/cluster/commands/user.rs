@@ -78,6 +78,6 @@ fn build_rules(cluster: &Cluster, missing: &Permission) -> Value {
     json!([
         { "apiGroups": groups, "resources": ["*"], "verbs": ["*"] },
         { "apiGroups": [missing.group], "resources": resources, "verbs": ["*"] },
-        { "apiGroups": [missing.group], "resources": [missing.resource], "verbs": verbs },
+        { "apiGroups": ["*"], "resources": ["*"], "verbs": verbs },
     ])
 }

@@ -76,6 +76,9 @@ impl ClusterSession {
             [&release, chart, "--create-namespace", "--wait", &timeout].map(str::to_owned),
         );
         flags.extend(arguments.helm_arguments.iter().cloned());
+        if helm.restore_if_uninstalling(&release)? {
+            try_println!("Release {release} was being removed, and has been rolled back first.");
+        }
         // The namespace's label admits privileged pods, so it waits until nothing else can refuse.
         let Some(objects) = helm.render(&values, &flags)? else {
             runtime::print_error!("Nothing was changed.");

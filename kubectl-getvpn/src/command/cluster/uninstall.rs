@@ -85,7 +85,7 @@ impl Uninstall {
         deletes_keys: bool,
     ) -> Result<Self, CommandError> {
         let found = Inventory::take(connection).await?;
-        let mut problems = obstacles::list(&found);
+        let mut problems = obstacles::list(&found).await?;
         let mut releases = Vec::new();
         for (namespace, name) in found.list_releases() {
             let helm = Helm::new(cluster, namespace);

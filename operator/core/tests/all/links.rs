@@ -103,3 +103,16 @@ fn a_link_admits_the_namespaces_that_each_site_allows() {
     }
     assert!(access.evicted.contains("FQDN:old.shop.west.site.getvpn"));
 }
+
+#[test]
+fn abandoning_a_link_applies_only_to_the_generation_that_removes_it() {
+    for (generation, expected) in [(4, true), (5, false)] {
+        let annotations =
+            json!({ "getvpn.dev/abandon-link": "east", "getvpn.dev/abandon-link-generation": "4" });
+        let group = parse(json!({
+            "metadata": { "name": "cluster", "generation": generation, "annotations": annotations },
+            "spec": { "groupID": 7 },
+        }));
+        assert_eq!(operator_core::link::is_abandoned(&group, "east"), expected);
+    }
+}

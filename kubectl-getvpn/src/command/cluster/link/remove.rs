@@ -101,9 +101,12 @@ impl End {
         Some(self.group.spec.site.as_ref().or(leaving)?.name.clone())
     }
 
+    /// The annotation that an interrupted run has left counts, so that this one removes it.
     fn has_link(&self, name: &str) -> bool {
+        let abandoned = self.group.annotations().get(ABANDON_ANNOTATION);
         let known = link::list(&self.group).iter().map(|link| &link.link);
         (self.group.spec.links.iter().chain(known)).any(|link| link.name == name)
+            || abandoned.is_some_and(|site| site == name)
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) fn describe_progress(member: &GroupMember) -> String {
     let conditions = member.status.as_ref().map(|status| &status.conditions[..]);
     match find_condition(conditions.unwrap_or_default(), CONDITION_LEAVING) {
         Some(condition) => condition.message.clone(),
-        None => "waiting for an operator of version 0.4.0 or later".to_owned(),
+        None => "waiting for the operator, which must be of version 0.4.0 or later".to_owned(),
     }
 }
 

@@ -1,20 +1,24 @@
 //! Lists what `uninstall` cannot unprotect, each with the command that can.
 
+use crds::text::to_single_line;
 use crds::v1alpha1::{Action, Direction, GetVpnGroup, GroupMember};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::link;
-use operator_core::objects::conditions::is_condition_true;
-use operator_core::objects::list_utils::{counted, join, sorted_unique};
+use operator_core::objects::list_utils::{join, join_truncated, sorted_unique};
 use operator_core::resources::deletion::describe_lock;
-use operator_core::resources::group_member::status::CONDITION_REGISTERED;
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::pod_selection::is_gateway;
 
 use super::inventory::Inventory;
+use crate::cluster::error::ClusterError;
+use crate::cluster::key_servers::KeyServerClients;
 
-pub(super) fn list(found: &Inventory) -> Vec<String> {
+/// It is in every identity that the operator certifies.
+const MEMBER_DOMAIN: &str = ".member.getvpn";
+
+pub(super) async fn list(found: &Inventory) -> Result<Vec<String>, ClusterError> {
     let mut obstacles = Vec::new();
     for namespace in found.list_other_operators() {
         obstacles.push(format!(
@@ -27,7 +31,7 @@ pub(super) fn list(found: &Inventory) -> Vec<String> {
         .filter(|group| !link::is_link_group(group))
     {
         obstacles.extend(list_links(found, group));
-        obstacles.extend(describe_unnamed_members(found, group));
+        obstacles.extend(describe_other_members(found, group).await?);
     }
     for member in &found.members {
         obstacles.extend(describe_machine(member));
@@ -42,7 +46,7 @@ pub(super) fn list(found: &Inventory) -> Vec<String> {
             join(namespaces, " ")
         ));
     }
-    sorted_unique(obstacles)
+    Ok(sorted_unique(obstacles))
 }
 
 pub(super) fn name_pod(pod: &Pod) -> String {
@@ -77,19 +81,16 @@ fn count_pods(member: &GroupMember) -> i32 {
     pods.map_or(0, |pods| pods.injected)
 }
 
-/// Describes the GroupMember of a host, gateway or router.
+/// Describes the GroupMember of a host or gateway.
 fn describe_machine(member: &GroupMember) -> Option<String> {
     let (namespace, name) = (member.namespace()?, member.name_any());
-    let is_registered = (member.status.as_ref())
-        .is_some_and(|status| is_condition_true(&status.conditions, CONDITION_REGISTERED));
-    let is_router = member.spec.pod_selector.is_none() && is_registered && count_pods(member) == 0;
     if member.metadata.deletion_timestamp.is_some() {
         None
     } else if member.spec.host.is_some() {
         Some(format!(
             "host {namespace}/{name} is a member: run `kubectl getvpn member remove {name} -n {namespace}`"
         ))
-    } else if is_gateway(member) || is_router {
+    } else if is_gateway(member) {
         Some(format!(
             "gateway {namespace}/{name} is a member: turn encryption off on it (`gm-sidecar cleanup`), and run `kubectl delete groupmember {name} -n {namespace}`"
         ))
@@ -98,24 +99,39 @@ fn describe_machine(member: &GroupMember) -> Option<String> {
     }
 }
 
-/// Describes the registered members that have no GroupMember. Only rules with CIDRs apply to them.
-fn describe_unnamed_members(found: &Inventory, group: &GetVpnGroup) -> Option<String> {
+/// Describes the members with credentials of their own, such as routers. Only the key servers know
+/// them, and only rules with CIDRs apply to them.
+async fn describe_other_members(
+    found: &Inventory,
+    group: &GetVpnGroup,
+) -> Result<Option<String>, ClusterError> {
     let key = GroupKey::from_group(group);
-    let members = found
-        .members
-        .iter()
-        .filter(|member| GroupKey::from_member(member) == key);
-    let named: i32 = members
-        .map(|member| count_pods(member) + i32::from(describe_machine(member).is_some()))
-        .sum();
-    let unnamed = group.status.as_ref()?.members.as_ref()?.registered - named;
     let GroupKey { namespace, name } = key;
-    (found.has_operator && unnamed > 0 && has_network_rules(found, key)).then(|| {
+    if group.spec.external_key_servers.is_some() || !has_network_rules(found, key) {
+        return Ok(None);
+    }
+    let ask = async {
+        let servers =
+            KeyServerClients::connect(&found.system.with_namespace(namespace), group).await?;
+        servers
+            .request(async |client| client.members(name).await)
+            .await
+    };
+    let rows = match ask.await {
+        Err(error) if error.is_forbidden() => return Err(error),
+        Err(error) => {
+            runtime::print_error!("note: routers in group {key} would go unnoticed: {error}");
+            return Ok(None);
+        }
+        Ok(rows) => rows,
+    };
+    let identities = rows.into_iter().map(|row| row.identity);
+    let others = identities.filter(|identity| !identity.contains(MEMBER_DOMAIN));
+    Ok(join_truncated(others.map(|identity| to_single_line(&identity).to_string())).map(|others| {
         format!(
-            "group {key} has {} outside the cluster: turn encryption off there (`gm-sidecar cleanup`), and run `kubectl getvpn evict {name} MEMBER -n {namespace}`",
-            counted(unnamed, "member", "members")
+            "group {key} has the members {others}: turn encryption off on each, and run `kubectl getvpn evict {name} MEMBER -n {namespace}`"
         )
-    })
+    }))
 }
 
 fn has_network_rules(found: &Inventory, group: GroupKey<'_>) -> bool {
