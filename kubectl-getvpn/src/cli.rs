@@ -39,6 +39,26 @@ pub struct Arguments {
     pub command: Command,
 }
 
+impl Arguments {
+    /// Returns whether the command goes on changing a cluster after it has begun to print.
+    pub(crate) fn has_steps(&self) -> bool {
+        let Command::Cluster(command) = &self.command else {
+            return false;
+        };
+        match command {
+            ClusterCommand::Protect(arguments) => !arguments.dry_run,
+            ClusterCommand::Install(arguments) => !arguments.dry_run,
+            ClusterCommand::Uninstall(arguments) => !arguments.dry_run,
+            ClusterCommand::Link(LinkCommand::Add(arguments)) => !arguments.dry_run,
+            ClusterCommand::Member(MemberCommand::Add(arguments)) => !arguments.dry_run,
+            ClusterCommand::Unprotect { .. }
+            | ClusterCommand::Link(LinkCommand::Remove { .. })
+            | ClusterCommand::Member(MemberCommand::Remove { .. }) => true,
+            _ => false,
+        }
+    }
+}
+
 const EXAMPLES: &str = "Examples:
   kubectl getvpn protect namespace front shop data
   kubectl getvpn status -n shop

@@ -14,12 +14,19 @@ use testbed::error::LabError;
 /// This entry point is in the library crate so that the command code is compiled only once.
 pub fn main() -> ExitCode {
     let arguments = Arguments::from_arg_matches(&command_with_grouped_help().get_matches());
-    match command::run(arguments.unwrap_or_else(|error| error.exit())) {
+    let arguments = arguments.unwrap_or_else(|error| error.exit());
+    let has_steps = arguments.has_steps();
+    match command::run(arguments) {
         Ok(code) => code,
-        // Exit successfully on a broken stdout pipe. It only means that a reader such as `head`
-        // exited early.
+        // A broken stdout pipe only means that a reader such as `head` exited early.
         Err(command::CommandError::Lab(LabError::Output(error))) if is_broken_pipe(&error) => {
-            ExitCode::SUCCESS
+            if !has_steps {
+                return ExitCode::SUCCESS;
+            }
+            runtime::print_error!(
+                "error: the output was closed, so the command may not have finished; run it again"
+            );
+            ExitCode::FAILURE
         }
         Err(error) => {
             runtime::print_error!("error: {error}");

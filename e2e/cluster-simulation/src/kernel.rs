@@ -5,14 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Instant;
 
+use crds::announcements::AnnouncementStep;
+use crds::enrolment::WatchResponse;
 use crds::feed::CountedFlow;
 use crds::feed::MigrationStep::{Bidirectional, InboundOnly};
+use crds::member_config::network_policies::NetworkPolicies;
 use gm_core::feed::{
     DesiredState, Inherited, LEARNED_MEMBER_TIMEOUT, MemberFeed, OpenConnection, Peer,
 };
 use gm_core::ip::flow::SocketPair;
 
-use crate::manifests::GROUP_ID;
+use crate::manifests::{GROUP_ID, parse};
 
 #[derive(Default)]
 pub(crate) struct Kernel {
@@ -33,6 +36,23 @@ pub(crate) struct Kernel {
     pub(crate) outsiders: BTreeMap<IpAddr, Instant>,
     /// The bytes of each flow, and the time of its last packet.
     pub(crate) counters: BTreeMap<CountedFlow, (u64, Instant)>,
+}
+
+/// How a pod's kernel filters decrypted flows.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Filters {
+    pub(crate) announcements: Option<AnnouncementStep>,
+    pub(crate) policies: Option<NetworkPolicies>,
+}
+
+impl Filters {
+    pub(crate) fn from_response(response: &WatchResponse) -> Self {
+        let settings = (response.feed.as_ref()).and_then(|feed| feed.announcements.as_ref());
+        Self {
+            announcements: settings.map(|settings| settings.step),
+            policies: parse(response.configuration["networkPolicies"].clone()),
+        }
+    }
 }
 
 /// One end of a TCP connection.

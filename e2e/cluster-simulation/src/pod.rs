@@ -17,9 +17,8 @@ use operator_core::resources::host;
 use operator_core::workload::{Kind, Workload};
 
 use crate::Context;
-use crate::kernel::Kernel;
+use crate::kernel::{Filters, Kernel};
 use crate::manifests::{GROUP_ID, PORT, SYSTEM};
-use crate::settings::Filters;
 use crate::stream::Subscription;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,14 +10,12 @@ use operator_core::cluster::{Object, ObjectKind};
 use operator_core::workload::Kind;
 use serde_json::{Value, json};
 
-use crate::kernel::Verdict;
+use crate::kernel::{Filters, Verdict};
 use crate::manifests::{GROUP, GROUP_MEMBER, SYSTEM, parse};
 use crate::user::State;
 use crate::{Invariant, TICK, Violation, World};
 use Effect::{Nothing, Plaintext, RefusesOutsiders};
 use Resource::{GetVpnGroup, GroupMember, SecurityAssociation};
-
-pub(crate) use filters::Filters;
 
 /// The index of the namespace whose GroupMember changes.
 const CHANGED: usize = 2;

@@ -158,9 +158,10 @@ mod alone {
         let (marker, resources) = printed.split_at(1);
         let resources = to_list(resources);
         let revert = |flag: &str| {
-            let arguments = ["delete", "--timeout=200s", flag, "-f", "-"];
+            let selector = "--selector=app.kubernetes.io/created-by";
+            let arguments = ["delete", "--timeout=200s", flag, selector, "-f", "-"];
             cluster
-                .kubectl_with_input(&arguments, &resources)
+                .kubectl_with_input(&arguments, &to_list(&printed))
                 .expect("deleted");
             assert_eq!(count_members(&namespace), 0);
         };

@@ -1,5 +1,6 @@
 # The objects that `kubectl getvpn protect namespace payments --group getvpn-system/apps --dry-run` prints.
 # With `onDeletion: Unprotect`, deleting a GroupMember turns encryption off for its pods, in steps.
+# `kubectl delete -f` would delete the Namespaces too; add `-l app.kubernetes.io/created-by`.
 # To leave a group that stays, delete the GroupMember first, and remove the namespace from the
 # group's `allowedNamespaces` in a later commit. Removing it evicts the namespace's pods at once.
 apiVersion: v1

@@ -79,6 +79,9 @@ impl State {
         let Some(object) = self.objects.get_mut(key) else {
             return not_found();
         };
+        if query.contains("dryRun") || body["dryRun"].is_array() {
+            return Some((200, object.clone()));
+        }
         match method {
             "DELETE" => return Some((200, self.objects.remove(key)?)),
             "PATCH" => merge(object, body),
@@ -246,9 +249,14 @@ fn unprotect_does_not_cut_pods_off_from_a_namespace_that_refuses_outsiders() {
 
 #[test]
 fn release_changes_nothing_without_the_permissions_of_unprotect() {
-    for resource in ["namespaces", "pods", "groupmembers", "deployments"] {
+    for resource in ["namespaces", "pods", "groupmembers", "statefulsets"] {
         let cluster = MockCluster::new();
         cluster.add_sidecar_pod("web", "up");
+        let owner = json!({ "apiVersion": "apps/v1", "kind": "StatefulSet", "name": "web", "uid": "1", "controller": true });
+        cluster.set(
+            "pods/web",
+            json!({ "metadata": { "ownerReferences": [owner] } }),
+        );
         lock(&cluster.state).forbidden.push(resource);
         let before = lock(&cluster.state).objects.clone();
         cluster.run("unprotect --now", 2, &[&format!("patch {resource} in")]);
@@ -438,4 +446,19 @@ fn finishing_a_release_keeps_the_users_group_members_from_taking_the_pods_back()
     let labels = cluster.get(NAMESPACE)["metadata"]["labels"].take();
     assert_eq!(labels, json!({ "getvpn.dev/injection": "disabled" }));
     assert!(cluster.get(GROUP_MEMBER).is_object());
+}
+
+#[test]
+fn a_closed_output_is_no_success_of_a_command_that_had_more_to_do() {
+    let cluster = MockCluster::new();
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let mut plugin = Command::new(PLUGIN);
+    plugin
+        .args(["unprotect", "namespace", "shop", "--now"])
+        .stdout(writer);
+    let output = plugin
+        .env("KUBECONFIG", cluster.server.kubeconfig(""))
+        .output();
+    assert_eq!(output.expect("it runs").status.code(), Some(1));
 }

@@ -5,6 +5,7 @@
 
 pub mod association;
 pub mod deletion;
+pub mod filtering;
 pub mod flow;
 pub mod group;
 pub mod group_member;

@@ -5,7 +5,7 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
   name: getvpn-agents-stay
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 spec:
   failurePolicy: Ignore
   paramKind:
@@ -47,7 +47,7 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: getvpn-agents-stay
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  {{- include "getvpn.nodeAgentMetadata" . | nindent 2 }}
 spec:
   policyName: getvpn-agents-stay
   validationActions: [Deny]

@@ -1,9 +1,7 @@
 //! Switches between the two ways in which a NetworkPolicy applies to encrypted flows.
 
-use crds::announcements::AnnouncementStep::{self, Announcing, Checking, Enforced};
-use crds::enrolment::WatchResponse;
+use crds::announcements::AnnouncementStep::{Announcing, Checking, Enforced};
 use crds::feed::FlowDirection;
-use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::NetworkPolicyMode;
 use operator_core::cluster::{Object, ObjectKind};
 use operator_core::migration::announcements::current_step;
@@ -16,24 +14,9 @@ use crate::{Violation, World};
 
 const POLICY: &str = "only-web";
 const CLOSED_PORT: u16 = 22;
+/// Announcements begin, members stop enforcing, and announcements end.
+const FIRST_SWITCHES: [bool; 3] = [true, false, true];
 const SWITCHES: usize = 14;
-
-/// How a pod's kernel filters decrypted flows.
-#[derive(Debug, Default, PartialEq)]
-pub(crate) struct Filters {
-    pub(crate) announcements: Option<AnnouncementStep>,
-    pub(crate) policies: Option<NetworkPolicies>,
-}
-
-impl Filters {
-    pub(crate) fn from_response(response: &WatchResponse) -> Self {
-        let settings = (response.feed.as_ref()).and_then(|feed| feed.announcements.as_ref());
-        Self {
-            announcements: settings.map(|settings| settings.step),
-            policies: parse(response.configuration["networkPolicies"].clone()),
-        }
-    }
-}
 
 impl World {
     /// Starts with members that enforce a policy, and then switches either field at random times.
@@ -62,13 +45,17 @@ impl World {
         })?;
         self.cx.must_filter = true;
 
-        for _ in 0..SWITCHES {
+        for switch in 0..SWITCHES {
             let group = self.cx.api.group().expect("a group");
             let (announces, step) = (group.spec.flow_announcements.is_some(), current_step(group));
             let member = self.cx.api.group_member(namespace).expect("a GroupMember");
             let enforces = member.spec.network_policies == NetworkPolicyMode::Enforce;
             // A user who gives up the only filter that has ever worked has asked for none.
-            if self.cx.rng.bool() && (enforces || !announces || step == Some(Enforced)) {
+            let is_about_announcements = FIRST_SWITCHES
+                .get(switch)
+                .copied()
+                .unwrap_or(self.cx.rng.bool());
+            if is_about_announcements && (enforces || !announces || step == Some(Enforced)) {
                 let event = match (announces, enforces) {
                     (false, _) => "announcements are turned on",
                     (true, true) => "announcements are turned off",
@@ -87,6 +74,11 @@ impl World {
             }
             let seconds = self.cx.rng.choice([2, 5, 15, 50]).expect("a duration");
             self.probe_for(seconds, Nothing)?;
+            if switch == 1 {
+                self.probe_until(Nothing, |world| {
+                    world.cx.api.group().and_then(current_step) == Some(Enforced)
+                })?;
+            }
         }
 
         self.edit_spec(GroupMember, |spec| {

@@ -9,9 +9,10 @@ use std::time::Instant;
 
 use crds::node_member::{NEEDED_ANNOTATION, NODE_LABEL};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Secret};
-use kube::Api;
-use operator_core::objects::list_utils::{counted, join, join_truncated};
+use kube::{Api, ResourceExt};
+use operator_core::objects::list_utils::{counted, join, join_truncated, sorted_unique};
 use operator_core::resources::deletion::ALLOW_DELETION_ANNOTATION;
+use operator_core::resources::group_member::pods::runs_sidecar_member;
 use runtime::{clock, print_error};
 use serde_json::{Map, Value, json};
 
@@ -19,7 +20,9 @@ use super::install::set_pod_security;
 use super::protect::label_namespace;
 use super::protect::progress::wait_until_or_advise;
 use super::protect::undo::{Unprotect, disable_injection};
-use super::protect::workloads::remove_temporary_opt_outs;
+use super::protect::workloads::{
+    add_restart_permissions, remove_temporary_opt_outs, restart_workloads,
+};
 use super::{ClusterSession, confirm};
 use crate::cli::UninstallArgs;
 use crate::cluster::arguments::ClusterArguments;
@@ -150,6 +153,13 @@ impl Uninstall {
         for name in &found.namespaces_with_opt_outs {
             permissions.add::<Pod>(&["patch"], &Scope::namespace(name));
         }
+        add_restart_permissions(
+            &mut permissions,
+            found
+                .member_pods
+                .iter()
+                .filter(|pod| runs_sidecar_member(pod)),
+        );
         if !found.marked_nodes.is_empty() {
             permissions.add::<Node>(&["patch"], &Scope::cluster());
         }
@@ -171,7 +181,13 @@ impl Uninstall {
         let mut add = |action: &str, objects: Vec<String>| {
             steps.extend(join_truncated(objects).map(|objects| format!("{action} {objects}")));
         };
-        if found.has_operator {
+        if !found.has_operator {
+            let namespaces = found.member_pods.iter().filter_map(ResourceExt::namespace);
+            add(
+                "restart the workloads that have sidecars in",
+                sorted_unique(namespaces),
+            );
+        } else {
             let action = "turn encryption off, and restart the workloads that have sidecars, in";
             add(action, Vec::from_iter(found.list_protected_namespaces()));
         }
@@ -243,6 +259,10 @@ impl Uninstall {
             for name in inventory::list_labelled_namespaces(system).await? {
                 disable_injection(&system.with_namespace(&name)).await?;
             }
+        } else {
+            let namespaces = self.found.list_protected_namespaces();
+            let namespaces = namespaces.iter().map(|name| system.with_namespace(name));
+            restart_workloads(Vec::from_iter(namespaces), runs_sidecar_member, deadline).await?;
         }
         // From here on, a member would be cut off.
         let have_left = async || {

@@ -27,10 +27,10 @@ use crate::pods::bypass_pods::MAX_NETWORKS_PER_FLOW;
 use crate::pods::injection::resolve_memberships;
 use crate::pods::member_configuration::{PodIdentity, build_pod_config};
 use crate::pods::network_policies::PoliciesTooLarge;
-use crate::pods::network_policies::transport::enforces_network_policies;
 use crate::pods::services::{
     DnatCandidateService, build_node_port_bypass_flows, build_pod_dnat_table, dnat_exempt_addresses,
 };
+use crate::resources::filtering::enforces_network_policies;
 use crate::resources::group_sharing::{GroupKey, requires_node_agent};
 use crate::workload::Workload;
 pub(super) use environment::find_dns_endpoints;

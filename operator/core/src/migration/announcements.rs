@@ -7,7 +7,7 @@ use crds::v1alpha1::GetVpnGroup;
 
 use crate::objects::conditions::ConditionUpdate;
 use crate::objects::list_utils::{join_truncated, sorted_unique};
-pub use crate::pods::network_policies::transport::enforces_announcements as is_enforced;
+pub use crate::resources::filtering::enforces_announcements as is_enforced;
 
 /// Condition type of a group: all members drop the flows that the network has not admitted.
 pub const CONDITION_FLOWS_CHECKED: &str = "FlowsChecked";

@@ -26,8 +26,8 @@ use super::{
 use crate::feed::PodState;
 use crate::link;
 use crate::objects::list_utils::sorted_unique;
-use crate::pods::network_policies::transport::announces_flows;
 use crate::resources::deletion::desired_direction;
+use crate::resources::filtering::announces_flows;
 use crate::workload::Workload;
 use problems::Findings;
 

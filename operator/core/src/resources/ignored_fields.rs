@@ -15,7 +15,7 @@ const FOR_PODS: [&str; 6] = [
     "sidecar.resources",
 ];
 /// The fields of a GroupMember that need a connection to the operator.
-const FOR_FEED: [&str; 3] = ["host", "outsiders", "rehearsal"];
+const FOR_FEED: [&str; 4] = ["activeOutsiders", "host", "outsiders", "rehearsal"];
 /// The fields of a GetVpnGroup that the operator carries out.
 const FOR_OPERATOR: [&str; 25] = [
     "allowedNamespaces",

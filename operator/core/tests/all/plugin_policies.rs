@@ -48,7 +48,8 @@ fn failed_discovery_stops_the_scan() {
 /// Returns the reason and the message of the condition in `shop`. The group has `spec`.
 fn evaluate(policies: &PluginPolicies, has_pod: bool, mut spec: Value) -> (&'static str, String) {
     spec["groupID"] = json!(7);
-    let status = json!({ "flowAnnouncements": "Enforced" });
+    let step = spec.get("flowAnnouncements").map(|_| "Enforced");
+    let status = json!({ "flowAnnouncements": step });
     let group = parse(json!({ "metadata": {}, "spec": spec, "status": status }));
     let pod = Labels::from([("app".to_owned(), "web".to_owned())]);
     let pods = NamespacePods {

@@ -6,7 +6,8 @@ use crds::Kind;
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use operator_core::pods::namespace_protection::webhooks::{ControlPlane, RequiredWebhooks};
 use operator_core::pods::namespace_protection::{
-    NamespaceProtection, build_disallow_namespace_patch, export_for_git, has_default_storage_class,
+    NamespaceProtection, build_disallow_namespace_patch, build_namespace_manifest, export_for_git,
+    has_default_storage_class,
 };
 use serde_json::{Value, from_value, json};
 
@@ -212,4 +213,27 @@ fn a_group_is_exported_the_same_before_and_after_its_defaults_are_filled_in() {
     );
     // Server-side apply refuses to return to `{}`.
     assert_eq!(exported["spec"]["keyServers"], json!({ "replicas": 3 }));
+}
+
+#[test]
+fn a_printed_namespace_keeps_the_annotations_of_its_file_but_not_those_of_controllers() {
+    const OPTIONS: &str = "argocd.argoproj.io/sync-options";
+    let owned =
+        json!({ "f:helm.sh/resource-policy": {}, "f:owner": {}, format!("f:{OPTIONS}"): {} });
+    let options = "Prune=false,Delete=false,ServerSideApply=true";
+    let namespace = json!({
+        "name": "shop",
+        "annotations": { "owner": "shop", "openshift.io/sa.scc.mcs": "s0", OPTIONS: options },
+        "managedFields": [{ "manager": "flux", "fieldsV1": { "f:metadata": { "f:annotations": owned } } }],
+    });
+    let printed = build_namespace_manifest(
+        &from_value(namespace).expect("metadata"),
+        MemberPlacement::Node,
+    );
+    let annotations = &printed["metadata"]["annotations"];
+    assert_eq!(
+        [&annotations["owner"], &annotations[OPTIONS]],
+        ["shop", options]
+    );
+    assert_eq!(annotations["openshift.io/sa.scc.mcs"], Value::Null);
 }

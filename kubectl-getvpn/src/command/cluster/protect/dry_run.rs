@@ -15,6 +15,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::{Api, ResourceExt};
+use operator_core::objects::labels::NAMESPACE_INJECTION_LABEL;
 use operator_core::objects::list_utils::join_truncated;
 use operator_core::pods::namespace_protection::{
     DEFAULT_GROUP_MEMBER_NAME, GroupName, NamespaceProtection, build_namespace_labels,
@@ -39,6 +40,7 @@ use crate::command::cluster::ClusterSession;
 
 const HEADER: &str = "\
 # With `onDeletion: Unprotect`, deleting a GroupMember turns encryption off for its pods, in steps.
+# `kubectl delete -f` would delete the Namespaces too; add `-l app.kubernetes.io/created-by`.
 # To leave a group that stays, delete the GroupMember first, and remove the namespace from the
 # group's `allowedNamespaces` in a later commit. Removing it evicts the namespace's pods at once.
 ";
@@ -99,7 +101,7 @@ impl ClusterSession {
             if is_yaml && !arguments.no_namespaces {
                 items.push(build_namespace_manifest(&namespace.metadata, *placement));
             } else {
-                note_missing_labels(namespace, *placement);
+                note_labels(namespace, *placement, arguments.no_namespaces);
             }
         }
         print_notes(&changes, shared.first());
@@ -313,9 +315,13 @@ fn export_member(namespace: Namespace, stored: &Stored<GroupMember>) -> Protecte
     }
 }
 
-fn note_missing_labels(namespace: &Namespace, placement: MemberPlacement) {
+/// A label that exists may come from the file that this output replaces, so `names_all` has it too.
+fn note_labels(namespace: &Namespace, placement: MemberPlacement, names_all: bool) {
     let mut missing = build_namespace_labels(&namespace.metadata, placement);
-    missing.retain(|key, value| namespace.labels().get(key) != Some(value));
+    match namespace.labels().get_key_value(NAMESPACE_INJECTION_LABEL) {
+        Some((key, value)) if names_all => _ = missing.entry(key.clone()).or_insert(value.clone()),
+        _ => missing.retain(|key, value| names_all || namespace.labels().get(key) != Some(value)),
+    }
     let entries = missing
         .iter()
         .map(|(key, value)| format!("`{key}: {value}`"));
@@ -332,7 +338,7 @@ fn print_notes(changes: &Changes<'_>, group: Option<&Value>) {
     let plan = &changes.plan;
     let Some(group) = group else {
         return print_error!(
-            "note: keep this in a file of its own. Group {} must allow the namespaces; `--only group` prints it",
+            "note: keep this in a file of its own. Group {} must allow the namespaces; `--only group` prints it, and only there do flags such as --keying apply",
             plan.group
         );
     };
@@ -340,6 +346,11 @@ fn print_notes(changes: &Changes<'_>, group: Option<&Value>) {
         print_error!(
             "note: once this is applied, getvpn no longer changes `allowedNamespaces` of group {}",
             plan.group
+        );
+    }
+    if changes.arguments.only == Some(Part::Group) {
+        print_error!(
+            "note: `--only members` prints the GroupMembers, and only there do flags such as --on-deletion apply"
         );
     }
     if !group["spec"]["flowAnnouncements"].is_null() {

@@ -90,7 +90,8 @@ pub(in crate::command::cluster) async fn is_operator_missing(
     let now = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
     let operators = fetch_operator_objects(namespaced).await?;
     // A Lease outlasts its holder, so it cannot show that an operator runs.
-    let has_no_pod = operators.pods.as_ref().is_some_and(Vec::is_empty);
+    let has_no_pod =
+        (operators.pods.as_ref()).is_some_and(|pods| pods.iter().all(is_finished_or_terminating));
     Ok(has_no_pod || operators.check(&namespaced.namespace, now).is_some())
 }
 

@@ -200,7 +200,7 @@ fn workload_api(connection: &Connection, kind: &str) -> Api<DynamicObject> {
 }
 
 /// Adds what [`restart_workloads`] needs in order to replace `pods`.
-pub(super) fn add_restart_permissions<'a>(
+pub(in crate::command::cluster) fn add_restart_permissions<'a>(
     permissions: &mut Permissions,
     pods: impl IntoIterator<Item = &'a Pod>,
 ) {
@@ -218,7 +218,7 @@ pub(super) fn add_restart_permissions<'a>(
 /// A StatefulSet's pod is down while it restarts, and takes longer if other pods start beside it.
 /// StatefulSets may also replicate each other. They therefore go first, one at a time. Waiting for
 /// them takes at most half of the time until `deadline`.
-pub(super) async fn restart_workloads(
+pub(in crate::command::cluster) async fn restart_workloads(
     namespaces: impl IntoIterator<Item = Connection>,
     needs_restart: impl Fn(&Pod) -> bool,
     deadline: Instant,

@@ -114,7 +114,7 @@ impl Inventory {
             keys,
             labelled_namespaces: filter_labelled(&namespaces),
             namespaces_with_opt_outs: sorted_unique(opted_out.filter_map(ResourceExt::namespace)),
-            member_pods: filter_members(pods, &namespaces),
+            member_pods: filter_members(pods),
             marked_nodes: list_marked_nodes(&system).await?,
             is_namespace_dedicated: home.is_some() && is_dedicated(&system).await?,
             admits_agents: home.is_some_and(has_level_from_install),
@@ -141,6 +141,14 @@ impl Inventory {
         })
         .map(ResourceExt::name_any)
         .collect()
+    }
+
+    /// Returns whether `unprotect --now` has been run for the pod's namespace.
+    pub(super) fn is_released(&self, pod: &Pod) -> bool {
+        (self.namespaces.iter()).any(|namespace| {
+            namespace.metadata.name == pod.metadata.namespace
+                && labels::is_released(&namespace.metadata)
+        })
     }
 
     /// Returns the namespace and name of the Helm releases that getvpn's objects name.
@@ -425,25 +433,16 @@ fn filter_labelled(namespaces: &[Namespace]) -> Vec<String> {
     labelled.map(ResourceExt::name_any).collect()
 }
 
-/// Lists the pods that lose their traffic without getvpn.
 pub(super) async fn list_member_pods(connection: &Connection) -> Result<Vec<Pod>, ClusterError> {
     let pods = connection
         .with_all_namespaces()
         .list(None, "list pods")
         .await?;
-    Ok(filter_members(pods, &list_namespaces(connection).await?))
+    Ok(filter_members(pods))
 }
 
-fn filter_members(mut pods: Vec<Pod>, namespaces: &[Namespace]) -> Vec<Pod> {
-    let released = namespaces
-        .iter()
-        .filter(|namespace| labels::is_released(&namespace.metadata));
-    let released = BTreeSet::from_iter(released.map(|namespace| &namespace.metadata.name));
-    pods.retain(|pod| {
-        runs_member(pod)
-            && !is_finished_or_terminating(pod)
-            && !released.contains(&pod.metadata.namespace)
-    });
+fn filter_members(mut pods: Vec<Pod>) -> Vec<Pod> {
+    pods.retain(|pod| runs_member(pod) && !is_finished_or_terminating(pod));
     pods
 }
 

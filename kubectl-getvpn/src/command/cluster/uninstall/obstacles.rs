@@ -8,6 +8,7 @@ use kube::ResourceExt;
 use operator_core::link;
 use operator_core::objects::list_utils::{join, join_truncated, sorted_unique};
 use operator_core::resources::deletion::describe_lock;
+use operator_core::resources::group_member::pods::uses_node_agent;
 use operator_core::resources::group_sharing::GroupKey;
 use operator_core::resources::pod_selection::is_gateway;
 
@@ -39,18 +40,36 @@ pub(super) async fn list(found: &Inventory) -> Result<Vec<String>, ClusterError>
             obstacles.extend(describe_held_pods(found, member));
         }
     }
-    if !found.has_operator && !found.member_pods.is_empty() {
-        let namespaces = sorted_unique(found.member_pods.iter().filter_map(ResourceExt::namespace));
-        obstacles.push(format!(
-            "member pods remain, and no operator runs: repair it, or run `kubectl getvpn unprotect namespace {} --now`",
-            join(namespaces, " ")
-        ));
+    if !found.has_operator {
+        obstacles.extend(list_stranded_pods(found));
     }
     Ok(sorted_unique(obstacles))
 }
 
 pub(super) fn name_pod(pod: &Pod) -> String {
     format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any())
+}
+
+/// Describes the member pods that only an operator could unprotect.
+fn list_stranded_pods(found: &Inventory) -> Vec<String> {
+    let (released, others): (Vec<_>, Vec<_>) = found
+        .member_pods
+        .iter()
+        .partition(|pod| found.is_released(pod));
+    let mut obstacles = Vec::new();
+    if !others.is_empty() {
+        let namespaces = sorted_unique(others.into_iter().filter_map(ResourceExt::namespace));
+        obstacles.push(format!(
+            "member pods remain, and no operator runs: run `kubectl getvpn install`, or else `kubectl getvpn unprotect namespace {} --now`",
+            join(namespaces, " ")
+        ));
+    }
+    // `--now` takes the annotation from each pod whose agent has confirmed.
+    let unconfirmed = released.into_iter().filter(|pod| uses_node_agent(pod));
+    obstacles.extend(join_truncated(unconfirmed.map(name_pod)).map(|pods| {
+        format!("no node agent has released {pods}, which may be cut off: recreate these pods, or run `kubectl getvpn install`")
+    }));
+    obstacles
 }
 
 fn list_links(found: &Inventory, group: &GetVpnGroup) -> Vec<String> {

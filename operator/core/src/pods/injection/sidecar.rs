@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::{ResourceIndex, probes};
 use crate::objects::list_utils::sorted_unique;
 use crate::objects::trace_export::TraceCollector;
-use crate::pods::network_policies::transport::announces_flows;
+use crate::resources::filtering::announces_flows;
 use crate::resources::group_sharing::GroupKey;
 
 /// Name of the volume for certificate enrolment. It holds a service account token and the

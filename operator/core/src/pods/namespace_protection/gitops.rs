@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use super::CREATED_BY_LABEL;
 use crate::link;
 use crate::objects::labels::{self, Labels};
+use crate::objects::list_utils::join;
 use crate::resources::deletion::{ALLOW_DELETION_ANNOTATION, UNPROTECT_ANNOTATION};
 
 /// The value of the `created-by` label on an exported group. getvpn edits only groups with the
@@ -44,6 +45,7 @@ const RUNTIME_KEYS: [&str; 25] = [
     ALLOW_DELETION_ANNOTATION,
     UNPROTECT_ANNOTATION,
 ];
+const HELM_POLICY_ANNOTATION: &str = "helm.sh/resource-policy";
 const ARGO_TRACKING_ANNOTATION: &str = "argocd.argoproj.io/tracking-id";
 
 /// The sets to which `protect` adds. Their order depends on how they came about.
@@ -166,18 +168,44 @@ pub fn build_namespace_labels(namespace: &ObjectMeta, placement: MemberPlacement
 
 /// Builds the manifest that enables injection in a namespace.
 ///
-/// It repeats the other labels, which `kubectl apply` might otherwise remove. Its annotations keep
-/// Argo CD and Flux from deleting the namespace together with the file.
+/// It repeats the other labels, and the annotations of the file that it replaces, which applying it
+/// might otherwise remove. Its own annotations keep Helm, Argo CD and Flux from deleting the namespace.
 pub fn build_namespace_manifest(namespace: &ObjectMeta, placement: MemberPlacement) -> Value {
     let mut all = without_runtime_keys(namespace, &namespace.labels);
     all.extend(build_namespace_labels(namespace, placement));
-    let annotations = json!({
+    let mut annotations = without_runtime_keys(namespace, &namespace.annotations);
+    annotations.retain(|key, _| is_from_printed_file(namespace, key));
+    for (key, options) in [
         // Otherwise the Application stays OutOfSync after a revert.
-        "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
-        "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
-        "helm.sh/resource-policy": "keep",
-        "kustomize.toolkit.fluxcd.io/prune": "disabled",
-    });
+        ("argocd.argoproj.io/compare-options", "IgnoreExtraneous"),
+        (
+            "argocd.argoproj.io/sync-options",
+            "Prune=false,Delete=false",
+        ),
+    ] {
+        let old = annotations.remove(key).unwrap_or_default();
+        let others = old.split(',').filter(|option| !options.contains(option));
+        annotations.insert(
+            key.to_owned(),
+            join([options].into_iter().chain(others), ","),
+        );
+    }
+    annotations.extend(labels::from_pairs(&[
+        (HELM_POLICY_ANNOTATION, "keep"),
+        ("kustomize.toolkit.fluxcd.io/prune", "disabled"),
+    ]));
     let metadata = json!({ "name": namespace.name, "labels": all, "annotations": annotations });
     json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata })
+}
+
+/// Returns whether the tool that has applied a printed Namespace has also set the annotation `key`.
+/// Those of controllers, such as OpenShift's ranges of user IDs, do not belong in Git.
+fn is_from_printed_file(namespace: &ObjectMeta, key: &str) -> bool {
+    let entries = namespace.managed_fields.iter().flatten();
+    entries.flat_map(|entry| &entry.fields_v1).any(|fields| {
+        let owned = &fields.0["f:metadata"]["f:annotations"];
+        [key, HELM_POLICY_ANNOTATION]
+            .iter()
+            .all(|key| owned.get(format!("f:{key}")).is_some())
+    })
 }

@@ -23,6 +23,7 @@ use crate::link;
 use crate::objects::labels;
 use crate::pods::member_configuration::external_key_servers;
 use crate::pods::presets::NAT_TRAVERSAL_PORT;
+use crate::resources::filtering::{enforces_announcements, enforces_network_policies};
 use crate::resources::group_sharing::GroupKey;
 
 /// Name prefix of the generated NetworkPolicies.
@@ -169,30 +170,6 @@ impl VpnTrafficPolicyOptions {
 /// must not pass that ESP otherwise.
 pub fn filters_encrypted_flows(member: &GroupMember, group: Option<&GetVpnGroup>) -> bool {
     enforces_network_policies(member, group) || group.is_some_and(enforces_announcements)
-}
-
-/// Returns whether a GroupMember's pods enforce NetworkPolicies. If announcements are to replace
-/// that, they continue until those are in effect.
-pub(crate) fn enforces_network_policies(member: &GroupMember, group: Option<&GetVpnGroup>) -> bool {
-    let current = (member.status.as_ref()).and_then(|status| status.network_policies);
-    let awaits_announcements = group.is_some_and(|group| {
-        group.spec.flow_announcements.is_some() && !enforces_announcements(group)
-    });
-    member.spec.network_policies == NetworkPolicyMode::Enforce
-        || (current == Some(NetworkPolicyMode::Enforce) && awaits_announcements)
-}
-
-/// Returns whether the network's own policies decide about the flows between the group's members.
-/// That outlasts `spec.flowAnnouncements` for as long as a policy relies on it.
-pub fn enforces_announcements(group: &GetVpnGroup) -> bool {
-    let step = (group.status.as_ref()).and_then(|status| status.flow_announcements);
-    step == Some(AnnouncementStep::Enforced)
-}
-
-/// Returns whether the group's members announce their flows, or are about to.
-pub(crate) fn announces_flows(group: &GetVpnGroup) -> bool {
-    let step = (group.status.as_ref()).and_then(|status| status.flow_announcements);
-    group.spec.flow_announcements.is_some() || step > Some(AnnouncementStep::Listening)
 }
 
 fn extend_unique<T: PartialEq>(list: &mut Vec<T>, items: impl IntoIterator<Item = T>) {

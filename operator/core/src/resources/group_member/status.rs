@@ -23,8 +23,8 @@ use crate::objects::conditions::{
 };
 use crate::objects::list_utils::{counted, join_truncated};
 use crate::objects::versions::{self, ReportedVersion};
-use crate::pods::network_policies::transport::enforces_network_policies;
 use crate::resources::deletion::{CONDITION_LEAVING, desired_direction, leaving_reason};
+use crate::resources::filtering::enforces_network_policies;
 use crate::resources::rejection::{Rejection, RejectionReason};
 use registered::build_registered_condition;
 

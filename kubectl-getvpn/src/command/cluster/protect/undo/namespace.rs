@@ -254,7 +254,7 @@ impl RemainingWork {
             )))
         };
         let subject = format!("pods of {namespace}");
-        let advice = "Delete the pods that their workloads do not replace, or release them with `--now`; this command is safe to rerun";
+        let advice = "Delete the pods that their workloads do not replace, or release them with `unprotect --now`; this command is safe to rerun";
         if !wait_until_or_advise(&subject, deadline, advice, have_left).await? {
             return Ok(false);
         }
