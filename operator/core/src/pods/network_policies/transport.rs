@@ -3,11 +3,8 @@
 
 use std::net::SocketAddr;
 
-use crds::announcements::AnnouncementStep;
 use crds::pod::{IKE_PORT, STANDARD_IKE_PORT};
-use crds::v1alpha1::{
-    GetVpnGroup, GroupMember, LinkStatus, NamespacesFrom, NetworkPolicyMode, SecurityAssociation,
-};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, LinkStatus, NamespacesFrom, SecurityAssociation};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{
     IPBlock, NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
