@@ -6,9 +6,10 @@ mod relay;
 mod user;
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::os::unix::process::CommandExt as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -36,6 +37,9 @@ const UNLINK: &str = "link remove west east";
 const INSTALL: &str = "install --chart CHART -- --set VALUES";
 const UNINSTALL: &str = "uninstall --yes";
 
+const GATEWAY: &str = "{ apiVersion: getvpn.dev/v1alpha1, kind: GroupMember,
+  metadata: { name: gateway, namespace: getvpn-system }, spec: { groupRef: { name: cluster } } }";
+
 /// What is true of a namespace only while it leaves or joins.
 const IN_STEPS: &[&str] = &[
     "target/protected step",
@@ -47,7 +51,7 @@ const IN_STEPS: &[&str] = &[
 
 struct Row {
     command: &'static str,
-    /// The commands that lead to the state before.
+    /// The commands of the plugin or of kubectl that lead to the state before.
     undo: &'static [&'static str],
     /// Parts of the facts that may hold in between, although they do neither before nor after.
     in_between: &'static [&'static str],
@@ -73,9 +77,17 @@ const TABLE: &[Row] = &[
     Row { in_between: IN_STEPS, ..row(PROTECT, &[UNPROTECT]) },
     Row { in_between: IN_STEPS, codes: [0, 2], ..row(UNPROTECT, &[PROTECT]) },
     Row { in_between: IN_STEPS, ..row("unprotect namespace target --now", &[UNPROTECT, PROTECT]) },
-    row("migration --retry -n target", &[]),
-    row("reregister bystander -n shop", &[]),
+    row("migration --retry -n target", &[
+        "kubectl -n target annotate groupmember protected getvpn.dev/reconcile=paused getvpn.dev/retry-requested-at-",
+        r#"kubectl -n target patch groupmember protected --subresource=status --type=merge -p {"status":{"migration":{"failure":"lost","lastHandledRetry":""}}}"#,
+    ]),
+    row("member certificate gateway -n getvpn-system --directory FILES", &[
+        "kubectl -n target annotate groupmember protected getvpn.dev/reconcile-",
+        "kubectl apply -f FILES/gateway.yaml",
+    ]),
+    row("reregister bystander -n shop", &["kubectl delete -f FILES/gateway.yaml --ignore-not-found"]),
     row("rekey -n getvpn-system", &[]),
+    row("rsa import -n getvpn-system --file FILES/key.pem --label e2e --overwrite", &[]),
     row("rsa rotate -n getvpn-system", &[]),
     row(EVICT, &[ADMIT]),
     Row { codes: [0, 1], ..row(ADMIT, &[EVICT]) },
@@ -91,17 +103,19 @@ const TABLE: &[Row] = &[
     Row { stride: 15, in_between: &["west"], ..row(UNINSTALL, &[INSTALL, PROTECT]) },
 ];
 
-/// The commands that write nothing that decides about traffic, or work without a cluster.
+/// The commands that only read, or work without a cluster.
 #[rustfmt::skip]
 const OTHER_COMMANDS: &[&str] = &[
     "completion", "connectivity-test", "diagnose", "edges", "encrypt-status", "explain", "exposure", "groups", "import",
-    "keyservers", "lab", "link status", "logs", "member certificate", "member config", "members", "network-policies",
-    "opening", "preflight", "report", "rsa export", "rsa import", "rsa show", "sa", "site", "status", "sysdump", "version",
+    "keyservers", "lab", "link status", "logs", "member config", "members", "network-policies",
+    "opening", "preflight", "report", "rsa export", "rsa show", "sa", "site", "status", "sysdump", "version",
 ];
 
 struct Bench<'a> {
     sites: &'a Sites,
     relay: Relay,
+    /// `FILES` in a command stands for it.
+    files: tempfile::TempDir,
 }
 
 impl<'a> Bench<'a> {
@@ -130,25 +144,47 @@ impl<'a> Bench<'a> {
                 .expect("applied");
         }
         west.kubectl(TARGET, "rollout status deployment/web");
-        Self {
+        let bench = Self {
             sites,
             relay: Relay::start(sites),
-        }
+            files: tempfile::tempdir().expect("a directory"),
+        };
+        let write =
+            |name, text: &str| std::fs::write(bench.files.path().join(name), text).expect(name);
+        write("gateway.yaml", GATEWAY);
+        write("input", "a long enough passphrase\n");
+        let export = bench
+            .build_command("rsa export -n getvpn-system", &[])
+            .output();
+        write(
+            "key.pem",
+            &String::from_utf8_lossy(&export.expect("it runs").stdout),
+        );
+        bench
+    }
+
+    fn expand(&self, command: &str) -> String {
+        command
+            .replace("CHART", &crate::uninstallation::chart_path("getvpn"))
+            .replace("VALUES", e2e_cluster::CHART_VALUES)
+            .replace("FILES", &self.files.path().display().to_string())
+    }
+
+    fn build_command(&self, command: &str, flags: &[&str]) -> Command {
+        let mut plugin = Plugin::command(&self.sites.west.cluster);
+        plugin.env("KUBECONFIG", self.relay.kubeconfig());
+        plugin
+            .args(flags)
+            .args(self.expand(command).split(' '))
+            .process_group(0);
+        plugin.stdin(File::open(self.files.path().join("input")).expect("written"));
+        plugin.stdout(Stdio::piped()).stderr(Stdio::piped());
+        plugin
     }
 
     /// Returns `None` in place of the exit code if the relay has interrupted the command.
     fn run(&self, command: &str, flags: &[&str]) -> Option<i32> {
-        let command = command
-            .replace("CHART", &crate::uninstallation::chart_path("getvpn"))
-            .replace("VALUES", e2e_cluster::CHART_VALUES);
-        let mut plugin = Plugin::command(&self.sites.west.cluster);
-        plugin.env("KUBECONFIG", self.relay.kubeconfig());
-        plugin.args(flags).args(command.split(' ')).process_group(0);
-        plugin
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let output = self.relay.watch(&mut plugin);
+        let output = self.relay.watch(&mut self.build_command(command, flags));
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let lines = Vec::from_iter(text.lines());
         let end = lines[lines.len().saturating_sub(4)..].join("\n    ");
@@ -178,7 +214,16 @@ impl<'a> Bench<'a> {
     /// An undo may find nothing to do, so the facts decide whether it has worked.
     fn undo(&self, row: &Row) {
         for command in row.undo {
-            self.run(command, &[]);
+            match self.expand(command).strip_prefix("kubectl ") {
+                Some(rest) => drop(
+                    self.sites
+                        .west
+                        .cluster
+                        .kubectl(&Vec::from_iter(rest.split(' ')))
+                        .expect(rest),
+                ),
+                None => _ = self.run(command, &[]),
+            }
         }
     }
 

@@ -23,7 +23,11 @@ const KINDS: [(&str, &str, &str); 6] = [
     ("getvpn.dev", "v1alpha1", "SecurityAssociation"),
 ];
 /// Their values are times and generations.
-const NUMBERED_MARKS: [&str; 2] = ["getvpn.dev/released", "getvpn.dev/abandon-link-generation"];
+const NUMBERED_MARKS: [&str; 3] = [
+    "getvpn.dev/released",
+    "getvpn.dev/retry-requested-at",
+    "getvpn.dev/abandon-link-generation",
+];
 /// It differs each time that `member add` succeeds.
 const RANDOM_FIELD: &str = "/spec/host/token";
 
