@@ -232,7 +232,7 @@ impl Application<'_> {
             2,
             "Bidirectional",
             "Waiting",
-            &format!(": `{GROUP_NAMESPACE}/pod-2`\""),
+            &format!(": `{GROUP_NAMESPACE}/pod-2`; to refuse them without waiting"),
         );
         third.check("the third outsider");
         drop(third);
