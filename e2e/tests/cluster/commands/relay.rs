@@ -173,13 +173,13 @@ fn copy(from: &TcpStream, to: &TcpStream, mut observe: impl FnMut(&[u8]) + Send 
 
 impl State {
     /// Returns whether the command must end when the API server has handled the request.
-    fn record(&mut self, request: Request) -> bool {
+    fn record(&mut self, mut request: Request) -> bool {
         let earlier = self
             .requests
             .iter()
             .filter(|other| other.line == request.line)
-            .take(MAX_REPETITIONS)
             .count();
+        request.is_write &= earlier <= MAX_REPETITIONS;
         let counts = request.is_write
             && self.countdown > 0
             && self.passed.insert((request.line.clone(), earlier));
