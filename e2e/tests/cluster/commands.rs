@@ -82,6 +82,7 @@ const TABLE: &[Row] = &[
         r#"kubectl -n target patch groupmember protected --subresource=status --type=merge -p {"status":{"migration":{"failure":"lost","lastHandledRetry":""}}}"#,
     ]),
     row("member certificate gateway -n getvpn-system --directory FILES", &[
+        r#"kubectl -n target patch groupmember protected --subresource=status --type=merge -p {"status":{"migration":{"failure":null,"lastHandledRetry":null}}}"#,
         "kubectl -n target annotate groupmember protected getvpn.dev/reconcile-",
         "kubectl apply -f FILES/gateway.yaml",
     ]),

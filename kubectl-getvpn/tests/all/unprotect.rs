@@ -429,7 +429,10 @@ fn release_lasts_until_unprotect_has_finished() {
     );
     cluster.set_condition("Migrated", "True", "Complete");
     cluster.run("unprotect", 0, &[]);
-    let last = cluster.server.requests.try_iter().last().expect("requests");
+    let last = (cluster.server.requests.try_iter())
+        .filter(|request| !request.line.starts_with("GET"))
+        .last()
+        .expect("a write");
     assert!(last.line.starts_with("PATCH /api/v1/namespaces/shop?"));
     assert_eq!(cluster.get(NAMESPACE)["metadata"]["labels"], json!({}));
     assert_eq!(cluster.get(GROUP_MEMBER), Value::Null);
