@@ -78,6 +78,8 @@ pub fn list_changed_fields() -> Vec<(Resource, String)> {
 impl World {
     pub(crate) fn run_settings(&mut self) -> Result<(), Violation> {
         self.protect_all()?;
+        // Members have then reported the outsider, which the first row may rely on.
+        self.probe_for(10, Nothing)?;
         let mut rows = ROWS.to_vec();
         self.cx.rng.shuffle(&mut rows);
         for (resource, patch, effect) in rows {
