@@ -90,7 +90,8 @@ fn three_sites_link_and_unlink_without_loss_while_links_are_cut() {
 #[test]
 fn no_setting_weakens_more_than_it_asks_for() {
     let mut total = Coverage::new();
-    for seed in 0..3 {
+    // In seed 120, one commit reverts both filters before announcements are in effect.
+    for seed in [0, 1, 120] {
         let result = run_settings(seed, false);
         total.extend(result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}")));
     }

@@ -34,7 +34,7 @@ fn hostile_specs(victim: &str) -> Vec<Value> {
         json!({ "keyServerOrder": [7] }),
         json!({ "onDeletion": "Unprotect" }),
         json!({ "podSelector": null, "host": { "addresses": ["192.0.2.7/32"] } }),
-        json!({ "outsiders": "Deny" }),
+        json!({ "outsiders": "Deny", "activeOutsiders": "Cut" }),
         json!({ "natTraversal": "Disabled" }),
         json!({ "networkPolicies": "Ignore" }),
         json!({ "placement": "Sidecar" }),

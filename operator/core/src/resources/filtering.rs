@@ -8,7 +8,10 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, NetworkPolicyMode};
 pub(crate) fn enforces_network_policies(member: &GroupMember, group: Option<&GetVpnGroup>) -> bool {
     let current = (member.status.as_ref()).and_then(|status| status.network_policies);
     let awaits_announcements = group.is_some_and(|group| {
-        group.spec.flow_announcements.is_some() && !enforces_announcements(group)
+        // A revert changes both resources, and the operator may see the group's change first.
+        let is_under_way =
+            (group.status.as_ref()).is_some_and(|status| status.flow_announcements.is_some());
+        (group.spec.flow_announcements.is_some() || is_under_way) && !enforces_announcements(group)
     });
     member.spec.network_policies == NetworkPolicyMode::Enforce
         || (current == Some(NetworkPolicyMode::Enforce) && awaits_announcements)
