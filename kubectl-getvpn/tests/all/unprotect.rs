@@ -465,3 +465,40 @@ fn a_closed_output_is_no_success_of_a_command_that_had_more_to_do() {
         .output();
     assert_eq!(output.expect("it runs").status.code(), Some(1));
 }
+
+#[test]
+fn uninstall_names_what_it_cannot_unprotect_and_changes_nothing() {
+    let cluster = MockCluster::new();
+    let link = json!({ "name": "east", "networks": ["10.245.0.0/16"], "addresses": ["192.0.2.1:1"], "caBundle": "" });
+    cluster.set(
+        "getvpngroups/all",
+        json!({ "spec": { "groupID": 7, "links": [link] } }),
+    );
+    let token = json!({ "sha256": "", "expiryTime": "2026-01-01T00:00:00Z" });
+    let host =
+        json!({ "addresses": ["192.0.2.7/32"], "podNetworks": ["10.244.0.0/16"], "token": token });
+    cluster.set(
+        "groupmembers/db",
+        json!({ "spec": { "groupRef": { "name": "all" }, "host": host } }),
+    );
+    cluster.add_node_pod("web", "up");
+    let assert_refused = |parts: &[&str]| {
+        let before = lock(&cluster.state).objects.clone();
+        let mut plugin = Command::new(PLUGIN);
+        plugin.args(["uninstall", "--yes"]);
+        let (code, _, error) =
+            run_to_completion(plugin.env("KUBECONFIG", cluster.server.kubeconfig("")));
+        assert!(
+            code == 2 && parts.iter().all(|part| error.contains(part)),
+            "{error}"
+        );
+        assert_eq!(lock(&cluster.state).objects, before);
+    };
+    assert_refused(&[
+        "link remove",
+        "member remove db -n shop",
+        "unprotect namespace shop --now",
+    ]);
+    cluster.mark_released();
+    assert_refused(&["no node agent has released shop/web"]);
+}
