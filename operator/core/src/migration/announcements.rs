@@ -7,16 +7,12 @@ use crds::v1alpha1::GetVpnGroup;
 
 use crate::objects::conditions::ConditionUpdate;
 use crate::objects::list_utils::{join_truncated, sorted_unique};
-pub use crate::resources::filtering::enforces_announcements as is_enforced;
+pub use crate::resources::filtering::{current_step, enforces_announcements as is_enforced};
 
 /// Condition type of a group: all members drop the flows that the network has not admitted.
 pub const CONDITION_FLOWS_CHECKED: &str = "FlowsChecked";
 /// Reason of [`CONDITION_FLOWS_CHECKED`] while policies rely on announcements that the spec lacks.
 pub const REASON_STILL_NEEDED: &str = "StillNeeded";
-
-pub fn current_step(group: &GetVpnGroup) -> Option<AnnouncementStep> {
-    group.status.as_ref()?.flow_announcements
-}
 
 /// Returns the protocols of the spec, or those that it had last.
 pub fn allowed_protocols(group: &GetVpnGroup) -> &[String] {
